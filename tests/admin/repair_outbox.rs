@@ -156,6 +156,33 @@ each_database! {
 }
 
 each_database! {
+    async fn corrupt_event_without_a_hold_can_be_skipped(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let mut order = fixtures::order::Order::place(0);
+        order.raise(2);
+        order.raise(3);
+        let saved = order.save(&db.conn).await.unwrap();
+        let (corrupt, intact) = (saved.events[1].event_id, saved.events[2].event_id);
+        db.run("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_sequence = 2").await;
+
+        let refused = repair::apply(&db.conn, Target::Outbox, intact, None, repair::Change::Skip, AUDIT).await;
+        assert!(matches!(refused, Err(AdminError::NotHeld(_))), "{refused:?}");
+        let found = repair::find(&db.conn, Target::Outbox, corrupt).await.unwrap().unwrap();
+        repair::check(&db.conn, Target::Outbox, corrupt, &repair::Change::Skip).await.unwrap();
+        let revision = Some(found.revision);
+        repair::apply(&db.conn, Target::Outbox, corrupt, revision, repair::Change::Skip, AUDIT).await.unwrap();
+
+        let recorder = Recorder::new();
+        let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
+        recorder.wait_for(3).await;
+        relay.stop().await.unwrap();
+        assert_eq!(recorder.sequences(&saved.id.to_string()), [1, 2, 3]);
+        assert_eq!(recorder.log()[1].event_type, outbox_runtime::event::SKIPPED_EVENT);
+        assert_eq!(db.texts("SELECT kind FROM outbox_audit").await, ["skip"]);
+    }
+}
+
+each_database! {
     async fn p3_retry_all_publishes_quarantined_events_in_order(db: TestDb) {
         fixtures::create_tables(&db).await;
         let ids = save_orders(&db, 40, 15).await;

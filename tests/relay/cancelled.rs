@@ -211,3 +211,51 @@ each_database! {
         assert_eq!(audit, ["cancel", "release"]);
     }
 }
+
+each_database! {
+    /// The events have no holds yet, so the relay's first write of holds meets the locks of the transaction.
+    async fn open_change_does_not_delay_the_holds_of_other_aggregates(db: TestDb) {
+        if db.kind == Kind::Sqlite {
+            return;
+        }
+        fixtures::create_tables(&db).await;
+        let (cancelled, first) = save_scheduled(&db, Utc::now() + YEAR).await;
+        let (postponed, second) = save_scheduled(&db, Utc::now() + YEAR).await;
+        let (other, _) = save_scheduled(&db, Utc::now() - Duration::from_hours(1)).await;
+        let recorder = Recorder::new();
+        let started = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            assert_eq!(Order::cancel_scheduled(tx, first).await?, ScheduleOutcome::Changed);
+            assert_eq!(Order::reschedule(tx, second, Utc::now() + YEAR * 2).await?, ScheduleOutcome::Changed);
+            let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
+            recorder.wait_for(5).await;
+            db.until(HELD, 2).await;
+            assert_eq!(types(&recorder, other), PUBLISHED);
+            Ok::<_, Failed>(relay)
+        });
+        let relay = started.await.unwrap();
+        wake(&db).await;
+        db.until("SELECT count(*) FROM outbox_pending", 2).await;
+        // The remaining hold takes the new time, so the relay stops polling it.
+        let is_exact = "SELECT count(*) FROM outbox_holds h
+                        JOIN outbox_pending p ON p.event_id = h.event_id AND p.available_at = h.retry_at";
+        db.until(is_exact, 1).await;
+        relay.stop().await.unwrap();
+        assert_eq!(types(&recorder, cancelled), CANCELLED);
+        assert_eq!(types(&recorder, postponed), ["order.placed"]);
+    }
+}
+
+#[tokio::test]
+async fn rescheduled_event_states_when_it_left_the_outbox() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    fixtures::create_tables(&db).await;
+    let (_, event_id) = save_scheduled(&db, Utc::now() - YEAR).await;
+    let due = Utc::now();
+    assert_eq!(reschedule(&db, event_id, due).await, ScheduleOutcome::Changed);
+    let recorder = Recorder::new();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
+    recorder.wait_for(3).await;
+    relay.stop().await.unwrap();
+    let stated: DateTime<Utc> = recorder.log()[1].context.headers["outbox-scheduled"].parse().unwrap();
+    assert!(stated >= due, "a saga would take the event for one from {stated}");
+}

@@ -3,9 +3,12 @@
 use checkout::events::*;
 use outbox_runtime::{
     Payload as _,
-    admin::repair::{self, RepairFilter, Target},
+    admin::{
+        repair::{self, RepairFilter, Target},
+        sagas,
+    },
     event::REPLAY_HEADER,
-    saga::{Phase, Saga},
+    saga::{Phase, Repair, Saga},
     testing::{SagaTest, advance_clock},
 };
 
@@ -51,6 +54,17 @@ each_database! {
         advance_clock(&db.conn, HOUR).await.unwrap();
         wait_for(&db.conn, 2, "compensating charge").await;
         wait_for(&db.conn, 1, "running charge stuck").await;
+    }
+}
+
+each_database! {
+    async fn abandoning_a_pending_instance_discards_its_events_but_not_its_start(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        shop.broker.settle(&envelope(&charged(1))).await;
+        sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Abandon, RETRY).await.unwrap();
+        shop.send(placed(1)).await;
+        shop.send(StockReserved { order: 1 }).await;
+        assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE]);
     }
 }
 

@@ -110,6 +110,23 @@ each_database! {
 }
 
 each_database! {
+    async fn operator_can_start_a_used_key_with_a_delayed_event(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, builder().retention(HOUR).build().unwrap()).await;
+        shop.send(placed(1)).await;
+        shop.send(OutOfStock { order: 1 }).await;
+        db.run("DELETE FROM consumer_sagas WHERE saga_key = '1'").await;
+        let mut held = envelope(&placed(1));
+        held.context.occurred_at = Utc::now() - 48 * HOUR;
+        shop.broker.settle(&held).await;
+        assert_eq!(db.rows("consumer_parked").await, 1);
+        let (audit, event_id) = (Audit::new("ada", "it was held"), held.context.event_id);
+        repair::apply(&db.conn, Target::Consumer("shop"), event_id, None, Change::Retry, audit).await.unwrap();
+        db.until("SELECT count(*) FROM consumer_parked", 0).await;
+        assert_eq!(sent(&db, 1).await[2..], [ReserveStock::TYPE]);
+    }
+}
+
+each_database! {
     async fn history_neither_starts_nor_advances_a_saga(db: TestDb) {
         let mut shop = Orchestrator::start(&db.conn, saga()).await;
         shop.send(placed(1)).await;
