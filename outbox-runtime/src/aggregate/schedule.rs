@@ -37,7 +37,7 @@ pub enum ScheduleOutcome {
 /// Finds, cancels and reschedules the saved events of `emit_at`. Implemented for every aggregate root.
 ///
 /// A relay notices a change within three seconds of its commit. Keep the transaction short: until it ends, a relay may
-/// have to wait before it can hold or release other aggregates.
+/// be unable to release the aggregate's other events, which it logs and retries.
 ///
 /// A handler of [history](crate::Delivery::is_replay) finds no scheduled events and changes none. If the event's first
 /// live delivery arrives later, it is quarantined until the consumer is rebuilt or the event is skipped.

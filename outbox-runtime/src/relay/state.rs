@@ -988,6 +988,7 @@ impl RelayState {
             };
             let is_outdated = self.holds.is_outdated(&due);
             let DueHold { key, event_id, state, attempts, retry_at, head } = due;
+            let available_at = head.as_ref().and_then(|row| row.delay).map(|delay| now + delay);
             match head.map(|row| row.event) {
                 None => self.holds.queue_release(lease, key),
                 Some(_) if is_outdated => {}
@@ -995,7 +996,7 @@ impl RelayState {
                 Some(Ok(envelope)) => {
                     let hold =
                         Some(HoldInfo { attempts, version: (state != HoldState::Scheduled).then_some(retry_at) });
-                    let event = BufferedEvent { envelope, route, available_at: None, hold };
+                    let event = BufferedEvent { envelope, route, available_at, hold };
                     let is_next_probe = event.envelope.event_type == SKIPPED_EVENT
                         && self.breakers.get_mut(event.route()).is_some_and(|breaker| breaker.record_skip(&key));
                     if self.buffer.contains(&event_id) {

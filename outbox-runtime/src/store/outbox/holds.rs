@@ -18,7 +18,7 @@ use super::{
     payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::{BLOCKS, PendingRow, SAME_SEQUENCE, pending_row},
     repair::{self, Repair, SKIP_MARKER_VERSION},
-    schedule::{claim, lock},
+    schedule::{claim, try_lock},
 };
 use crate::{
     db::{
@@ -198,9 +198,16 @@ pub(crate) async fn write(
             write_failure(&tx, dialect, relay, hold).await?;
         }
     }
-    if !scheduled.is_empty() {
-        lock(&tx, dialect, &scheduled).await?;
-        tx.execute_raw(schedule(dialect, &scheduled)).await?;
+    // Waiting for an application's transaction would delay every other hold. A later scan flags the skipped events.
+    if !flagged.is_empty() {
+        flagged = try_lock(&tx, dialect, &flagged).await?;
+    }
+    let locked: BTreeSet<Uuid> = flagged.iter().copied().collect();
+    let (settled, changing): (Vec<Uuid>, Vec<Uuid>) = scheduled.into_iter().partition(|head| locked.contains(head));
+    for (heads, time) in [(settled, "p.available_at"), (changing, "NULL")] {
+        if !heads.is_empty() {
+            tx.execute_raw(schedule(dialect, &heads, time)).await?;
+        }
     }
     if !flagged.is_empty() {
         tx.execute_raw(flag(dialect, &flagged)).await?;
@@ -257,12 +264,13 @@ async fn write_failure(tx: &TransactionGuard, dialect: Dialect, relay: &str, hol
 
 /// Holds any number of scheduled events in one statement, so that a burst of them does not delay their lanes.
 ///
-/// An event whose schedule has ended since the relay read it is due immediately.
-fn schedule(dialect: Dialect, heads: &[Uuid]) -> Statement {
+/// A hold is due at the SQL expression `time`, or immediately if that is null: the event's schedule has ended since the
+/// relay read it, or is being changed.
+fn schedule(dialect: Dialect, heads: &[Uuid], time: &str) -> Statement {
     let (input, join, now) = (dialect.uuid_table("$1"), dialect.ordered_join(), dialect.now());
     let select = format!(
         "SELECT e.sequence_name, e.sequence_id, p.lane, p.event_id, e.aggregate_sequence,
-                'scheduled', 0, COALESCE(p.available_at, {now}), NULL
+                'scheduled', 0, COALESCE({time}, {now}), NULL
          FROM {input} j {join} outbox_pending p ON p.event_id = j.event_id
          {join} outbox_events e ON e.event_id = p.event_id WHERE true"
     );
@@ -332,7 +340,8 @@ pub(crate) async fn confirm(db: &DatabaseConnection, head: &Head) -> Result<bool
 /// Returns up to `limit` due holds in the lanes of `leases`, ordered by `(retry_at, event_id)` and following `after`.
 /// The result is truncated once its heads take `max_bytes` of memory.
 ///
-/// Claims scheduled heads, and omits those that it could not claim.
+/// Claims the scheduled heads that are due, and omits those that it could not claim. A head that is not due yet keeps
+/// its [`delay`](PendingRow::delay), and must be held again.
 pub(crate) async fn due(
     db: &DatabaseConnection,
     leases: &[Lease],
@@ -404,7 +413,8 @@ pub(crate) async fn due(
     drop(rows);
     Box::pin(claim(db, &scheduled)).await?;
     // An event may have been cancelled between the read and the claim.
-    let claimed = dialect.statement(format!("{select} AND p.available_at IS NULL {order}"), values);
+    let is_settled = format!("(p.available_at IS NULL OR p.available_at > {now})");
+    let claimed = dialect.statement(format!("{select} AND {is_settled} {order}"), values);
     let rows = autocommit::query_map(Plan::Custom(db), || claimed.clone(), decode).await?;
     let page = payloads::load(db, rows, max_bytes).await?;
     Ok(Page { rows: page.rows, is_truncated: page.is_truncated || has_more })
@@ -543,6 +553,10 @@ async fn unflag(tx: &TransactionGuard, dialect: Dialect, mut statement: Statemen
         let ids = rows.iter().map(|row| dialect.get_uuid(row, 0)).collect::<Result<Vec<_>, _>>()?;
         if ids.is_empty() {
             return Ok(0);
+        }
+        // Waiting would keep the lane locked, and so prevent the renewal of its lease.
+        if try_lock(tx, dialect, &ids).await?.len() < ids.len() {
+            return Err(DbErr::Custom("an open transaction is changing a scheduled event".into()));
         }
         let sql = format!(
             "UPDATE {} j STRAIGHT_JOIN outbox_pending p FORCE INDEX (PRIMARY) ON p.event_id = j.event_id

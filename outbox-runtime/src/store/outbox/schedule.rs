@@ -107,7 +107,7 @@ pub(crate) async fn apply(
     let row = tx.query_one_raw(dialect.statement(sql, [dialect.uuid(event_id)])).await?;
     let row = row.ok_or(DbErr::RecordNotUpdated)?;
 
-    // The relay locks the pending row before it writes a hold, so a later hold takes the new time from there.
+    // A later hold takes the new time from the pending row, or is due at once if that row is still locked.
     if row.try_get::<bool>("", "held")? {
         let mut filter = "event_id = $1 AND state = 'scheduled'".to_owned();
         // The primary key is unknown if the event is missing from the log.
@@ -187,17 +187,21 @@ async fn claim_mysql(db: &DatabaseConnection, events: &[Uuid]) -> Result<(), Sto
     Ok(tx.commit().await.map_err(TxError::from_commit)?)
 }
 
-/// Waits for open changes to the schedules of `events`, and blocks new ones until the transaction ends.
-pub(super) async fn lock(tx: &impl ConnectionTrait, dialect: Dialect, events: &[Uuid]) -> Result<(), DbErr> {
+/// Locks the pending rows of `events` and returns their IDs, except for those that an open transaction is changing.
+pub(super) async fn try_lock(tx: &impl ConnectionTrait, dialect: Dialect, events: &[Uuid]) -> Result<Vec<Uuid>, DbErr> {
     let sql = match dialect {
-        Dialect::Postgres => "SELECT 1 FROM outbox_pending WHERE event_id = ANY ($1) FOR UPDATE".to_owned(),
-        Dialect::MySql => {
-            format!("SELECT 1 FROM {} /*M! FOR UPDATE */ /*!80001 FOR UPDATE OF p */", mysql_pending_rows())
+        Dialect::Postgres => {
+            "SELECT event_id FROM outbox_pending WHERE event_id = ANY ($1) FOR UPDATE SKIP LOCKED".to_owned()
         }
+        Dialect::MySql => format!(
+            "SELECT p.event_id FROM {} /*M! FOR UPDATE SKIP LOCKED */ /*!80001 FOR UPDATE OF p SKIP LOCKED */",
+            mysql_pending_rows()
+        ),
         // SQLite allows one writer at a time.
-        Dialect::Sqlite => return Ok(()),
+        Dialect::Sqlite => return Ok(events.to_vec()),
     };
-    tx.query_all_raw(dialect.statement(sql, [dialect.uuids(events)])).await.map(drop)
+    let rows = tx.query_all_raw(dialect.statement(sql, [dialect.uuids(events)])).await?;
+    rows.iter().map(|row| dialect.get_uuid(row, 0)).collect()
 }
 
 /// Returns a join that yields the pending rows `p` of the events in `$1`.
