@@ -281,7 +281,7 @@ impl RelayState {
 
     fn report_corrupt_event(&mut self, event_id: Uuid, problem: &str) {
         if self.logged_corrupt.insert(event_id) {
-            tracing::error!(%event_id, problem, "corrupt event cannot be published and blocks its aggregate");
+            tracing::error!(%event_id, problem, "corrupt event blocks its aggregate; run `outbox quarantine skip`");
         }
         self.status.last_error = Some(format!("event {event_id} cannot be published: {problem}").into());
     }

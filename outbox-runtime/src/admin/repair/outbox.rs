@@ -25,13 +25,17 @@ pub(super) async fn list(
 }
 
 pub(super) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<QuarantinedEvent>, AdminError> {
-    Ok(repair::find(db, event_id).await?.map(quarantined_event))
+    if let Some(row) = repair::find(db, event_id).await? {
+        return Ok(Some(quarantined_event(row)));
+    }
+    Ok(repair::find_corrupt(db, event_id).await?.map(quarantined_event))
 }
 
 pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, change: &Change) -> Result<(), AdminError> {
     let not_held = || AdminError::NotHeld(event_id);
     match change {
-        Change::Retry | Change::Skip => repair::find(db, event_id).await?.map(drop).ok_or_else(not_held),
+        Change::Retry => repair::find(db, event_id).await?.map(drop).ok_or_else(not_held),
+        Change::Skip => find(db, event_id).await?.map(drop).ok_or_else(not_held),
         Change::Replace(replacement) => {
             let row = repair::find(db, event_id).await?.ok_or_else(not_held)?;
             let (stored, ..) = row.event.ok_or(AdminError::NotInLog(event_id))?;
@@ -123,11 +127,23 @@ async fn replace(db: &DatabaseConnection, request: Request<'_>, replacement: &Re
 
 async fn skip(db: &DatabaseConnection, request: Request<'_>) -> Result<(), AdminError> {
     let Request { event_id, audit: Audit { actor, reason }, .. } = request;
-    let tx = begin(db, request).await?;
-    let (event_type, version) = tx.original().unwrap_or_default();
-    let marker = json!({ "event_type": event_type, "schema_version": version, "reason": reason });
-    let schema_version = SKIP_MARKER_VERSION;
-    tx.commit(&Repair { event_id, kind: "skip", payload: &marker, schema_version, actor, reason }).await?;
+    let marker =
+        |(name, version): (&str, i32)| json!({ "event_type": name, "schema_version": version, "reason": reason });
+    let (kind, schema_version) = ("skip", SKIP_MARKER_VERSION);
+    match begin(db, request).await {
+        Ok(tx) => {
+            let payload = &marker(tx.original().unwrap_or_default());
+            tx.commit(&Repair { event_id, kind, payload, schema_version, actor, reason }).await?;
+        }
+        Err(AdminError::NotHeld(_)) => {
+            let row = repair::find_corrupt(db, event_id).await?.ok_or(AdminError::NotHeld(event_id))?;
+            request.check_revision(row.revision)?;
+            let (event_type, version, _) = row.event.unwrap_or_default();
+            let payload = &marker((event_type.as_str(), version));
+            repair::repair_corrupt(db, &Repair { event_id, kind, payload, schema_version, actor, reason }).await?;
+        }
+        Err(error) => return Err(error),
+    }
     signal::repaired();
     Ok(())
 }

@@ -16,7 +16,7 @@ use crate::{
         Dialect, StoreError,
         autocommit::{self, Plan},
     },
-    event::{Envelope, Headers, reset_compatible_version},
+    event::{Envelope, Headers, SKIPPED_EVENT, reset_compatible_version},
 };
 
 /// The problem of an event that has no log row.
@@ -65,9 +65,13 @@ pub(super) fn omitted_bytes(row: &QueryResult, index: usize) -> Result<Option<us
     Ok(row.try_get_by_index::<Option<i64>>(index)?.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)))
 }
 
-pub(super) fn headers(row: &QueryResult, index: usize) -> Result<Headers, DbErr> {
-    serde_json::from_value(row.try_get_by_index(index)?)
-        .map_err(|error| DbErr::Type(format!("headers are not a map of strings: {error}")))
+/// Decodes the headers of an event of `event_type`. A skip marker drops corrupt ones, so that it can be published.
+pub(super) fn headers(row: &QueryResult, index: usize, event_type: &str) -> Result<Headers, DbErr> {
+    let headers = row.try_get_by_index::<serde_json::Value>(index).and_then(|value| {
+        serde_json::from_value::<Headers>(value)
+            .map_err(|error| DbErr::Type(format!("headers are not a map of strings: {error}")))
+    });
+    if event_type == SKIPPED_EVENT { Ok(headers.unwrap_or_default()) } else { headers }
 }
 
 pub(super) fn schema_version(row: &QueryResult, index: usize) -> Result<u16, DbErr> {
@@ -159,6 +163,6 @@ fn fill(envelope: &mut Envelope, row: &QueryResult) -> Result<(), DbErr> {
     envelope.event_type = row.try_get_by_index(1)?;
     envelope.schema_version = schema_version(row, 2)?;
     envelope.payload = row.try_get_by_index(3)?;
-    envelope.context.headers = headers(row, 4)?;
+    envelope.context.headers = headers(row, 4, &envelope.event_type)?;
     repair_headers(envelope, row)
 }

@@ -295,6 +295,23 @@ pub(crate) async fn first_ready(db: &DatabaseConnection) -> Result<Option<Envelo
     first.map(|row| row.event.map_err(corrupt)).transpose()
 }
 
+/// Returns why a pending event cannot be decoded. Returns `None` if it can, is scheduled, or is missing from the log.
+pub(super) async fn corruption(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<String>, StoreError> {
+    const MAX_BYTES: usize = 1 << 20;
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "SELECT {} FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id
+         LEFT JOIN outbox_repairs r ON r.event_id = p.event_id WHERE p.event_id = $1 AND p.available_at IS NULL",
+        columns(dialect, "r", "false", 1, MAX_BYTES)
+    );
+    let Some(row) = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await? else {
+        return Ok(None);
+    };
+    let rows = vec![pending_row(dialect, &row)?];
+    let row = payloads::load(db, rows, MAX_BYTES).await?.rows.pop();
+    Ok(row.and_then(|row| row.event.err()).map(|event| event.problem))
+}
+
 /// Returns an `(event, predecessor)` pair for each checked event whose predecessor is pending.
 pub(crate) async fn pending_predecessors(
     db: &DatabaseConnection,
@@ -373,6 +390,7 @@ pub(super) fn pending_row(dialect: Dialect, row: &QueryResult) -> Result<Pending
 pub(super) fn envelope(dialect: Dialect, row: &QueryResult, event_id: Uuid) -> Result<Envelope, DbErr> {
     let text = |index| row.try_get_by_index::<String>(index);
     let (aggregate_type, aggregate_id, name, id) = (text(3)?, text(4)?, text(12)?, text(13)?);
+    let event_type = text(6)?;
     let mut envelope = Envelope {
         context: EventContext {
             event_id,
@@ -383,9 +401,9 @@ pub(super) fn envelope(dialect: Dialect, row: &QueryResult, event_id: Uuid) -> R
             aggregate_id,
             aggregate_sequence: row.try_get_by_index(5)?,
             occurred_at: dialect.get_timestamp(row, 10)?,
-            headers: payloads::headers(row, 9)?,
+            headers: payloads::headers(row, 9, &event_type)?,
         },
-        event_type: text(6)?,
+        event_type,
         schema_version: payloads::schema_version(row, 7)?,
         payload: row.try_get_by_index(8)?,
     };

@@ -7,6 +7,7 @@ use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
 use uuid::Uuid;
 
+use super::pending;
 use crate::db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed};
 
 /// The schema version of the marker that is published in place of a skipped event.
@@ -81,6 +82,43 @@ pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
     let sql = format!("{SELECT_HELD} WHERE h.state IN ('quarantined', 'retrying') AND h.event_id = $1");
     let row = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?;
     row.map(|row| QuarantinedRow::decode(dialect, &row)).transpose()
+}
+
+/// Returns the event if it is pending and cannot be decoded. The relay never holds such an event.
+pub(crate) async fn find_corrupt(
+    db: &DatabaseConnection,
+    event_id: Uuid,
+) -> Result<Option<QuarantinedRow>, StoreError> {
+    let Some(problem) = Box::pin(pending::corruption(db, event_id)).await? else { return Ok(None) };
+    let dialect = Dialect::of(db)?;
+    let sql = "SELECT sequence_name, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
+                 recorded_at, (SELECT count(*) FROM outbox_audit a WHERE a.event_id = $1) AS revision
+               FROM outbox_events WHERE event_id = $1";
+    let Some(row) = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await? else {
+        return Ok(None);
+    };
+    Ok(Some(QuarantinedRow {
+        event_id,
+        sequence_name: row.try_get("", "sequence_name")?,
+        aggregate_type: row.try_get("", "aggregate_type")?,
+        aggregate_id: row.try_get("", "aggregate_id")?,
+        aggregate_sequence: row.try_get("", "aggregate_sequence")?,
+        event: Some((row.try_get("", "event_type")?, row.try_get("", "schema_version")?, serde_json::Value::Null)),
+        attempts: 0,
+        error: Some(problem),
+        since: dialect.get_timestamp(&row, "recorded_at")?,
+        is_replaced: false,
+        revision: row.try_get("", "revision")?,
+    }))
+}
+
+/// Stores the repair of an event that [`find_corrupt`] has returned. There is no hold to lock, and no publication to
+/// race with.
+pub(crate) async fn repair_corrupt(db: &DatabaseConnection, repair: &Repair<'_>) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let tx = begin(db, read_committed(db)).await?;
+    record(&tx, dialect, repair).await?;
+    Ok(tx.commit().await.map_err(TxError::from_commit)?)
 }
 
 /// Resets the event's attempt count and makes it due, if it is quarantined or being retried.
