@@ -112,14 +112,13 @@ each_database! {
     async fn events_before_the_start_point_start_nothing_even_in_a_replay(db: TestDb) {
         let define = |start_point| shop::checkout(start_point, HOUR).build().unwrap();
         shop::place(&db.conn, 1, 1, 100).await.unwrap();
-        // SQLite's clock has a resolution of one millisecond.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        Orchestrator::start(&db.conn, define(StartPoint::FirstRun)).await.stop().await;
+        Orchestrator::start(&db.conn, define(StartPoint::At(Utc::now()))).await.stop().await;
         shop::place(&db.conn, 2, 1, 100).await.unwrap();
 
         // Neither a restart nor another definition moves the start point.
         let bus = LocalBus::new(["shop"]).unwrap();
-        let consumer = Consumer::builder(db.conn.clone(), "shop").saga(define(StartPoint::FirstRun));
+        let consumer = Consumer::builder(db.conn.clone(), "shop").saga(define(StartPoint::At(Utc::now())));
         let mut status = consumer.status();
         let service = ServiceBuilder::default()
             .add_relay(fast_relay(&db.conn, bus.clone()))

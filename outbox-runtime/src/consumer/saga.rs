@@ -27,8 +27,7 @@ use crate::{
     },
     notify::signal,
     saga::{
-        Machine, Message, Phase, Progress, Reaction, Reply, Saga, StartFn, StartPoint, Transition, TransitionError,
-        Trigger,
+        Machine, Message, Progress, Reaction, Reply, Saga, StartFn, StartPoint, Transition, TransitionError, Trigger,
     },
     store::{
         inbox::sagas::{ParkedFilter, SagaInstance, Sagas},
@@ -87,12 +86,11 @@ impl SagaRunner {
     /// Loads or stores the start point.
     pub(super) async fn initialize(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let proposed = match self.saga.start_point() {
-            StartPoint::FirstRun => None,
-            StartPoint::At(time) => Some(time.trunc_subsecs(6).max(DateTime::UNIX_EPOCH)),
-            StartPoint::Beginning => Some(DateTime::UNIX_EPOCH),
+            StartPoint::At(time) => time.trunc_subsecs(6).max(DateTime::UNIX_EPOCH),
+            StartPoint::Beginning => DateTime::UNIX_EPOCH,
         };
         let stored = self.store.ensure_start_point(db, proposed).await?;
-        if proposed.is_some_and(|proposed| proposed != stored) {
+        if proposed != stored {
             tracing::warn!(saga = self.saga.name(), %stored, "saga already has another start point; keeping it");
         }
         let _ = self.start_point.set(stored);
@@ -109,7 +107,11 @@ impl SagaRunner {
             let result = match self.saga.trigger(event) {
                 None => return Ok(Handling::UnknownType),
                 Some(_) if event.context.headers.contains_key(REPLAY_HEADER) => return Ok(Handling::Skipped),
-                Some(Trigger::Start(_)) if self.precedes_start_point(event) => Ok(Some("before_start_point")),
+                Some(Trigger::Start(_)) if self.precedes_start_point(event) => {
+                    let (saga, event_id) = (self.saga.name(), event.context.event_id);
+                    tracing::warn!(saga, %event_id, "start event precedes the saga's start point; ignoring it");
+                    Ok(Some("before_start_point"))
+                }
                 Some(Trigger::Start(start)) => self.start(tx, start, event).await,
                 Some(Trigger::Reply(reply)) => self.reply(tx, reply, event).await,
             };
@@ -138,7 +140,7 @@ impl SagaRunner {
     /// Returns whether an instance that `event` started may have finished and been deleted since.
     fn outlasts_retention(&self, event: &Envelope) -> bool {
         let (retention, now) = (self.saga.retention().and_then(|period| TimeDelta::from_std(period).ok()), Utc::now());
-        // A scheduled event may have been released long before it was due.
+        // In a redelivery, a scheduled event has its original time, and may have been released long before that.
         retention.is_some_and(|limit| now - event.context.occurred_at > limit && (now - due_at(event)).abs() > limit)
     }
 
@@ -150,18 +152,21 @@ impl SagaRunner {
             self.send(tx, &key, messages, &headers).await.map_err(failed)?
         } else {
             let existing = self.store.lock(tx, &key).await.map_err(failed)?;
-            let Some(pending) = existing.filter(|instance| instance.progress.phase() == Phase::Pending) else {
+            let Some(pending) = existing.filter(|instance| !instance.progress.has_started()) else {
                 return Ok(Some("already_started"));
             };
             let (_, transition) = self.compute(|machine| machine.start(start, event, Some(pending.progress)))?;
             self.commit(tx, &key, transition, &headers).await.map_err(failed)?
         };
         // The sequence of the commands outlives an instance, so it records whether the key has been used.
-        if sequence.is_some_and(|sequence| sequence > 1) && self.outlasts_retention(event) {
+        if sequence.is_some_and(|sequence| sequence > 1)
+            && self.outlasts_retention(event)
+            && !self.store.was_retried(tx, &self.consumer, event.context.event_id).await.map_err(failed)?
+        {
             let saga = self.saga.name();
             return Err(Failure::from_handler(permanent(format!(
-                "saga `{saga}` has already run with this key, and the start event is older than its retention; skip \
-                 the event, and emit a new one if the saga must run again"
+                "saga `{saga}` has already run with this key, and the start event is older than its retention; retry \
+                 this event by its ID to run the saga again, or skip it"
             ))));
         }
         Ok(None)
@@ -380,7 +385,7 @@ enum Deadline {
     Failed(String),
 }
 
-/// Returns the time for which an event was scheduled, or else the time at which it occurred.
+/// Returns the time at which a scheduled event was released, or else the time at which it occurred.
 fn due_at(event: &Envelope) -> DateTime<Utc> {
     let context = &event.context;
     let scheduled = context.headers.get(SCHEDULED_HEADER).and_then(|time| time.parse::<DateTime<Utc>>().ok());

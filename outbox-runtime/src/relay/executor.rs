@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use chrono::Utc;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use sea_orm::DatabaseConnection;
 use tracing::{Instrument as _, Span};
@@ -18,6 +19,7 @@ use super::{
 };
 use crate::{
     db::{StoreError, with_timeout},
+    event::SCHEDULED_HEADER,
     fault::{FaultPoint, reach},
     notify::signal,
     retention::Retention,
@@ -25,7 +27,7 @@ use crate::{
         migrations::Schema,
         outbox::{
             completion::{self, LeasedEvent},
-            holds::{self, Head},
+            holds::{self, DueHold, Head},
             lanes::{Lanes, Lease, RelayReport, transport_conflict},
             payloads::Page,
             pending::{self, PendingRow},
@@ -138,6 +140,7 @@ impl Executor {
             }
             Operation::PollHolds { leases, limit, max_bytes, after } => {
                 let page = run_query(timeout, holds::due(db, &leases, limit, max_bytes, after).boxed()).await;
+                let page = page.map(with_release_times);
                 Input::HoldsPolled(leases, page.map(|page| self.with_routes(page, |hold| hold.head.as_ref())))
             }
         }
@@ -202,6 +205,17 @@ impl Executor {
             tracing::error!(relay = %self.relay_id, "`on_quarantine` callback panicked");
         }
     }
+}
+
+/// Records in each scheduled event that it leaves the outbox now. It may have been rescheduled, released or held since
+/// it was stored.
+fn with_release_times(mut page: Page<DueHold>) -> Page<DueHold> {
+    for event in page.rows.iter_mut().filter_map(|hold| hold.head.as_mut()?.event.as_mut().ok()) {
+        if let Some(time) = event.context.headers.get_mut(SCHEDULED_HEADER) {
+            *time = Utc::now().to_rfc3339();
+        }
+    }
+    page
 }
 
 async fn run_query<T>(timeout: Duration, query: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {

@@ -114,7 +114,7 @@ impl fmt::Debug for Saga {
 /// #     Full "hotel.full" Release "room.release" Released "room.released" Issue "ticket.issue" Issued "ticket.issued");
 ///
 /// let minute = Duration::from_mins(1);
-/// let booking = Saga::builder("booking", StartPoint::FirstRun)
+/// let booking = Saga::builder("booking", StartPoint::Beginning)
 ///     .starts_on(|event: Requested| (event.trip, Booking { trip: event.trip }))
 ///     .step("hotel", 5 * minute, |state| Reserve { trip: state.trip })
 ///     .done_on(|event: &Reserved| event.trip)
@@ -289,7 +289,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     ///
     /// This also applies to [pending](Phase::Pending) instances. A key can be used again after its instance is
     /// deleted. If the key has been used, a start event that is older than `retention` may belong to the deleted
-    /// instance, so the consumer quarantines it.
+    /// instance, so the consumer quarantines it until an operator retries it by its ID or skips it.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.definition.retention = Some(retention);
         self

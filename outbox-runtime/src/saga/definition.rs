@@ -12,20 +12,19 @@ use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, Payloa
 /// The number of early outside events that an instance keeps.
 pub(super) const MAX_EARLY_EVENTS: usize = 16;
 
-/// The time from which events start a saga. An event with an earlier `occurred_at` starts nothing, unless it was
-/// scheduled for this time or later. Replayed history never starts a saga.
+/// Which live start events start a saga. Replayed history never does.
 ///
-/// The first consumer that runs the saga stores the time in its database. Changing the definition afterwards has no
-/// effect on it.
+/// The first consumer that runs the saga stores the start point in its database. Changing the definition afterwards has
+/// no effect on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StartPoint {
-    /// The first startup of a consumer with this saga, by the database clock. Events from a producer whose clock is
-    /// behind are ignored for that long.
-    FirstRun,
-    /// A fixed time. Use this if the saga takes over from other code that stops at the same time.
+    /// Those whose `occurred_at` is at or after this time, and scheduled events that are published from then on. The
+    /// others are ignored with a warning, however late they arrive. Use this to take over from other code, which must
+    /// handle those.
     At(DateTime<Utc>),
-    /// All events, including old ones that the broker has retained. Use this in a new system.
+    /// All that the consumer receives, **including old ones that the broker has retained**. To leave those out, set
+    /// `ConsumerBuilder::start_from` to `StartFrom::Now`.
     Beginning,
 }
 

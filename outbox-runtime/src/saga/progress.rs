@@ -88,7 +88,7 @@ pub enum Repair {
     /// irreversible step.
     Abort,
     /// Ends an unfinished instance immediately, without a compensation or a final event. This needs no consumer, and
-    /// works even if the stored record is corrupt.
+    /// works even if the stored record is corrupt. A pending instance loses its events, but can still start.
     Abandon,
 }
 
@@ -265,6 +265,11 @@ impl Progress {
             stuck_reason: None,
             is_corrupt: false,
         }
+    }
+
+    /// Returns `false` for an instance that is pending, or was abandoned while it was pending.
+    pub(crate) fn has_started(&self) -> bool {
+        self.phase != Phase::Pending && !self.plan.is_empty()
     }
 
     /// Returns the phase.

@@ -96,20 +96,19 @@ impl Sagas {
         Ok(Self { scope: ConsumerScope::new(db, name)? })
     }
 
-    /// Stores `proposed`, or else the current time, unless the saga already has a start point. Returns the stored one.
+    /// Stores `proposed` unless the saga already has a start point. Returns the stored one.
     pub(crate) async fn ensure_start_point(
         &self,
         db: &DatabaseConnection,
-        proposed: Option<DateTime<Utc>>,
+        proposed: DateTime<Utc>,
     ) -> Result<DateTime<Utc>, StoreError> {
         let dialect = self.scope.dialect();
-        let time = if proposed.is_some() { "$2" } else { dialect.now() };
         let sql = format!(
             "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
-             VALUES ($1, '', 'start_point', '', '', 1, {time}) {}",
+             VALUES ($1, '', 'start_point', '', '', 1, $2) {}",
             dialect.upsert("saga_name, saga_key", &["phase"])
         );
-        autocommit::execute(db, &self.scope.statement(sql, proposed.map(|at| dialect.timestamp(at)))).await?;
+        autocommit::execute(db, &self.scope.statement(sql, [dialect.timestamp(proposed)])).await?;
         let sql = "SELECT started_at FROM consumer_sagas WHERE saga_name = $1 AND saga_key = ''";
         let row = autocommit::query_one(db, &self.scope.statement(sql, [])).await?;
         Ok(dialect.get_timestamp(&row.ok_or(StoreError::NotMigrated)?, "started_at")?)
@@ -276,6 +275,18 @@ impl Sagas {
             events.push((dialect.get_uuid(&row, "event_id")?, envelope::from_row(&row).ok()));
         }
         Ok(events)
+    }
+
+    /// Returns whether an operator has retried this event of `consumer` individually.
+    pub(crate) async fn was_retried(
+        &self,
+        tx: &impl ConnectionTrait,
+        consumer: &str,
+        event_id: Uuid,
+    ) -> Result<bool, DbErr> {
+        let dialect = self.scope.dialect();
+        let sql = "SELECT 1 FROM consumer_repairs WHERE consumer_name = $1 AND event_id = $2 AND kind = 'retry'";
+        Ok(tx.query_one_raw(dialect.statement(sql, [consumer.into(), dialect.uuid(event_id)])).await?.is_some())
     }
 
     /// Deletes up to `limit` instances that finished over `retention` ago, and returns their number.
