@@ -363,7 +363,7 @@ impl ConsumerBuilder {
     /// [`StartFrom::Now`] skips those events, and enables [`join_mid_stream`](Self::join_mid_stream) so that they are
     /// not reported as gaps. It applies only to the first subscription: a restart continues where the consumer stopped.
     /// If a consumer that has processed events has no subscription, for example because it expired, the consumer starts
-    /// at the beginning.
+    /// at the beginning. That includes the events of a rebuild, so start a new consumer before you rebuild it.
     pub fn start_from(mut self, start: StartFrom) -> Self {
         if start != self.config.start_from {
             self.config.join_mid_stream = start == StartFrom::Now;

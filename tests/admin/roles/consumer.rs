@@ -110,8 +110,13 @@ async fn run_saga(fixture: &RoleFixture, client: &Client) {
     advance_clock(&fixture.db.conn, 2 * HOUR).await.unwrap();
     saga::wait_for(&combined.db, 1, "compensating reserve").await;
     fixture.db.until("SELECT count(*) FROM consumer_sagas WHERE saga_key = '2'", 0).await;
+    // An old start event with a used key looks for an operator's retry.
+    let mut late = saga::envelope(&saga::placed(2));
+    late.context.occurred_at = chrono::Utc::now() - 3 * HOUR;
+    shop.broker.settle(&late).await;
     shop.stop().await;
     client.merge_statements(&combined, "consumer_sagas");
+    client.merge_statements(&combined, "consumer_repairs");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -57,7 +57,8 @@ pub async fn list(
 
 /// Returns the event if it is quarantined.
 ///
-/// Unlike [`list`], this includes outbox events that are still being retried, because they can be repaired too.
+/// Unlike [`list`], this includes outbox events that are still being retried, because they can be repaired too, and
+/// pending events whose log row is corrupt, which can be skipped.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if the query fails.
