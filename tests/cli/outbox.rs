@@ -411,6 +411,22 @@ each_database! {
     }
 }
 
+each_database! {
+    async fn redelivery_selects_events_by_their_publication(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        save_orders(&db, 1, 3).await;
+        crate::consumer::shop::publish(&db).await;
+        // These two are published two days after they were saved.
+        fill(&db, FillSpec::new(1, 1, 2)).await;
+        crate::relay::age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
+        save_orders(&db, 1, 4).await;
+        crate::consumer::shop::publish(&db).await;
+        let from = (chrono::Utc::now() - chrono::TimeDelta::hours(1)).to_rfc3339();
+        let command = ["replay", "--as", "redelivery", "--to", "bus", "--from", &from, "--yes", "--json"];
+        assert_eq!(outbox_ok(&db, &command).await.json()["events"], 6);
+    }
+}
+
 #[test]
 fn replay_must_state_whether_it_is_history() {
     let parses = |extra: &[&str]| {
@@ -418,7 +434,8 @@ fn replay_must_state_whether_it_is_history() {
         cli::Cli::try_parse_from(argv).is_ok()
     };
     let id = "0193d7f0-0000-7000-8000-000000000000";
-    assert!(parses(&["--as", "history"]) && parses(&["--as", "redelivery"]) && parses(&["--resume", id]));
+    assert!(parses(&["--as", "history"]) && parses(&["--resume", id]));
+    assert!(parses(&["--as", "redelivery", "--from", "2026-01-31T12:00:00Z"]) && !parses(&["--as", "redelivery"]));
     assert!(!parses(&[]) && !parses(&["--as", "history", "--resume", id]));
 }
 

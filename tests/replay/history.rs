@@ -1,11 +1,15 @@
 //! External effects and emitted events happen once, and never for history.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use outbox_runtime::{
+    admin::repair::{self, Audit, Target},
     aggregate::{Schedule as _, ScheduleOutcome},
     consumer::OrderPolicy,
-    event::REPLAY_HEADER,
+    event::{REDELIVERY_HEADER, REPLAY_HEADER},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
 };
@@ -76,6 +80,11 @@ fn start(consumer: ConsumerBuilder) -> Broker {
 
 async fn rebuild(db: &TestDb, consumer: ConsumerBuilder) {
     within(Replay::rebuild(db.conn.clone(), Selection::of("order"), consumer, unbook).run()).await.unwrap();
+}
+
+async fn apply_repair(db: &TestDb, event: &Envelope, change: repair::Change) {
+    let (billing, audit) = (Target::Consumer("billing"), Audit::new("ada", "checked"));
+    repair::apply(&db.conn, billing, event.context.event_id, None, change, audit).await.unwrap();
 }
 
 fn as_history(event: &Envelope) -> Envelope {
@@ -347,5 +356,77 @@ each_database! {
         assert_eq!((db.rows("processed_events").await, db.rows("outbox_repairs").await), (1, 0));
         broker.settle(&live[0]).await;
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["1 quarantined 1"]);
+    }
+}
+
+each_database! {
+    async fn rebuild_applies_an_event_whose_late_duplicate_was_skipped(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 1).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        broker.settle(&live[0]).await;
+        db.run("DELETE FROM processed_events").await;
+        broker.settle(&live[0]).await;
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["1 sequence_conflict 0"]);
+        apply_repair(&db, &live[0], repair::Change::Skip).await;
+        rebuild(&db, billing(&db, &mail)).await;
+        broker.settle(&live[0]).await;
+        assert_eq!(booked(&db, ids[0]).await, ["replay 1"]);
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1], 1));
+    }
+}
+
+each_database! {
+    async fn rebuild_applies_history_whose_live_delivery_was_discarded(db: TestDb) {
+        let (ids, live) = shop(&db, 1, 1).await;
+        let consumer = || {
+            Consumer::builder(db.conn.clone(), "billing")
+                .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
+                .effects(async |_: Change, _: Delivery, _: Effects| Err(HandlerError::msg("no good")))
+                .on(book)
+        };
+        let mut broker = start(consumer());
+        broker.settle(&as_history(&live[0])).await;
+        broker.settle(&live[0]).await;
+        apply_repair(&db, &live[0], repair::Change::Discard).await;
+        rebuild(&db, consumer()).await;
+        broker.settle(&live[0]).await;
+        assert_eq!(booked(&db, ids[0]).await, ["replay 1"]);
+        assert_eq!(db.count(PARKED).await, 0);
+    }
+}
+
+each_database! {
+    async fn unordered_consumer_quarantines_a_redelivery_that_may_have_expired(db: TestDb) {
+        let ((ids, mut live), mail) = (shop(&db, 1, 3).await, Mail::default());
+        let day = Duration::from_hours(24);
+        let consumer = billing(&db, &mail).order(OrderPolicy::Ignore).redelivery_window(day).inbox_retention(day);
+        let mut broker = start(consumer);
+        live[0].context.occurred_at -= chrono::TimeDelta::days(2);
+        broker.settle(&live[0]).await;
+        db.run("DELETE FROM processed_events").await;
+        broker.settle(&live[2]).await;
+        for event in &mut live {
+            event.context.headers.insert(REDELIVERY_HEADER.into(), "7".into());
+            broker.settle(event).await;
+        }
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1, 3, 2], 3));
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["1 quarantined 0"]);
+        apply_repair(&db, &live[0], repair::Change::Skip).await;
+        rebuild(&db, billing(&db, &mail).order(OrderPolicy::Ignore)).await;
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
+    }
+}
+
+each_database! {
+    async fn consumer_does_not_join_at_an_impossible_sequence(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 2).await, Mail::default());
+        let mut broker = start(billing(&db, &mail).join_mid_stream(true));
+        let mut wild = live[0].clone();
+        (wild.context.event_id, wild.context.aggregate_sequence) = (uuid::Uuid::now_v7(), i64::MAX);
+        broker.settle(&wild).await;
+        broker.settle(&live[1]).await;
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, [format!("{} gap 0", i64::MAX)]);
+        apply_repair(&db, &wild, repair::Change::Discard).await;
+        assert_eq!((mail.sent(), db.count(PARKED).await), (vec![2], 0));
     }
 }
