@@ -56,7 +56,7 @@ pub(super) async fn apply(
         Change::AcceptGap => Ok(tx.accept_gap(audit.actor, audit.reason).await?),
         Change::Discard => {
             let marker = skip_marker(tx.row(), audit.reason);
-            Ok(tx.discard("discard", &marker, audit.actor, audit.reason).await?)
+            Ok(tx.discard("discard", Some(&marker), audit.actor, audit.reason).await?)
         }
         Change::Cancel | Change::Release => Err(AdminError::NotScheduled(request.event_id)),
     }
@@ -88,9 +88,20 @@ async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
         || tx.row().aggregate_sequence <= tx.position()
         || tx.has_duplicate_sequence().await?
     {
-        return Ok(tx.discard("skip", &marker, audit.actor, audit.reason).await?);
+        // Skipping a late duplicate must not remove the event from a rebuild.
+        let marker = (!may_be_duplicate(&tx)).then_some(&marker);
+        return Ok(tx.discard("skip", marker, audit.actor, audit.reason).await?);
     }
     Ok(tx.replace("skip", &marker, audit.actor, audit.reason).await?)
+}
+
+/// Returns whether the event was parked without an attempt because the consumer had passed its sequence.
+fn may_be_duplicate(tx: &ParkedRepair) -> bool {
+    let row = tx.row();
+    row.aggregate_sequence <= tx.position()
+        && row.attempts == 0
+        && row.envelope.is_ok()
+        && matches!(Reason::from_stored(&row.reason), Reason::SequenceConflict | Reason::Quarantined)
 }
 
 /// Locks the aggregate's position and checks that the event's state allows `change`.

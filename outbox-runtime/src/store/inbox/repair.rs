@@ -259,13 +259,13 @@ impl ParkedRepair {
     pub(crate) async fn discard(
         self,
         kind: &'static str,
-        marker: &Envelope,
+        marker: Option<&Envelope>,
         actor: &str,
         reason: &str,
     ) -> Result<(), StoreError> {
         // Skipping the live delivery of an event that was applied as history must not remove it from a rebuild.
         let is_new = ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id).await?;
-        self.record(kind, is_new.then_some(envelope::encode(marker)?), actor, reason).await?;
+        self.record(kind, marker.filter(|_| is_new).map(envelope::encode).transpose()?, actor, reason).await?;
         History::new(self.scope.clone()).set(&self.tx, self.row.event_id, None).await?;
         let parked = self.parked();
         parked.remove(&self.tx, self.row.event_id).await?;
