@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     db::{HistoryScope, StoreError, Tx, default_options, is_outage},
-    event::{Envelope, EventContext, REPLAY_HEADER, SKIPPED_EVENT, SPLIT_HEADER},
+    event::{Envelope, EventContext, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, SPLIT_HEADER},
     fault::{Mutation, is_mutated},
     notify::signal,
     store::{
@@ -53,6 +53,9 @@ pub(super) const PROCEDURE_COMMITTED: &str = "a procedure committed the handler'
 const INCOMPLETE_HISTORY: &str = "a handler applied this event as history, without an effect's response or the \
                                   scheduled events; rebuild the consumer, or skip the event to keep that result and \
                                   emit nothing";
+
+const MAY_HAVE_EXPIRED: &str = "this redelivery is older than `inbox_retention`, so it may be a duplicate; retry the \
+                                event if it was never applied, and skip it otherwise";
 
 /// Makes an event due as soon as the rebuild ends. No event is eligible for a retry before then.
 const BLOCKED_BY_REBUILD: ParkState =
@@ -393,6 +396,7 @@ impl<'a> InboxTx<'a> {
             DeliveryDecision::Duplicate => return Ok(Plan::Commit(Outcome::DUPLICATE)),
             DeliveryDecision::AlreadyParked => return Ok(Plan::Commit(self.merge_with_parked(event).await?)),
             DeliveryDecision::Stale => return Ok(Plan::Commit(Outcome::Stale)),
+            DeliveryDecision::MayHaveExpired => ParkReason::Quarantined,
             DeliveryDecision::Conflict => ParkReason::SequenceConflict,
             DeliveryDecision::Blocked => ParkReason::BehindParked,
             DeliveryDecision::Gap => match self.resolve_gap(AttemptInfo::new(event, 1), position, failed).await? {
@@ -408,7 +412,11 @@ impl<'a> InboxTx<'a> {
         };
         // This retry exists to report the gap. Applying the missing event unblocks this one immediately.
         let retry_after = (reason == ParkReason::Gap).then_some(self.instance.config.gap_alert_after);
-        let error = split_hint(reason, &event.context);
+        let error = if reason == ParkReason::Quarantined {
+            Some(MAY_HAVE_EXPIRED.to_owned())
+        } else {
+            split_hint(reason, &event.context)
+        };
         Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after, error }).await?))
     }
 
@@ -466,7 +474,9 @@ impl<'a> InboxTx<'a> {
         let standing = if may_be_processed { store.history.standing(tx, event_id).await? } else { Standing::default() };
         let mode = ordering::mode(is_history(event), standing);
         let is_from_log = matches!(origin, DeliveryOrigin::Redelivery { .. });
-        Ok(Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log })
+        let is_old_redelivery = event.context.headers.contains_key(REDELIVERY_HEADER)
+            && self.instance.config.retention.may_have_expired(event.context.occurred_at);
+        Ok(Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log, is_old_redelivery })
     }
 
     /// Plans an event of a rebuild, which reads the log in sequence and is the only writer of positions.

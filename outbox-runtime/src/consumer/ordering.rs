@@ -19,6 +19,8 @@ pub(super) enum DeliveryDecision {
     AlreadyParked,
     /// The sequence is at or below the position, so the event may have been applied although it has no inbox row.
     Stale,
+    /// An unordered consumer may have applied this redelivery and deleted its inbox row since.
+    MayHaveExpired,
     /// A different event has the same sequence.
     Conflict,
     /// An earlier event is parked.
@@ -74,15 +76,18 @@ pub(super) struct Arrival {
     pub(super) is_ordered: bool,
     /// Whether the event was read from the log, where it can be older than the inbox's retention.
     pub(super) is_from_log: bool,
+    /// Whether a broker has redelivered an event that is older than the inbox's retention.
+    pub(super) is_old_redelivery: bool,
 }
 
 /// Decides what to do with a delivery.
 pub(super) fn decide(arrival: &Arrival) -> DeliveryDecision {
-    let Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log } = *arrival;
+    let Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log, is_old_redelivery } = *arrival;
     match mode {
         _ if head.is_some_and(|(id, _)| id == event_id) => DeliveryDecision::AlreadyParked,
         Mode::Duplicate => DeliveryDecision::Duplicate,
         _ if !is_ordered && is_from_log && sequence <= position => DeliveryDecision::Stale,
+        _ if !is_ordered && is_old_redelivery && sequence <= position => DeliveryDecision::MayHaveExpired,
         _ if !is_ordered => DeliveryDecision::Apply,
         Mode::Completion if head.is_some_and(|(_, parked)| parked < sequence) => DeliveryDecision::Blocked,
         Mode::Completion => DeliveryDecision::Apply,
@@ -150,6 +155,7 @@ mod tests {
             head: None,
             is_ordered: true,
             is_from_log: false,
+            is_old_redelivery: false,
         };
         assert_eq!(decide(&passed), DeliveryDecision::Apply);
         assert_eq!(decide(&Arrival { head: Some((OTHER, 2)), ..passed }), DeliveryDecision::Blocked);

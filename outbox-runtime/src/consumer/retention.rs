@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use chrono::{DateTime, Utc};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
@@ -19,6 +20,12 @@ pub(super) struct InboxRetention {
 }
 
 impl InboxRetention {
+    /// Returns whether cleanup may have deleted the row of an event, which cannot be older than the event itself.
+    pub(super) fn may_have_expired(&self, occurred_at: DateTime<Utc>) -> bool {
+        let age = Utc::now().signed_duration_since(occurred_at).to_std().unwrap_or_default();
+        self.duration.is_some_and(|retention| age >= retention)
+    }
+
     /// Checks that rows outlive the redelivery window. Otherwise late duplicates would not be recognized.
     pub(super) fn validate(&self) -> Result<(), ConsumerError> {
         match (self.duration, self.redelivery_window) {
