@@ -11,6 +11,9 @@ use crate::store::inbox::{
     history::{Mark, Standing},
 };
 
+/// No sequence gets this long. Joining at a corrupt number would turn every later event into a conflict.
+const MAX_JOINED_SEQUENCE: i64 = 1 << 40;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeliveryDecision {
     Apply,
@@ -46,7 +49,7 @@ pub(super) fn is_next(position: i64, sequence: i64) -> bool {
 pub(super) fn continuity(position: i64, sequence: i64, join_mid_stream: bool) -> Continuity {
     if is_next(position, sequence) {
         Continuity::Next
-    } else if join_mid_stream && position == 0 {
+    } else if join_mid_stream && position == 0 && sequence <= MAX_JOINED_SEQUENCE {
         Continuity::Joined
     } else {
         Continuity::OutOfOrder
