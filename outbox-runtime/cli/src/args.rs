@@ -680,8 +680,8 @@ pub(super) struct ReplayArgs {
     /// Filter by event type; ordered consumers may see the omitted events as gaps
     #[arg(long, value_name = "TYPE")]
     pub(super) event_type: Option<String>,
-    /// Select events recorded at or after this time, such as 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME")]
+    /// Select events recorded, or for a redelivery published, at or after this time, such as 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME", required_if_eq("kind", "redelivery"))]
     pub(super) from: Option<DateTime<Utc>>,
     /// Select events recorded before this time
     #[arg(long, value_name = "TIME")]

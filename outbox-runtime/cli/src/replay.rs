@@ -186,7 +186,11 @@ fn build_selection(args: &ReplayArgs) -> Selection {
     if let Some(event_type) = &args.event_type {
         selection = selection.event_type(event_type);
     }
-    match (args.from, args.until) {
+    let mut recorded_from = args.from;
+    if let Some(from) = recorded_from.take_if(|_| args.kind == Some(ReplayKind::Redelivery)) {
+        selection = selection.published_since(from);
+    }
+    match (recorded_from, args.until) {
         (Some(from), until) => selection.recorded(from, until.unwrap_or_else(|| Utc::now() + TimeDelta::days(36_500))),
         (None, Some(until)) => selection.recorded_before(until),
         (None, None) => selection,

@@ -167,7 +167,8 @@ impl Executor {
     }
 
     async fn complete(&self, events: &[LeasedEvent], has_large_backlog: bool) -> Result<Vec<i16>, StoreError> {
-        let options = Retention::completion_options(self.config.retention, self.config.audit_publications);
+        let may_be_late = events.iter().any(LeasedEvent::may_be_late);
+        let options = Retention::completion_options(self.config.retention, self.config.audit_publications, may_be_late);
         let owned = completion::complete(&self.db, &self.relay_id, events, options, has_large_backlog).await?;
         reach(FaultPoint::AfterCompletion).await?;
         signal::published(events.iter().map(|event| event.event_id));

@@ -43,7 +43,7 @@ pub(super) async fn check_not_deleted(
 
 /// Returns the first selected number of every sequence, or `None` if it depends on a start time.
 pub(super) fn expected_start(spec: &ReplaySpec) -> Option<i64> {
-    spec.recorded_from.is_none().then_some(spec.first_sequence.unwrap_or(1))
+    spec.recorded_from.or(spec.published_from).is_none().then_some(spec.first_sequence.unwrap_or(1))
 }
 
 /// Returns whether a skipped sequence number is an error. A filter by event type skips numbers by design.

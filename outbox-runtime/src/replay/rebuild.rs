@@ -86,6 +86,7 @@ where
             (selection.first_sequence.is_some() || selection.last_sequence.is_some(), "sequences"),
             (selection.event_type.is_some(), "event_type"),
             (selection.recorded_from.is_some() || selection.recorded_until.is_some(), "recorded"),
+            (selection.published_from.is_some(), "published_since"),
         ];
         filters.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
     }

@@ -70,6 +70,16 @@ impl Selection {
         self
     }
 
+    /// Keeps the events that a relay has published at or after `from`, by the database clock, however long they were
+    /// scheduled, held or queued. Use this for a redelivery.
+    ///
+    /// Only late publications are recorded, so this also keeps the published events that were saved up to five minutes
+    /// before `from`. Debezium records no publications.
+    pub fn published_since(mut self, from: DateTime<Utc>) -> Self {
+        self.0.published_from = Some(from);
+        self
+    }
+
     /// Counts the selected events currently in the log. The count is exact, so it can be slow on a large log.
     ///
     /// # Errors

@@ -52,11 +52,17 @@ impl Retention {
     }
 
     /// Returns the options for completing acknowledged events, or `None` if deleting their pending rows is enough.
-    pub(crate) fn completion_options(retention: Option<Self>, record_all: bool) -> Option<CompletionOptions> {
+    pub(crate) fn completion_options(
+        retention: Option<Self>,
+        record_all: bool,
+        may_be_late: bool,
+    ) -> Option<CompletionOptions> {
         match retention {
-            None | Some(Self::Forever) => {
-                record_all.then_some(CompletionOptions { retention_ms: 0, record_all, delete_log: false })
-            }
+            None | Some(Self::Forever) => (record_all || may_be_late).then_some(CompletionOptions {
+                retention_ms: 0,
+                record_all,
+                delete_log: false,
+            }),
             Some(retention) => Some(CompletionOptions {
                 retention_ms: retention.retention_ms(),
                 record_all,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use chrono::Utc;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement};
 use uuid::Uuid;
 
@@ -14,6 +15,9 @@ use crate::db::{
     read_committed,
 };
 
+/// A publication is recorded if it follows the save by more than this, so that a redelivery can select the event.
+pub(crate) const LATE_AFTER_MS: i64 = 5 * 60 * 1000;
+
 /// An event ID and the lease under which the event was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LeasedEvent {
@@ -21,12 +25,21 @@ pub(crate) struct LeasedEvent {
     pub(crate) event_id: Uuid,
 }
 
+impl LeasedEvent {
+    /// Returns `false` if the ID shows that the event is recent, with a margin for clock skew. This spares most
+    /// completions a read of the log. The database decides whether the other events are late.
+    pub(crate) fn may_be_late(&self) -> bool {
+        let created = self.event_id.get_timestamp().and_then(|at| i64::try_from(at.to_unix().0).ok());
+        created.is_none_or(|seconds| Utc::now().timestamp().saturating_sub(seconds) > LATE_AFTER_MS / 2000)
+    }
+}
+
 /// Retention bookkeeping that commits together with the deletion of pending rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CompletionOptions {
     /// This relay's retention. The longest retention of all live relays applies.
     pub(crate) retention_ms: i64,
-    /// Records every publication, instead of only those of events older than half the retention.
+    /// Records every publication, instead of only those later than [`LATE_AFTER_MS`] or half the retention.
     pub(crate) record_all: bool,
     /// Deletes the log rows too, unless another live relay has a retention.
     pub(crate) delete_log: bool,
@@ -120,7 +133,8 @@ fn postgres_statement(
                INSERT INTO outbox_published (event_id, published_at, relay)
                SELECT c.event_id, clock_timestamp(), $1
                FROM completed c JOIN outbox_events e ON e.event_id = c.event_id CROSS JOIN longest
-               WHERE $6 OR (retention > interval '0' AND e.recorded_at < clock_timestamp() - retention / 2)
+               WHERE $6 OR ((retention > interval '0' OR NOT $7) AND e.recorded_at < clock_timestamp()
+                 - LEAST(NULLIF(retention, interval '0') / 2, interval '{LATE_AFTER_MS} milliseconds'))
                ON CONFLICT (event_id) DO UPDATE SET published_at = excluded.published_at, relay = excluded.relay
              ), log AS (
                DELETE FROM outbox_events e USING completed c, longest
@@ -159,7 +173,12 @@ async fn apply_retention(
         dialect.interval("$4"),
         dialect.upsert("event_id", &["published_at", "relay"])
     );
-    let values = [dialect.uuids(ids), relay.into(), options.record_all.into(), ((retention_ms + 1) / 2).into()];
+    let late_after = match retention_ms {
+        0 if options.delete_log => 0,
+        0 => LATE_AFTER_MS,
+        _ => LATE_AFTER_MS.min((retention_ms + 1) / 2),
+    };
+    let values = [dialect.uuids(ids), relay.into(), options.record_all.into(), late_after.into()];
     tx.execute_raw(dialect.statement(sql, values)).await?;
 
     if options.delete_log && retention_ms == 0 {

@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, FromQueryResult, QueryResult, Statement, Value};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
+    completion::LATE_AFTER_MS,
     names,
     payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::{SAME_SEQUENCE, envelope},
@@ -43,6 +44,8 @@ pub(crate) struct ReplaySpec {
     pub(crate) event_type: Option<String>,
     pub(crate) recorded_from: Option<DateTime<Utc>>,
     pub(crate) recorded_until: Option<DateTime<Utc>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) published_from: Option<DateTime<Utc>>,
     /// The name of the target, or `None` for a publisher.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) target: Option<String>,
@@ -69,8 +72,21 @@ impl ReplaySpec {
             params.and("e.event_type =", self.event_type.as_deref()),
             params.and("e.recorded_at >=", self.recorded_from.map(|at| dialect.timestamp(at))),
             params.and("e.recorded_at <", self.recorded_until.map(|at| dialect.timestamp(at))),
+            self.publication_filter(params, dialect),
         ]
         .concat()
+    }
+
+    /// Returns `AND` conditions on the publication of the event `e`, which is either recorded or close to its save.
+    fn publication_filter(&self, params: &mut Params, dialect: Dialect) -> String {
+        let Some(from) = self.published_from else { return String::new() };
+        let earliest_save = from.checked_sub_signed(TimeDelta::milliseconds(LATE_AFTER_MS)).unwrap_or(from);
+        let (saved, published) = (params.bind(dialect.timestamp(earliest_save)), params.bind(dialect.timestamp(from)));
+        format!(
+            " AND (e.recorded_at >= {saved}
+                OR (SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id) >= {published})
+              AND (SELECT 1 FROM outbox_pending w WHERE w.event_id = e.event_id) IS NULL"
+        )
     }
 }
 

@@ -255,6 +255,7 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
         insert("outbox_holds", &format!("{sequence}, event_id, aggregate_sequence, lane, state")),
         "UPDATE outbox_holds SET retry_at = NULL".into(),
         "DELETE FROM outbox_holds".into(),
+        insert("outbox_published", "event_id, relay"),
         insert("outbox_relays", "relay_id, heartbeat_until"),
         "UPDATE outbox_relays SET heartbeat_until = heartbeat_until".into(),
         "DELETE FROM outbox_relays".into(),
