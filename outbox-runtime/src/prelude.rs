@@ -14,5 +14,5 @@ pub use crate::{
     aggregate::{Append, Schedule, TxPolicy, save_all},
     consumer::{ConsumerBuilder, effects::Effects},
     transact,
-    transport::{DatabaseBus, LocalBus, PublishError, Publisher, Source, Transport},
+    transport::{DatabaseBus, PublishError, Publisher, Source, Transport},
 };

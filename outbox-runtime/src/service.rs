@@ -63,7 +63,7 @@ pub enum ServiceError {
 /// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
 ///
 /// async fn run(db: sea_orm::DatabaseConnection, shutdown: CancellationToken) -> Result<(), BoxError> {
-///     let service = Service::builder(db, LocalBus::default())
+///     let service = Service::builder(db.clone(), DatabaseBus::new(db))
 ///         .consumer("billing", |consumer| consumer.on(bill))
 ///         .start()
 ///         .await?;

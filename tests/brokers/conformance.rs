@@ -7,8 +7,11 @@ use std::sync::{
 
 use outbox_runtime::{
     BoxError, Envelope,
-    testing::conformance::{Broker, Case, check},
-    transport::{LocalBus, LocalSource, PublishError, Publisher},
+    testing::{
+        LocalBus, LocalSource,
+        conformance::{Broker, Case, check},
+    },
+    transport::{PublishError, Publisher},
 };
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};

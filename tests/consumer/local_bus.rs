@@ -7,7 +7,8 @@ use std::sync::{
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
-    transport::{LocalBus, LocalBusError, PublishError, Publisher, Source, Transport},
+    testing::{LocalBus, LocalBusError},
+    transport::{PublishError, Publisher, Source, Transport},
 };
 
 use super::fixture::*;

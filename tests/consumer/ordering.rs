@@ -263,7 +263,7 @@ each_database! {
         };
 
         make_ledger(&db.conn).await;
-        let (bus, elsewhere) = (outbox_runtime::transport::LocalBus::new(["billing"]).unwrap(), crate::support::publisher::Recorder::new());
+        let (bus, elsewhere) = (outbox_runtime::testing::LocalBus::new(["billing"]).unwrap(), crate::support::publisher::Recorder::new());
         let router = Router::new(bus.clone()).split_unordered(|event| event.context.aggregate_sequence == 1, elsewhere);
         let ordered = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(std::time::Duration::ZERO).on(add::<1>);
         let (mut status, run) = (ordered.status(), tokio::spawn(ordered.run(bus.source("billing").unwrap())));

@@ -250,7 +250,7 @@ fn audit(
         .run(source)
 }
 #[allow(dead_code)]
-fn spawned(db: sea_orm::DatabaseConnection, source: outbox_runtime::transport::LocalSource) {
+fn spawned(db: sea_orm::DatabaseConnection, source: outbox_runtime::testing::LocalSource) {
     tokio::spawn(audit(db, source));
 }
 

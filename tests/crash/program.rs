@@ -11,11 +11,12 @@ use outbox_runtime::{
     replay::{Replay, Selection},
     retention::{CleanupConfig, Retention},
     testing::{
+        LocalBus,
         conformance::Broker as _,
         fault::{Fault, FaultGuard, arm},
     },
     transact,
-    transport::{BoxPublisher, LocalBus, PublishError, Publisher, Source},
+    transport::{BoxPublisher, PublishError, Publisher, Source},
 };
 use rand::Rng as _;
 use sea_orm::{

@@ -1,6 +1,6 @@
 //! A handler that saves an aggregate commits the new event atomically with its other writes.
 
-use outbox_runtime::{Consumer, Delivery, Tx, transport::LocalBus};
+use outbox_runtime::{Consumer, Delivery, Tx, testing::LocalBus};
 
 use crate::{
     fixtures,

@@ -5,8 +5,9 @@ use std::time::Duration;
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Relay, Tx,
     aggregate::{NotCancelSafe, TxPolicy},
+    testing::LocalBus,
     transact,
-    transport::{LocalBus, Publisher as _},
+    transport::Publisher as _,
 };
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbErr, TransactionTrait as _};
 use serde_json::json;

@@ -5,7 +5,7 @@ use outbox_runtime::{
     aggregate::SaveError,
     correlated,
     event::{HeaderError, Headers},
-    transport::LocalBus,
+    testing::LocalBus,
     with_headers,
 };
 

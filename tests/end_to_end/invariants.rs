@@ -15,8 +15,9 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, Relay, RetryPolicy, Tx, TxError,
     aggregate::TxPolicy,
     consumer::{ConsumerStatus, OrderPolicy},
+    testing::LocalBus,
     transact,
-    transport::{LocalBus, PublishError, Publisher},
+    transport::{PublishError, Publisher},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement, Value};

@@ -6,8 +6,8 @@ use outbox_runtime::{
     Consumer, Delivery, Relay, Tx,
     aggregate::TxPolicy,
     notify::{Notifications, Notifier},
+    testing::LocalBus,
     transact,
-    transport::LocalBus,
 };
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 

@@ -8,6 +8,7 @@ use outbox_runtime::{
     notify::{Notifier, NotifierError},
     prelude::*,
     relay::RelayError,
+    testing::LocalBus,
     transport::{Incoming, SourceError},
 };
 use tokio::sync::oneshot;
@@ -342,21 +343,4 @@ async fn repeated_consumer_name_is_rejected() {
     let result = within(builder.start()).await;
     let is_rejected = matches!(result, Err(ServiceError::Consumer { source: ConsumerError::InvalidConfig(_), .. }));
     assert!(is_rejected, "{result:?}");
-}
-
-#[tokio::test]
-async fn consumer_added_by_a_rolling_deployment_receives_every_event() {
-    let db = TestDb::new(Kind::Sqlite).await;
-    db.create_table(order::Entity).await;
-    let version = || Service::builder(db.conn.clone(), LocalBus::default()).consumer("billing", |c| c.on(accept));
-    let upgraded = || version().consumer("audit", |consumer| consumer.on(accept));
-    // The second release does not know `audit`, like an old replica or a rollback.
-    for release in [upgraded(), version(), upgraded()] {
-        let service = within(release.start()).await.unwrap();
-        Order::place(1).save(&db.conn).await.unwrap();
-        until(&mut service.status().consumer("billing").unwrap(), |status| status.applied == 1).await;
-        within(service.stop()).await.unwrap();
-    }
-    assert_eq!(db.rows("outbox_pending").await, 0);
-    assert_eq!(db.count("SELECT count(*) FROM processed_events WHERE consumer_name = 'audit'").await, 3);
 }

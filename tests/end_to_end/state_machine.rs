@@ -19,8 +19,9 @@ use outbox_runtime::{
     aggregate::TxPolicy,
     event::SKIPPED_EVENT,
     replay::{Gaps, Replay, Selection},
+    testing::LocalBus,
     transact,
-    transport::{LocalBus, PublishError, Publisher},
+    transport::{PublishError, Publisher},
 };
 use proptest::test_runner::Config;
 use proptest_state_machine::{StateMachineTest, prop_state_machine};

@@ -14,7 +14,7 @@ use outbox_runtime::{
     aggregate::{NotCancelSafe, SaveError},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
-    testing::MockOutbox,
+    testing::{LocalBus, MockOutbox},
 };
 use rand::Rng as _;
 use sea_orm::{DbBackend, DbErr, MockDatabase, MockExecResult};

@@ -10,7 +10,8 @@ use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Relay, RetryPolicy, Tx, correlated,
     event::{CAUSATION_HEADER, CORRELATION_HEADER},
-    transport::{LocalBus, PublishError, Publisher},
+    testing::LocalBus,
+    transport::{PublishError, Publisher},
 };
 use tracing::{Instrument as _, info_span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;

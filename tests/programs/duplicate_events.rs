@@ -4,7 +4,7 @@
 // Needs any program other than `integration`, and shares this one to save a link step.
 mod unlinked_upcaster;
 
-use outbox_runtime::{MigrateError, Relay, relay::RelayError, transport::LocalBus};
+use outbox_runtime::{MigrateError, Relay, relay::RelayError, testing::LocalBus};
 
 macro_rules! emitter {
     ($module:ident, $name:tt) => {

@@ -3,7 +3,7 @@
 
 use std::env;
 
-use outbox_runtime::{BoxError, prelude::*};
+use outbox_runtime::{BoxError, prelude::*, testing::LocalBus};
 use sea_orm::{ConnectionTrait as _, Database};
 
 use super::{ParcelEvent, describe, new_parcel};

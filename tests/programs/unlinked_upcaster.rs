@@ -1,6 +1,6 @@
 //! This program depends on `meter-upcasters` but does not reference it.
 
-use outbox_runtime::{consumer::ConsumerError, event::UpcasterError, prelude::*};
+use outbox_runtime::{consumer::ConsumerError, event::UpcasterError, prelude::*, testing::LocalBus};
 
 #[tokio::test]
 async fn startup_error_explains_how_to_link_the_crate() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, Delivery, Tx, aggregate::TxPolicy, transact, transport::LocalBus};
+use outbox_runtime::{Consumer, Delivery, Tx, aggregate::TxPolicy, testing::LocalBus, transact};
 use sea_orm::ConnectionTrait as _;
 
 use super::{fast_relay, long_lease_relay, pending};

@@ -4,7 +4,8 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx, metrics,
     retention::{CleanupConfig, Retention},
-    transport::{LocalBus, PublishError},
+    testing::LocalBus,
+    transport::PublishError,
 };
 
 use super::{fast_relay, long_lease_relay, save_orders};

@@ -6,7 +6,8 @@ use outbox_runtime::{
     BoxError, Consumer, Delivery, Envelope, Relay, Tx,
     relay::{RelayBuilder, RelayError, RelayStatus},
     retention::{ArchiveSink, ArchivedEvent, CleanupConfig, Retention},
-    transport::{LocalBus, PublishError, Publisher},
+    testing::LocalBus,
+    transport::{PublishError, Publisher},
 };
 use tokio::sync::watch;
 

@@ -21,8 +21,7 @@ use outbox_runtime::{
     prelude::*,
     replay::{Replay, ReplayError, Selection},
     saga::{HistoryChange, Repair, Saga, StartPoint},
-    testing::{advance_clock, deliver_pending},
-    transport::LocalBus,
+    testing::{LocalBus, advance_clock, deliver_pending},
 };
 
 use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for};

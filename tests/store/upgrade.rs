@@ -8,7 +8,7 @@ use outbox_runtime::{
     Consumer, Delivery, RetryPolicy, Tx,
     admin::repair::{self, Change, Target},
     relay::lane_of,
-    transport::LocalBus,
+    testing::LocalBus,
 };
 
 use crate::{

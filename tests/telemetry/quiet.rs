@@ -9,6 +9,7 @@ use outbox_runtime::{
     notify::{Notifications, Notifier},
     prelude::*,
     retention::{CleanupConfig, Retention},
+    testing::LocalBus,
 };
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbBackend, Schema};
 

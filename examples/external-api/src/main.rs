@@ -89,7 +89,8 @@ async fn main() -> Result<(), BoxError> {
             })
             .on(store_receipt)
     };
-    let service = Service::builder(db.clone(), LocalBus::default()).consumer("billing", billing).start().await?;
+    let bus = DatabaseBus::new(db.clone());
+    let service = Service::builder(db.clone(), bus).consumer("billing", billing).start().await?;
     let mut billing_status = service.status().consumer("billing").ok_or("unknown consumer")?;
 
     for cents in [4_200, 990, 15_000] {

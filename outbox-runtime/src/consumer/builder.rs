@@ -66,12 +66,12 @@ use crate::{
 ///     Ok(())
 /// }
 ///
-/// async fn start(db: sea_orm::DatabaseConnection, bus: LocalBus) -> Result<(), Box<dyn std::error::Error>> {
+/// async fn start(db: sea_orm::DatabaseConnection, bus: DatabaseBus) -> Result<(), Box<dyn std::error::Error>> {
 ///     let consumer = Consumer::builder(db, "billing")
 ///         .retries(RetryPolicy::default().max_attempts(5))
 ///         .handler_timeout(Duration::from_secs(10))
 ///         .on(bill)
-///         .start(bus.source("billing")?)
+///         .start(bus.source())
 ///         .await?;
 ///     consumer.status().wait_for(|status| status.applied >= 10).await?;
 ///     consumer.stop().await?;

@@ -44,10 +44,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// their leases expire, and events in flight are published again.
 ///
 /// ```
-/// use outbox_runtime::{Relay, transport::LocalBus};
+/// use outbox_runtime::{Relay, transport::DatabaseBus};
 ///
 /// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::BoxError> {
-/// let relay = Relay::builder(db, LocalBus::new(["billing"])?).start().await?;
+/// let relay = Relay::builder(db.clone(), DatabaseBus::new(db)).start().await?;
 /// relay.status().wait_for(|status| status.caught_up).await?;
 /// relay.stop().await?;
 /// # Ok(()) }
@@ -376,9 +376,9 @@ impl<P: Publisher> RelayBuilder<P> {
     /// ```
     /// use std::time::Duration;
     /// use outbox_runtime::{Relay, retention::Retention};
-    /// # use outbox_runtime::{relay::RelayError, retention::ArchiveSink, transport::LocalBus};
+    /// # use outbox_runtime::{relay::RelayError, retention::ArchiveSink, transport::DatabaseBus};
     ///
-    /// # async fn run(db: sea_orm::DatabaseConnection, bus: LocalBus, sink: impl ArchiveSink)
+    /// # async fn run(db: sea_orm::DatabaseConnection, bus: DatabaseBus, sink: impl ArchiveSink)
     /// # -> Result<(), RelayError> {
     /// let week = Duration::from_secs(7 * 24 * 3_600);
     /// let relay = Relay::builder(db, bus).retention(Retention::For(week)).archive(sink).start().await?;

@@ -15,9 +15,9 @@ const FOREVER_MS: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
 ///
 /// ```
 /// use std::time::Duration;
-/// use outbox_runtime::{Relay, retention::Retention, transport::LocalBus};
+/// use outbox_runtime::{Relay, retention::Retention, transport::DatabaseBus};
 ///
-/// # async fn run(db: sea_orm::DatabaseConnection, bus: LocalBus) -> Result<(), outbox_runtime::relay::RelayError> {
+/// # async fn run(db: sea_orm::DatabaseConnection, bus: DatabaseBus) -> Result<(), outbox_runtime::relay::RelayError> {
 /// let month = Duration::from_secs(30 * 24 * 3_600);
 /// let relay = Relay::builder(db, bus).retention(Retention::For(month)).start().await?;
 /// # drop(relay);

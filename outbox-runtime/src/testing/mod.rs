@@ -7,6 +7,7 @@
 //! | A handler, by calling it | [`DeliveryBuilder`] |
 //! | The effect of a request on consumers | [`deliver_pending`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
+//! | Relays and consumers that are connected in memory | [`LocalBus`] |
 //! | Retries, scheduled events and retention | [`advance_clock`] |
 //! | The transitions of a saga | [`SagaTest`] |
 //! | Crash recovery | [`crash_test`], or [`fault`] for individual faults |
@@ -17,6 +18,7 @@ pub mod conformance;
 mod crash;
 mod delivery;
 mod emitted;
+mod local;
 mod mock;
 mod pending;
 mod recording;
@@ -26,6 +28,7 @@ pub use clock::advance_clock;
 pub use crash::{CrashError, crash_test};
 pub use delivery::DeliveryBuilder;
 pub use emitted::Emitted;
+pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use mock::MockOutbox;
 pub use pending::{DeliverError, deliver_pending};
 pub use recording::RecordingPublisher;

@@ -6,7 +6,6 @@
 mod decode;
 mod error;
 mod factory;
-mod local;
 mod publisher;
 mod router;
 mod routes;
@@ -16,7 +15,6 @@ mod timeout;
 pub use decode::decode_message;
 pub use error::{PublishError, SourceError};
 pub use factory::Transport;
-pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use publisher::{BoxPublisher, Publisher};
 pub use router::Router;
 pub use routes::Routes;

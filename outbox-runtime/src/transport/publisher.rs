@@ -41,7 +41,7 @@ use crate::event::Envelope;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a publisher",
     label = "a relay needs a `Publisher`",
-    note = "use an adapter such as `LocalBus`, or implement `Publisher` for `{Self}`"
+    note = "use an adapter such as `DatabaseBus`, or implement `Publisher` for `{Self}`"
 )]
 #[doc(alias("producer", "sink", "transport"))]
 pub trait Publisher: Send + Sync + 'static {
@@ -116,15 +116,11 @@ pub trait Publisher: Send + Sync + 'static {
 /// A type-erased publisher, created by [`Publisher::boxed`]. Clones share the underlying publisher.
 ///
 /// ```
-/// use outbox_runtime::transport::{BoxPublisher, LocalBus, Publisher as _};
+/// use outbox_runtime::transport::{BoxPublisher, Publisher};
 ///
-/// fn broker(name: &str) -> Result<BoxPublisher, Box<dyn std::error::Error>> {
-///     match name {
-///         "local" => Ok(LocalBus::new(["billing"])?.boxed()),
-///         other => Err(format!("unknown broker `{other}`").into()),
-///     }
+/// fn select(is_staging: bool, staging: impl Publisher, production: impl Publisher) -> BoxPublisher {
+///     if is_staging { staging.boxed() } else { production.boxed() }
 /// }
-/// assert!(broker("local").is_ok());
 /// ```
 #[derive(Clone)]
 pub struct BoxPublisher(Arc<dyn DynPublisher>);

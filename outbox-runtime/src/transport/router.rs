@@ -19,13 +19,11 @@ type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 /// Each event takes exactly one route. Use the broker for fan-out.
 ///
 /// ```
-/// use outbox_runtime::transport::{LocalBus, LocalBusError, Router};
+/// use outbox_runtime::transport::{Publisher, Router};
 ///
-/// let orders = LocalBus::new(["billing"])?;
-/// let customers = LocalBus::new(["crm"])?;
-/// let router = Router::new(orders).when(|key| key.name == "customer", customers);
-/// # let _ = router;
-/// # Ok::<(), LocalBusError>(())
+/// fn route(orders: impl Publisher, customers: impl Publisher) -> Router {
+///     Router::new(orders).when(|key| key.name == "customer", customers)
+/// }
 /// ```
 #[derive(Clone)]
 pub struct Router {

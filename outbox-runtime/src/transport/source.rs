@@ -43,7 +43,7 @@ pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event source",
     label = "a consumer needs a `Source`",
-    note = "use an adapter such as `LocalBus::source`, or implement `Source` for `{Self}`"
+    note = "use an adapter such as `DatabaseBus::source`, or implement `Source` for `{Self}`"
 )]
 #[doc(alias("subscription", "receiver", "transport"))]
 pub trait Source: Send {

@@ -7,7 +7,7 @@
 //! use outbox_runtime::{
 //!     BoxError,
 //!     testing::conformance::{Broker, Case, check},
-//!     transport::{LocalBus, LocalSource},
+//!     testing::{LocalBus, LocalSource},
 //! };
 //!
 //! struct InProcess(LocalBus);

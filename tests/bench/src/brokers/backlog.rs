@@ -6,7 +6,8 @@ use anyhow::{Result, bail};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use outbox_runtime::{
     Consumer, Envelope,
-    transport::{LocalBus, Publisher, Source},
+    testing::LocalBus,
+    transport::{Publisher, Source},
 };
 use sea_orm::DatabaseConnection;
 

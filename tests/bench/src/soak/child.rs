@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use outbox_runtime::{Consumer, Relay, aggregate::TxPolicy, prelude::*, retention::Retention, transport::LocalBus};
+use outbox_runtime::{Consumer, Relay, aggregate::TxPolicy, prelude::*, retention::Retention, testing::LocalBus};
 use rand::Rng as _;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, Statement};
 use tokio::time::MissedTickBehavior;

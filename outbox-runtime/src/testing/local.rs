@@ -1,4 +1,4 @@
-//! An in-process broker that connects a relay to consumers in the same program.
+//! An in-memory transport that connects a relay to consumers in the same test.
 
 use std::{
     fmt,
@@ -11,13 +11,10 @@ use std::{
 use futures_util::future::try_join_all;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{
-    error::{PublishError, SourceError},
-    factory::Transport,
-    publisher::Publisher,
-    source::{Incoming, Source},
+use crate::{
+    event::{BoxError, Envelope},
+    transport::{Incoming, PublishError, Publisher, Source, SourceError, Transport},
 };
-use crate::event::{BoxError, Envelope};
 
 /// Number of messages buffered per consumer.
 const CHANNEL_CAPACITY: usize = 64;
@@ -40,7 +37,10 @@ pub enum LocalBusError {
     AlreadyRunning(String),
 }
 
-/// An in-process broker with a fixed set of consumers. Clones share the same bus.
+/// An in-memory transport for tests, with a fixed set of consumers. Clones share the same bus.
+///
+/// In production, use [`DatabaseBus`](crate::transport::DatabaseBus). The list of consumers exists only in memory, so
+/// a consumer never receives the events that a process without it has published.
 ///
 /// As the [`Transport`] of a service, `LocalBus::default()` delivers to that service's consumers. If any consumer is
 /// started separately, declare all of them with [`new`](Self::new), so that no event is published before it runs.
@@ -52,7 +52,7 @@ pub enum LocalBusError {
 /// Dropping the last clone closes the sources, which stops their consumers.
 ///
 /// ```
-/// use outbox_runtime::transport::{LocalBus, LocalBusError};
+/// use outbox_runtime::testing::{LocalBus, LocalBusError};
 ///
 /// let bus = LocalBus::new(["billing", "loyalty"])?;
 /// let billing = bus.source("billing")?; // pass this to `ConsumerBuilder::start`
@@ -62,7 +62,7 @@ pub enum LocalBusError {
 /// # Ok::<(), LocalBusError>(())
 /// ```
 #[derive(Clone)]
-#[doc(alias("event bus", "in-memory transport"))]
+#[doc(alias = "in-memory transport")]
 pub struct LocalBus {
     shared: Arc<Shared>,
 }
