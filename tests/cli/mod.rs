@@ -5,3 +5,4 @@ pub mod help;
 pub mod invalid_input;
 pub mod mistakes;
 pub mod outbox;
+pub mod subscriptions;

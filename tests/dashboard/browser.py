@@ -92,6 +92,7 @@ def run(url):
     for link, name, text in [
         ("Quarantine", "empty-state", "Nothing is quarantined"),
         ("Sagas", "sagas", "No matching sagas"),
+        ("Subscriptions", "subscriptions", "refunds"),
         ("Catalogue", "catalogue", "refund.requested"),
         ("Audit log", "audit", "The sign was wrong"),
         ("Events", "events", "refund.requested"),

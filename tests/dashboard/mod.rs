@@ -2,6 +2,7 @@
 
 mod repairs;
 mod security;
+mod subscriptions;
 
 use axum::{Router, http::request::Parts};
 use outbox_dashboard::{Access, Dashboard};
@@ -21,7 +22,7 @@ use crate::{
     support::{ConsumerBuilderExt as _, TestDb},
 };
 
-const PAGES: [&str; 6] = ["overview", "events", "quarantine", "sagas", "catalogue", "audit"];
+const PAGES: [&str; 7] = ["overview", "events", "quarantine", "sagas", "subscriptions", "catalogue", "audit"];
 const SECRET: &str = "4111-secret";
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

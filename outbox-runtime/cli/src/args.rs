@@ -77,12 +77,12 @@ impl Cli {
     ///
     /// ```
     /// use outbox_cli::{Cli, clap::Parser as _};
-    /// use outbox_runtime::transport::LocalBus;
+    /// use outbox_runtime::transport::Publisher;
     ///
-    /// let cli = Cli::parse_from(["outbox", "replay", "--to", "bus", "--dry-run"]);
-    /// let cli = cli.publisher("bus", LocalBus::new(["billing"])?);
-    /// # let _ = cli;
-    /// # Ok::<(), outbox_runtime::transport::LocalBusError>(())
+    /// // Enables `outbox replay --to crm`.
+    /// fn cli(crm: impl Publisher) -> Cli {
+    ///     Cli::parse().publisher("crm", crm)
+    /// }
     /// ```
     pub fn publisher(mut self, name: impl Into<String>, publisher: impl Publisher) -> Self {
         self.publishers.push((name.into(), publisher.boxed()));
@@ -148,7 +148,7 @@ pub(super) enum DatabaseCommand {
     /// Publish events with Debezium instead of a relay
     #[command(subcommand)]
     Debezium(DebeziumCommand),
-    /// Show the backlog, relays and parked events
+    /// Show the backlog, relays, subscriptions and parked events
     Status,
     /// Refresh the status periodically and show how fast the backlog changes
     Top {
@@ -168,6 +168,9 @@ pub(super) enum DatabaseCommand {
     /// Inspect and repair sagas
     #[command(subcommand)]
     Saga(SagaCommand),
+    /// Inspect and remove subscriptions to the database transport
+    #[command(subcommand)]
+    Subscriptions(SubscriptionsCommand),
     /// Publish logged events again, to all subscribers
     Replay(Box<ReplayArgs>),
     /// Delete old published events from the log
@@ -228,7 +231,7 @@ pub(super) struct DashboardArgs {
     /// Port on 127.0.0.1; 0 selects a free one
     #[arg(long, default_value_t = 9465)]
     pub(super) port: u16,
-    /// Allow retrying, skipping and replacing events, and repairing sagas
+    /// Allow retrying, skipping and replacing events, repairing sagas and removing subscriptions
     #[arg(long, requires = "actor")]
     pub(super) allow_repairs: bool,
     /// Allow viewing full payloads and error messages, which replacing a payload requires
@@ -549,9 +552,22 @@ pub(super) struct InstanceArgs {
     pub(super) key: String,
 }
 
+#[derive(Debug, Subcommand)]
+pub(super) enum SubscriptionsCommand {
+    /// List subscriptions with their backlog
+    List,
+    /// Remove the subscription of a stopped consumer and discard its backlog
+    Remove {
+        /// Name of the consumer
+        consumer: String,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+}
+
 #[derive(derive_more::Debug, Args)]
 pub(super) struct BrokerArgs {
-    /// Broker URL, or the name of a publisher registered by this program
+    /// Broker URL, `database` for the database transport, or the name of a publisher registered by this program
     #[arg(long, value_name = "URL", env = "OUTBOX_BROKER_URL", hide_env_values = true)]
     #[debug(skip)]
     pub(super) to: String,

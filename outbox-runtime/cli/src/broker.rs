@@ -1,15 +1,17 @@
 //! Creates the publisher of `outbox relay` and `outbox replay`.
 
 use outbox_brokers::TlsConfig;
-#[cfg(any(feature = "http", feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "redis"))]
-use outbox_runtime::transport::Publisher as _;
 use outbox_runtime::{
     BoxError,
     event::{CloudEvents, OrderingKey},
-    transport::BoxPublisher,
+    transport::{BoxPublisher, DatabaseBus, Publisher as _},
 };
+use sea_orm::DatabaseConnection;
 
 use super::args::BrokerArgs;
+
+/// The value of `--to` that selects the database transport.
+const DATABASE: &str = "database";
 
 /// How to connect to NATS. The other clients always connect in the background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,12 +22,13 @@ pub(super) enum Connect {
     InBackground,
 }
 
-/// Returns the registered publisher named by `--to`, or else creates one from that URL.
+/// Returns the registered publisher or the database transport named by `--to`, or else creates one from that URL.
 #[cfg_attr(
     not(feature = "nats"),
     allow(clippy::unused_async, unused_variables, reason = "only NATS connects here and uses every setting")
 )]
 pub(super) async fn publisher(
+    db: &DatabaseConnection,
     args: &BrokerArgs,
     registered: &[(String, BoxPublisher)],
     connect: Connect,
@@ -43,11 +46,12 @@ pub(super) async fn publisher(
     if args.destination.is_some() && is_webhook {
         return Err("--destination does not apply to a webhook; put the path in the URL".into());
     }
-    if let Some((_, publisher)) = registered.iter().find(|(name, _)| name == to) {
+    let named = registered.iter().find(|(name, _)| name == to).map(|(_, publisher)| publisher.clone());
+    if let Some(publisher) = named.or_else(|| (to == DATABASE).then(|| DatabaseBus::new(db.clone()).boxed())) {
         if args.destination.is_some() || args.source.is_some() || args.structured {
-            return Err("--destination, --source and --structured do not apply to a registered publisher".into());
+            return Err(format!("--destination, --source and --structured do not apply to `{to}`").into());
         }
-        return Ok(publisher.clone());
+        return Ok(publisher);
     }
     let name = args.destination.as_deref().unwrap_or("outbox").to_owned();
     let destination = move |_: OrderingKey<'_>| name.clone();
@@ -110,16 +114,12 @@ pub(super) async fn publisher(
 }
 
 fn unknown_broker(to: &str, registered: &[(String, BoxPublisher)]) -> BoxError {
-    let names: Vec<_> = registered.iter().map(|(name, _)| name.as_str()).chain(SCHEMES.iter().copied()).collect();
-    let names = if names.is_empty() {
-        "none (rebuild with the Cargo feature for your broker)".into()
-    } else {
-        names.join(", ")
-    };
+    let names = registered.iter().map(|(name, _)| name.as_str()).chain([DATABASE]).chain(SCHEMES.iter().copied());
+    let names = names.collect::<Vec<_>>().join(", ");
     // Show only the scheme, name or host. The path and query of a webhook can contain secrets too.
     let name = to.split_once("://").map_or(to, |(scheme, _)| scheme);
     let name = name.rsplit('@').next().and_then(|host| host.split(['/', '?']).next()).unwrap_or_default();
-    format!("unknown broker `{name}`; available: {names}").into()
+    format!("unknown broker `{name}`; available: {names}; other brokers require their Cargo feature").into()
 }
 
 fn cloud_events(args: &BrokerArgs) -> CloudEvents {

@@ -51,6 +51,7 @@ mod saga;
 #[cfg(feature = "schema-lock")]
 mod schema;
 mod status;
+mod subscriptions;
 mod top;
 
 pub use args::Cli;

@@ -46,7 +46,7 @@ async fn start(
     args: &RelayArgs,
     publishers: &[(String, BoxPublisher)],
 ) -> Result<Service, CliError> {
-    let publisher = broker::publisher(&args.broker, publishers, Connect::InBackground).await;
+    let publisher = broker::publisher(db, &args.broker, publishers, Connect::InBackground).await;
     let publisher = publisher.map_err(|error| CliError::Usage(error_chain(&*error)))?;
     let mut relay = Relay::builder(db.clone(), publisher)
         .poll(MIN_POLL_INTERVAL.min(*args.poll_interval), *args.poll_interval)

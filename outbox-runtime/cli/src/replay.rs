@@ -33,7 +33,7 @@ pub(super) async fn run(
     err: &mut (dyn Write + Send),
 ) -> Result<Output, CliError> {
     names::check_aggregate_type(db, Target::Outbox, args.aggregate_type.as_deref()).await?;
-    let publisher = broker::publisher(&args.broker, publishers, Connect::Immediately).await?;
+    let publisher = broker::publisher(db, &args.broker, publishers, Connect::Immediately).await?;
     let selection = build_selection(args);
     let total = if args.resume.is_none() { selection.count(db).await? } else { 0 };
     // An event type that matches nothing even without the other filters is probably misspelled.

@@ -19,7 +19,7 @@ use super::{
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
     events, migrate, names,
     output::{Output, sanitize},
-    producer, quarantine, relay, replay, saga, status, top,
+    producer, quarantine, relay, replay, saga, status, subscriptions, top,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -152,6 +152,7 @@ async fn execute_on(
         DatabaseCommand::Events(command) => events::run(db, command).await?,
         DatabaseCommand::Quarantine(command) => quarantine::run(db, command).await?,
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
+        DatabaseCommand::Subscriptions(command) => Box::pin(subscriptions::run(db, command)).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
         DatabaseCommand::Cleanup(args) => cleanup::run(db, args).await?,
         #[cfg(feature = "dashboard")]
@@ -166,13 +167,21 @@ async fn execute_on(
 /// Returns the schemas whose version must match before `command` can run.
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
     use DatabaseCommand::{
-        Cleanup, Debezium, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Saga, Status, Top,
+        Cleanup, Debezium, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Saga, Status, Subscriptions,
+        Top,
     };
 
     Ok(match command {
         Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
         Saga(_) => vec![Schema::Inbox],
-        Quarantine(_) | Events(_) | Relay(_) | Debezium(_) | Replay(_) | Cleanup { .. } | ProducerId { .. } => {
+        Quarantine(_)
+        | Events(_)
+        | Relay(_)
+        | Debezium(_)
+        | Replay(_)
+        | Subscriptions(_)
+        | Cleanup { .. }
+        | ProducerId { .. } => {
             vec![Schema::Outbox]
         }
         Status | Top { .. } => admin::installed_schemas(db).await?,

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::{
     error::CliError,
-    output::{Output, format_age, plural, table},
+    output::{Output, format_age, plural, table, with_fields},
+    subscriptions,
 };
 
 /// The number of lanes listed with their backlog, largest first.
@@ -17,7 +18,13 @@ const MAX_LISTED_UNCLAIMED: usize = 20;
 
 pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
     let status = admin::status(db).await?;
-    Ok(Output::new(to_text(&status), to_json(&status)))
+    // Counting a backlog reads all of it, so `top` omits the subscriptions.
+    let list = if status.producer_id.is_some() { admin::subscriptions(db).await? } else { Vec::new() };
+    let mut text = to_text(&status);
+    if !list.is_empty() {
+        let _ = write!(text, "\n\n{}", subscriptions::to_text(&list));
+    }
+    Ok(Output::new(text, with_fields(to_json(&status), [("subscriptions", subscriptions::to_json(&list))])))
 }
 
 pub(super) fn to_text(status: &Status) -> String {

@@ -50,6 +50,7 @@ fn subject(subject: &AuditSubject) -> Markup {
             html! { a href=(event_url(*event_id)) { (short_id(*event_id)) } (side(consumer)) }
         }
         AuditSubject::Quarantined { consumer, .. } => html! { "Quarantined events" (side(consumer)) },
+        AuditSubject::Subscription { consumer, .. } => html! { "Subscription of consumer " (consumer) },
         AuditSubject::Saga { name, key, .. } => {
             html! { "Saga " a href=(url("saga", &[("name", name), ("key", key)])) { (name) " " (key) } }
         }

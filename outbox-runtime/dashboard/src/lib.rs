@@ -41,6 +41,7 @@ mod payload;
 mod quarantine;
 mod sagas;
 mod server;
+mod subscriptions;
 
 pub use access::Access;
 pub use server::{Dashboard, LocalServer};

@@ -115,6 +115,7 @@ fn issue(context: &Context, finding: &Finding) -> Markup {
         "quarantine" | "consumers" => Some(("quarantine", "Open the quarantine")),
         "broker" => Some(("events?state=unpublished", "Show unpublished events")),
         "sagas" => Some(("sagas?phase=stuck", "Show stuck sagas")),
+        "subscriptions" => Some(("subscriptions", "Show the subscriptions")),
         "relays" => Some(("#relays", "Show the relays")),
         "slots" => Some(("#slots", "Show the slots")),
         _ => None,

@@ -15,11 +15,12 @@ use sea_orm::DatabaseConnection;
 
 use super::access::Access;
 
-const SECTIONS: [(&str, &str); 6] = [
+const SECTIONS: [(&str, &str); 7] = [
     ("overview", "Overview"),
     ("events", "Events"),
     ("quarantine", "Quarantine"),
     ("sagas", "Sagas"),
+    ("subscriptions", "Subscriptions"),
     ("catalogue", "Catalogue"),
     ("audit", "Audit log"),
 ];
@@ -147,6 +148,8 @@ impl From<AdminError> for PageError {
             AdminError::Changed(_)
             | AdminError::SagaChanged { .. }
             | AdminError::NotHeld(_)
+            | AdminError::NotSubscribed(_)
+            | AdminError::SubscriptionInUse(_)
             | AdminError::NotScheduled(_)
             | AdminError::NotParked { .. }
             | AdminError::BeingRebuilt { .. } => Self::Conflict(error.to_string()),

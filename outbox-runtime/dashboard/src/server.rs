@@ -22,7 +22,7 @@ use super::{
     database::{Database, MAX_CONCURRENT_REQUESTS, TIMEOUT},
     events, overview,
     page::{Context, PageError},
-    quarantine, sagas,
+    quarantine, sagas, subscriptions,
 };
 
 /// The default limit of axum's extractors.
@@ -72,6 +72,7 @@ impl Dashboard {
             .route("/repair", post(quarantine::repair))
             .route("/sagas", get(sagas::list))
             .route("/saga", get(sagas::show).post(sagas::repair))
+            .route("/subscriptions", get(subscriptions::list).post(subscriptions::remove))
             .route("/catalogue", get(catalogue::show))
             .route("/audit", get(audit::show))
             .route_layer(middleware::from_fn_with_state(self.clone(), limit))

@@ -1,0 +1,70 @@
+//! `outbox subscriptions`.
+
+use outbox_runtime::admin::{self, AdminError, SubscriptionInfo};
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, json};
+
+use super::{
+    args::{RepairArgs, SubscriptionsCommand},
+    error::CliError,
+    output::{Output, format_age, plural, table},
+    prompt::confirm,
+};
+
+pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand) -> Result<Output, CliError> {
+    let subscriptions = admin::subscriptions(db).await?;
+    match command {
+        SubscriptionsCommand::List if subscriptions.is_empty() => Ok(Output::new("No subscriptions.", json!([]))),
+        SubscriptionsCommand::List => Ok(Output::new(to_text(&subscriptions), to_json(&subscriptions))),
+        SubscriptionsCommand::Remove { consumer, args } => remove(db, &subscriptions, consumer, args).await,
+    }
+}
+
+async fn remove(
+    db: &DatabaseConnection,
+    subscriptions: &[SubscriptionInfo],
+    consumer: &str,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let dry_run = args.mode.dry_run;
+    let backlog = match subscriptions.iter().find(|subscription| subscription.consumer == consumer) {
+        Some(found) if found.instances > 0 => return Err(AdminError::SubscriptionInUse(consumer.to_owned()).into()),
+        Some(found) => found.backlog,
+        // `unsubscribe` fails too, but first deletes the events that an interrupted removal has left.
+        None if args.yes && !dry_run => 0,
+        None => return Err(AdminError::NotSubscribed(consumer.to_owned()).into()),
+    };
+    let (subject, events) = (format!("the subscription of `{consumer}`"), |count| plural(count, "event", "events"));
+    let (text, discarded) = if dry_run {
+        (format!("Would remove {subject} and discard {}.", events(backlog)), backlog)
+    } else {
+        confirm(&format!("Remove {subject} and discard {}?", events(backlog)), args.yes)?;
+        let discarded = admin::unsubscribe(db, consumer, args.audit()).await?;
+        (format!("Removed {subject} and discarded {}.", events(discarded)), discarded)
+    };
+    Ok(Output::new(text, json!({ "consumer": consumer, "discarded": discarded, "dry_run": dry_run })))
+}
+
+pub(super) fn to_text(subscriptions: &[SubscriptionInfo]) -> String {
+    let rows = subscriptions.iter().map(|subscription| {
+        let SubscriptionInfo { consumer, backlog, oldest, instances, is_backfilling, .. } = subscription;
+        let oldest = oldest.map_or_else(|| "-".to_owned(), format_age);
+        let backfill = if *is_backfilling { "unfinished" } else { "-" };
+        vec![consumer.clone(), instances.to_string(), backlog.to_string(), oldest, backfill.to_owned()]
+    });
+    table(&["SUBSCRIPTION", "INSTANCES", "BACKLOG", "OLDEST", "BACKFILL"], rows)
+}
+
+pub(super) fn to_json(subscriptions: &[SubscriptionInfo]) -> Value {
+    let entries = subscriptions.iter().map(|subscription| {
+        json!({
+            "consumer": subscription.consumer,
+            "instances": subscription.instances,
+            "backlog": subscription.backlog,
+            "oldest_seconds": subscription.oldest.map(|age| age.as_secs_f64()),
+            "backfilling": subscription.is_backfilling,
+        })
+    });
+    entries.collect()
+}

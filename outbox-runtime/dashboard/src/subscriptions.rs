@@ -1,0 +1,67 @@
+//! Listing and removing subscriptions to the database transport.
+
+use axum::{
+    Extension, Form,
+    response::{IntoResponse as _, Redirect},
+};
+use maud::html;
+use outbox_runtime::admin::{self, Schema};
+use serde::Deserialize;
+
+use super::{
+    html::{badge, duration, empty, number, submit, table},
+    page::{Context, PageError, PageResult},
+};
+
+pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
+    let subscriptions =
+        if context.has(Schema::Outbox).await? { admin::subscriptions(&context.db).await? } else { Vec::new() };
+    let stopped: Vec<_> = subscriptions.iter().filter(|subscription| subscription.instances == 0).collect();
+    let rows = html! {
+        @for subscription in &subscriptions {
+            tr {
+                td { (subscription.consumer) }
+                td {
+                    @if subscription.instances == 0 { (badge("warning", "stopped")) } @else { (badge("good", "running")) }
+                    @if subscription.is_backfilling { " " (badge("note", "backfilling")) }
+                }
+                td { (subscription.instances) }
+                td { (number(subscription.backlog)) }
+                td { (subscription.oldest.map_or("–".into(), duration)) }
+            }
+        }
+    };
+    let body = html! {
+        @if subscriptions.is_empty() { (empty("No subscriptions", "Consumers of the database transport appear here after their first start.")) }
+        @else { (table(&["Consumer", "State", "Instances", "Backlog", "Oldest"], &rows)) }
+        @if context.access.may_repair() && !stopped.is_empty() {
+            h2 { "Remove a subscription" }
+            div.columns {
+                @for subscription in &stopped {
+                    form.card method="post" action="subscriptions" {
+                        h3 { (subscription.consumer) }
+                        p.muted { "Discards its backlog. If the consumer starts again, it runs no external effects for those events." }
+                        input type="hidden" name="consumer" value=(subscription.consumer);
+                        (submit("Remove", "", Some("This consumer no longer needs these events")))
+                    }
+                }
+            }
+        }
+    };
+    Ok(context.page("subscriptions", "Subscriptions", &body))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct RemoveForm {
+    consumer: String,
+    #[serde(default)]
+    reason: String,
+    #[serde(default)]
+    confirm: bool,
+}
+
+pub(super) async fn remove(Extension(context): Extension<Context>, Form(form): Form<RemoveForm>) -> PageResult {
+    let audit = context.audit(&form.reason, form.confirm).map_err(PageError::Invalid)?;
+    admin::unsubscribe(&context.db, &form.consumer, audit).await?;
+    Ok(Redirect::to("subscriptions").into_response())
+}

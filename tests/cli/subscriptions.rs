@@ -1,0 +1,91 @@
+//! CLI commands for the database transport.
+
+use std::process::ExitCode;
+
+use outbox_runtime::{
+    Delivery, Service, Tx, admin,
+    transport::{DatabaseBus, StartFrom},
+};
+use serde_json::json;
+
+use super::outbox::{outbox, outbox_ok};
+use crate::{
+    consumer::fixture::{until, within},
+    fixtures::{self, order::OrderEvent},
+    relay::save_orders,
+    support::{Kind, TestDb, each_database},
+};
+
+/// Publishes three events to `billing`, which is running, and to `retired`, which is not.
+pub async fn start_billing(db: &TestDb) -> Service {
+    fixtures::create_tables(db).await;
+    let bus = DatabaseBus::new(db.conn.clone());
+    bus.subscribe("retired", StartFrom::Beginning).await.unwrap();
+    save_orders(db, 3, 1).await;
+    let builder = Service::builder(db.conn.clone(), bus)
+        .consumer("billing", |consumer| consumer.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(())));
+    let service = within(builder.start()).await.unwrap();
+    until(&mut service.status().consumer("billing").unwrap(), |status| status.applied == 3).await;
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    db.until("SELECT count(*) FROM outbox_deliveries", 3).await;
+    service
+}
+
+fn remove<'a>(consumer: &'a str, flag: &'a str) -> [&'a str; 9] {
+    ["subscriptions", "remove", consumer, "--actor", "ada", "--reason", "obsolete", "--json", flag]
+}
+
+each_database! {
+    async fn stopped_subscription_is_listed_and_removed(db: TestDb) {
+        assert_eq!(outbox_ok(&db, &["subscriptions", "list"]).await.stdout.trim(), "No subscriptions.");
+        let service = start_billing(&db).await;
+        let list = outbox_ok(&db, &["subscriptions", "list", "--json"]).await.json();
+        let status = outbox_ok(&db, &["status", "--json"]).await.json();
+        for rows in [&list, &status["subscriptions"]] {
+            let summary = [0, 1].map(|row| json!([rows[row]["consumer"], rows[row]["instances"], rows[row]["backlog"]]));
+            assert_eq!(summary, [json!(["billing", 1, 0]), json!(["retired", 0, 3])], "{rows}");
+        }
+        let status = outbox_ok(&db, &["status"]).await;
+        assert!(status.stdout.lines().any(|line| line.split_whitespace().take(3).eq(["retired", "0", "3"])), "{status:?}");
+
+        for flag in ["--dry-run", "--yes"] {
+            for (consumer, error) in [("billing", "it is running"), ("typo", "has no subscription")] {
+                let refused = outbox(&db, &remove(consumer, flag)).await;
+                assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains(error), "{refused:?}");
+            }
+        }
+        assert_eq!(outbox(&db, &remove("retired", "")[..8]).await.code, ExitCode::from(4));
+        assert_eq!(outbox_ok(&db, &remove("retired", "--dry-run")).await.json()["discarded"], 3);
+        assert_eq!(db.rows("outbox_subscriptions").await, 2);
+
+        let removed = outbox_ok(&db, &remove("retired", "--yes")).await.json();
+        assert_eq!(removed, json!({ "consumer": "retired", "discarded": 3, "dry_run": false }));
+        assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_deliveries").await), (1, 0));
+        let entry = admin::audit_log(&db.conn, None, 10).await.unwrap().remove(0);
+        assert_eq!([entry.kind, entry.actor, entry.reason], ["unsubscribe", "ada", "obsolete"]);
+        within(service.stop()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn replay_publishes_to_the_database_transport() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    within(start_billing(&db).await.stop()).await.unwrap();
+    let refused = outbox(&db, &["replay", "--to", "database", "--destination", "orders", "--yes"]).await;
+    assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("do not apply"), "{refused:?}");
+    assert_eq!(outbox_ok(&db, &["replay", "--to", "database", "--yes", "--json"]).await.json()["events"], 3);
+    let backlogs: Vec<_> = admin::subscriptions(&db.conn).await.unwrap().iter().map(|found| found.backlog).collect();
+    assert_eq!(backlogs, [3, 6]);
+}
+
+#[tokio::test]
+async fn relay_publishes_to_the_database_transport() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    fixtures::create_tables(&db).await;
+    DatabaseBus::new(db.conn.clone()).subscribe("billing", StartFrom::Beginning).await.unwrap();
+    save_orders(&db, 3, 1).await;
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_outbox-cli"));
+    command.args(["relay", "--to", "database", "--http-address", "127.0.0.1:0", "--database-url", &db.url]);
+    let _relay = command.kill_on_drop(true).spawn().unwrap();
+    db.until("SELECT count(*) FROM outbox_deliveries", 3).await;
+}

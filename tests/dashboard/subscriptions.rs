@@ -1,0 +1,34 @@
+//! The subscriptions of the database transport.
+
+use super::{Page, Site, audit_log};
+use crate::{
+    cli::subscriptions::start_billing,
+    support::{Kind, TestDb},
+};
+
+#[tokio::test]
+async fn stopped_subscription_is_listed_and_removed() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (site, service) = (Site::start(&db.conn).await, start_billing(&db).await);
+    let page = site.get("reader", "subscriptions").await;
+    page.assert(200, "stopped</span></td><td>0</td><td>3</td>");
+    page.assert(200, "running</span></td><td>1</td><td>0</td>");
+    assert!(!page.body.contains("<form"), "{page:?}");
+    assert_eq!(site.get("operator", "subscriptions").await.input("consumer"), "retired");
+
+    let remove = |user: &str, consumer: &str, confirm: &str| {
+        let fields = [("consumer", consumer), ("reason", "obsolete"), ("confirm", confirm)];
+        Page::fetch(site.form(user, "subscriptions", &fields))
+    };
+    remove("reader", "retired", "true").await.assert(403, "");
+    remove("operator", "retired", "false").await.assert(422, "confirm");
+    remove("operator", "billing", "true").await.assert(409, "it is running");
+    assert_eq!(db.rows("outbox_subscriptions").await, 2);
+
+    remove("operator", "retired", "true").await.assert(303, "");
+    remove("operator", "retired", "true").await.assert(409, "has no subscription");
+    assert!(!site.get("reader", "subscriptions").await.body.contains("retired"));
+    assert_eq!(audit_log(&db).await, ["operator unsubscribe obsolete"]);
+    site.get("reader", "audit").await.assert(200, "Subscription of consumer retired");
+    service.stop().await.unwrap();
+}
