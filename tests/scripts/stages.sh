@@ -160,6 +160,8 @@ stage_quickstart() {
     quickstart "$database" 1 --uninterrupted
     quickstart "$database" 64
   done
+  postgres_sql -c 'CREATE DATABASE outbox_test_rolling'
+  timeout 900 "$CARGO_TARGET_DIR/debug/rolling-deployment" "$OUTBOX_TEST_POSTGRES/outbox_test_rolling"
 }
 
 stage_kafka() {
