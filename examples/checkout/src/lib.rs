@@ -1,4 +1,4 @@
-//! The three services of a checkout, each with its own database.
+//! The three services of a checkout. They communicate only through events, so each can have its own database.
 //!
 //! Suggested reading order: [`shop`] (the saga), [`warehouse`] and [`payments`] (its participants), then `main.rs`.
 #![allow(missing_docs, reason = "most items are events and entities whose names describe them")]

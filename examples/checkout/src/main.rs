@@ -3,7 +3,7 @@
 //! ```text
 //! cargo run -p checkout                          # the first 300 purchases
 //! cargo run -p checkout -- --purchases 6919      # all of them
-//! cargo run -p checkout -- --keep                # keep the databases, to try `outbox saga`
+//! cargo run -p checkout -- --keep                # keep the database, to try `outbox saga`
 //! cargo run -p checkout -- --diagram             # print the saga as a Mermaid diagram
 //! ```
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
@@ -18,7 +18,6 @@ use anyhow::{Context as _, Result, ensure};
 use checkout::{payments, shop, warehouse};
 use clap::Parser;
 use outbox_runtime::{
-    ServiceBuilder,
     admin::sagas::{self, SagaInstance},
     prelude::*,
     saga::{Phase, StartPoint},
@@ -43,7 +42,7 @@ struct Args {
     /// Number of purchases to process, up to 6,919.
     #[arg(long, default_value_t = 300)]
     purchases: usize,
-    /// Keep the databases and print their location.
+    /// Keep the database and print its location.
     #[arg(long)]
     keep: bool,
     /// Print the saga as a Mermaid diagram and exit.
@@ -62,29 +61,22 @@ async fn main() -> Result<()> {
     }
     let purchases: Vec<Purchase> = input::purchases()?.into_iter().take(args.purchases).collect();
     let directory = tempfile::Builder::new().prefix("checkout").disable_cleanup(args.keep).tempdir()?;
-    let shop_db = open(&directory.path().join("shop.db")).await?;
-    let warehouse_db = open(&directory.path().join("warehouse.db")).await?;
-    let payments_db = open(&directory.path().join("payments.db")).await?;
-    warehouse::create_tables(&warehouse_db, INITIAL_STOCK).await?;
-    payments::create_tables(&payments_db).await?;
+    let db = open(&directory.path().join("shop.db")).await?;
+    warehouse::create_tables(&db, INITIAL_STOCK).await?;
+    payments::create_tables(&db).await?;
 
-    // Each service would normally be a process with its own `Service`, and share only the broker.
-    let bus = LocalBus::new(["shop", "warehouse", "payments"])?;
-    let consumer = |db: &DatabaseConnection, name| Consumer::builder(db.clone(), name);
-    let services = ServiceBuilder::default()
-        .add_relay(Relay::builder(shop_db.clone(), bus.clone()))
-        .add_consumer(consumer(&shop_db, "shop").saga(saga), bus.source("shop")?)
-        .add_relay(Relay::builder(warehouse_db.clone(), bus.clone()))
-        .add_consumer(consumer(&warehouse_db, "warehouse").on(warehouse::handle), bus.source("warehouse")?)
-        .add_relay(Relay::builder(payments_db.clone(), bus.clone()))
-        .add_consumer(consumer(&payments_db, "payments").on(payments::handle), bus.source("payments")?)
+    // With a broker, each consumer could run in a `Service` of its own, with a separate database.
+    let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()))
+        .consumer("shop", |consumer| consumer.saga(saga))
+        .consumer("warehouse", |consumer| consumer.on(warehouse::handle))
+        .consumer("payments", |consumer| consumer.on(payments::handle))
         .start()
         .await?;
     println!("Running a checkout saga for each of {} real purchases.", purchases.len());
-    let instances = services.run_until(place_all(&shop_db, &purchases)).await??;
+    let instances = service.run_until(place_all(&db, &purchases)).await??;
 
     print_outcomes(&instances);
-    check_totals(&instances, &purchases, &warehouse_db, &payments_db).await?;
+    check_totals(&instances, &purchases, &db).await?;
     if args.keep {
         println!("\nTry: outbox saga list --stuck --database-url sqlite://{}/shop.db", directory.path().display());
     }
@@ -150,20 +142,14 @@ fn print_outcomes(instances: &[SagaInstance]) {
 }
 
 /// Checks that money and stock have moved only for completed and stuck sagas.
-async fn check_totals(
-    instances: &[SagaInstance],
-    purchases: &[Purchase],
-    warehouse_db: &DatabaseConnection,
-    payments_db: &DatabaseConnection,
-) -> Result<()> {
+async fn check_totals(instances: &[SagaInstance], purchases: &[Purchase], db: &DatabaseConnection) -> Result<()> {
     let (mut discs, mut cents) = (0, 0);
     for instance in instances.iter().filter(|instance| instance.progress.phase() != Phase::Compensated) {
         let purchase = purchases.get(instance.key.parse::<usize>()? - 1).context("saga without a purchase")?;
         (discs, cents) = (discs + purchase.discs, cents + purchase.cents);
     }
-    let taken =
-        INITIAL_STOCK - warehouse::stock::Entity::find().one(warehouse_db).await?.context("no stock")?.available;
-    let balance = payments::balance::Entity::find().one(payments_db).await?.context("no balance")?.cents;
+    let taken = INITIAL_STOCK - warehouse::stock::Entity::find().one(db).await?.context("no stock")?.available;
+    let balance = payments::balance::Entity::find().one(db).await?.context("no balance")?.cents;
     println!("\nCompleted and stuck orders: {discs} discs, {cents} cents");
     println!("Warehouse and payments:     {taken} discs, {balance} cents");
     ensure!((taken, balance) == (discs, cents), "money or stock was not conserved");

@@ -1,9 +1,9 @@
-//! An in-process broker with fault injection.
+//! The database transport with fault injection.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
-use outbox_runtime::prelude::*;
+use outbox_runtime::{prelude::*, transport::Routes};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Fault {
@@ -15,9 +15,9 @@ pub enum Fault {
     Backlog,
 }
 
-/// A stand-in for a real broker that delivers events within this process.
+/// A stand-in for a real broker that delivers events through the database.
 pub struct Broker {
-    pub bus: LocalBus,
+    pub bus: DatabaseBus,
     pub fault: Option<Fault>,
 }
 
@@ -26,7 +26,11 @@ pub const INVALID_TOWN: &str = "Nowhere";
 
 impl Publisher for Broker {
     fn max_in_flight(&self) -> Option<usize> {
-        self.bus.max_in_flight()
+        Some(32)
+    }
+
+    fn routes(&self) -> Routes {
+        self.bus.routes()
     }
 
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {

@@ -21,7 +21,7 @@ mod parcel;
 use std::{net::SocketAddr, time::Duration};
 
 use clap::Parser;
-use outbox_runtime::{prelude::*, retention::Retention};
+use outbox_runtime::{prelude::*, retention::Retention, transport::StartFrom};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::LevelFilter;
 
@@ -49,13 +49,14 @@ async fn main() -> Result<(), BoxError> {
     let metrics = monitoring::install_recorder()?;
     let db = parcel::open(&database_url).await?;
 
-    let bus = LocalBus::new(["notices"])?;
-    let (day, source) = (Duration::from_hours(24), bus.source("notices")?);
+    let bus = DatabaseBus::new(db.clone());
+    // Without a subscription, the relay would report an outage until the consumer has connected.
+    bus.subscribe("notices", StartFrom::Beginning).await?;
+    let (day, source) = (Duration::from_hours(24), bus.source());
     let notices =
         Consumer::builder(db.clone(), "notices").redelivery_window(day).inbox_retention(day).on(notice::write);
     let notices = notices.start(source).await?;
-    // Keep a handle to the bus so that the consumer keeps running if the relay stops.
-    let broker = Broker { bus: bus.clone(), fault };
+    let broker = Broker { bus, fault };
     let relay = Relay::builder(db.clone(), broker).retention(Retention::For(day)).start().await?;
     let state = monitoring::AppState::new(metrics, &db, relay.status(), notices.status());
     let relay = if fault == Some(Fault::Relay) {

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use chrono::NaiveDate;
 use outbox_dashboard::{Access, Dashboard};
-use outbox_runtime::{consumer::permanent, prelude::*};
+use outbox_runtime::{consumer::permanent, prelude::*, transport::StartFrom};
 use sea_orm::DatabaseConnection;
 
 use crate::{loyalty, revenue, tiers};
@@ -46,11 +46,11 @@ async fn request_refunds(db: &DatabaseConnection) -> Result<()> {
 /// Runs the relay, the consumers and the dashboard until the process is interrupted.
 #[expect(clippy::print_stdout, reason = "the example prints its URL")]
 pub async fn serve(db: &DatabaseConnection) -> Result<()> {
-    let service = Service::builder(db.clone(), LocalBus::default())
+    let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()))
         .consumer(revenue::NAME, |consumer| consumer.on(revenue::handle))
         .consumer(loyalty::NAME, |consumer| consumer.on(loyalty::handle))
         .consumer(tiers::NAME, |consumer| consumer.on(tiers::handle))
-        .consumer(CONSUMER, |consumer| consumer.on(check_refund))
+        .consumer(CONSUMER, |consumer| consumer.start_from(StartFrom::Now).on(check_refund))
         .start()
         .await?;
     let mut status = service.status().consumer(CONSUMER).context("unknown consumer")?;

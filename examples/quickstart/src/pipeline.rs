@@ -1,4 +1,4 @@
-//! Runs the producer, a relay, an in-process broker and three consumers in one process.
+//! Runs the producer, a relay and three consumers in one process, connected by the database transport.
 
 use std::time::Duration;
 
@@ -6,21 +6,23 @@ use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 use outbox_runtime::{
+    admin,
     consumer::ConsumerStatus,
     prelude::*,
     relay::{DEFAULT_LANES, RelayStatus},
 };
 use sea_orm::DatabaseConnection;
-use tokio::{sync::watch, time::timeout, try_join};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+    try_join,
+};
 
 use crate::{counter::PurchaseCounter, input::Purchase, loyalty, revenue, shop, tiers};
 
-/// Kept short, because a resumed run must wait for the crashed relay's leases to expire.
+/// Kept short, because a resumed run must wait for the crashed process's leases to expire.
 const LEASE: Duration = Duration::from_secs(5);
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time spent queued at a consumer counts towards the publish timeout, so keep this close to the consumers' concurrency
-/// (16 each).
-const MAX_IN_FLIGHT: usize = 32;
 /// How long to wait for progress before giving up. The final check then reports the missing events.
 const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -47,8 +49,8 @@ pub async fn run(
     counter: &PurchaseCounter,
     bar: &ProgressBar,
 ) -> Result<()> {
-    let service = Service::builder(db.clone(), LocalBus::default())
-        .relay(|relay| relay.lease(LEASE).publish_timeout(PUBLISH_TIMEOUT).max_in_flight(MAX_IN_FLIGHT))
+    let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()).lease(LEASE))
+        .relay(|relay| relay.lease(LEASE).publish_timeout(PUBLISH_TIMEOUT))
         .consumer(revenue::NAME, |consumer| consumer.batch_size(batch_size).on(revenue::handle))
         .consumer(loyalty::NAME, |consumer| consumer.batch_size(batch_size).on(loyalty::handle))
         .consumer(tiers::NAME, |consumer| consumer.batch_size(batch_size).on(tiers::handle))
@@ -64,17 +66,17 @@ pub async fn run(
     let relay = status.relay().context("no relay")?;
     let done = async {
         try_join!(shop::run(db, remaining, counter), try_join_all(waits))?;
-        wait_for_relay(relay).await
+        // Ignore a timeout: the final check reports any missing events.
+        timeout(STALL_TIMEOUT, drain(db, relay)).await.unwrap_or(Ok(()))
     };
     Box::pin(service.run_until(done)).await?
 }
 
-/// Waits until the outbox is empty, so that the check also covers redelivered and unexpected events.
-async fn wait_for_relay(mut status: watch::Receiver<RelayStatus>) -> Result<()> {
-    let is_drained = |status: &RelayStatus| status.lanes == usize::from(DEFAULT_LANES) && status.caught_up;
-    // Ignore a timeout: the final check reports any missing events.
-    if let Ok(result) = timeout(STALL_TIMEOUT, status.wait_for(is_drained)).await {
-        result?;
+/// Waits until no event is pending or queued, so that the check also covers redelivered and unexpected events.
+async fn drain(db: &DatabaseConnection, mut relay: watch::Receiver<RelayStatus>) -> Result<()> {
+    relay.wait_for(|status| status.lanes == usize::from(DEFAULT_LANES) && status.caught_up).await?;
+    while admin::subscriptions(db).await?.iter().any(|queue| queue.instances > 0 && queue.backlog > 0) {
+        sleep(Duration::from_millis(50)).await;
     }
     Ok(())
 }

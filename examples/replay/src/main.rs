@@ -1,4 +1,4 @@
-//! Rebuilds an incorrect read model from the event log while new events arrive.
+//! Rebuilds an incorrect read model from the event log while new events arrive, and then adds another one.
 //!
 //! ```text
 //! cargo run -p replay
@@ -10,6 +10,8 @@
 //! Fixing a handler does not correct the data that it has already written. `Replay::rebuild` resets the read model and
 //! applies the log again. The live consumer keeps running: it parks new events and applies them in order afterwards.
 //!
+//! A new read model needs no replay, because the database transport starts its consumer at the beginning of the log.
+//!
 //! See `balance` for the read model and `book/src/replay.md` for details.
 #![allow(missing_docs, unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
@@ -20,8 +22,9 @@ use std::{collections::BTreeMap, time::Duration};
 use outbox_runtime::{
     prelude::*,
     replay::{Replay, Selection},
+    transport::StartFrom,
 };
-use sea_orm::{Database, Schema, Set, entity::prelude::*};
+use sea_orm::{Database, Schema, Set, entity::prelude::*, sea_query::Query};
 use tokio::time::timeout;
 use tracing_subscriber::filter::LevelFilter;
 
@@ -68,6 +71,12 @@ async fn pay(db: &DatabaseConnection, number: i64) -> Result<(), BoxError> {
     .await
 }
 
+/// The handler of the read model that is added last.
+async fn record_withdrawal(event: PaidOut, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    tx.execute(Query::insert().into_table("withdrawals").columns(["cents"]).values([event.cents.into()])?).await?;
+    Ok(())
+}
+
 /// Returns the correct balances from the `accounts` table.
 async fn expected_balances(db: &DatabaseConnection) -> Result<BTreeMap<i64, i64>, DbErr> {
     Ok(Entity::find().all(db).await?.into_iter().map(|account| (account.id, account.cents)).collect())
@@ -87,21 +96,19 @@ async fn main() -> Result<(), BoxError> {
     for number in 0..90 {
         pay(&db, number).await?;
     }
-    let bus = LocalBus::new(["balances"])?;
-    let source = bus.source("balances")?;
-    let relay = Relay::builder(db.clone(), bus.clone()).start().await?;
-    let buggy = Consumer::builder(db.clone(), "balances").on(balance::buggy_handler).start(source).await?;
-    buggy.status().wait_for(|status| status.applied == 90).await?;
+    let service = || Service::builder(db.clone(), DatabaseBus::new(db.clone()));
+    let buggy = service().consumer("balances", |consumer| consumer.on(balance::buggy_handler)).start().await?;
+    buggy.status().consumer("balances").ok_or("unknown consumer")?.wait_for(|status| status.applied == 90).await?;
     buggy.stop().await?;
     let wrong = balance::all(&db).await?;
     println!("before rebuild: {wrong:?}, expected {:?}", expected_balances(&db).await?);
     assert_ne!(wrong, expected_balances(&db).await?);
 
     // Deploy the fix under the same consumer name, and keep making payments during the rebuild.
-    let fixed = || Consumer::builder(db.clone(), "balances").on(balance::fixed_handler);
-    let live = fixed().start(bus.source("balances")?).await?;
-    let mut status = live.status();
-    let rebuild = tokio::spawn(Replay::rebuild(db.clone(), Selection::all(), fixed(), balance::delete_all).run());
+    let fixed = Consumer::builder(db.clone(), "balances").on(balance::fixed_handler);
+    let live = service().consumer("balances", |consumer| consumer.on(balance::fixed_handler)).start().await?;
+    let mut status = live.status().consumer("balances").ok_or("unknown consumer")?;
+    let rebuild = tokio::spawn(Replay::rebuild(db.clone(), Selection::all(), fixed, balance::delete_all).run());
     let mut number = 90;
     while !rebuild.is_finished() {
         pay(&db, number).await?;
@@ -119,10 +126,18 @@ async fn main() -> Result<(), BoxError> {
     if let Ok(result) = timeout(Duration::from_secs(30), caught_up).await {
         result?;
     }
-    relay.stop().await?;
     live.stop().await?;
     let (balances, expected) = (balance::all(&db).await?, expected_balances(&db).await?);
     println!("after rebuild:  {balances:?}, expected {expected:?}");
     assert_eq!(balances, expected);
-    Ok(())
+
+    // Add a read model. `Beginning` is the default, and `StartFrom::Now` would skip the earlier payments.
+    db.execute_unprepared("CREATE TABLE withdrawals (cents bigint)").await?;
+    let withdrawals = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(record_withdrawal);
+    let added = service().consumer("withdrawals", withdrawals).start().await?;
+    let mut status = added.status().consumer("withdrawals").ok_or("unknown consumer")?;
+    let count = u64::try_from(number / 2)?;
+    timeout(Duration::from_secs(30), status.wait_for(|status| status.applied >= count)).await??;
+    println!("a new consumer received all {count} earlier withdrawals");
+    Ok(added.stop().await?)
 }

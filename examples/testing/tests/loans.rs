@@ -6,8 +6,8 @@ use std::time::Duration;
 use chrono::TimeDelta;
 use outbox_runtime::{
     Consumer, assert_emitted,
-    testing::{RecordingPublisher, advance_clock, crash_test, deliver_pending, fault::FaultPoint},
-    transport::{LocalBus, PublishError},
+    testing::{LocalBus, RecordingPublisher, advance_clock, crash_test, deliver_pending, fault::FaultPoint},
+    transport::PublishError,
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, EntityTrait as _};
 use tempfile::TempDir;
