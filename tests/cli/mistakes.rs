@@ -229,7 +229,9 @@ fn outbox_commands(line: &str) -> Vec<Vec<String>> {
 
 #[test]
 fn commands_in_the_guide_parse() {
-    for (page, minimum) in [("runbooks.md", 20), ("command-line.md", 10), ("retention.md", 1)] {
+    for (page, minimum) in
+        [("runbooks.md", 20), ("command-line.md", 10), ("retention.md", 1), ("database-transport.md", 2)]
+    {
         let text = fs::read_to_string(format!("{}/../book/src/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
         let mut count = 0;
         // Prose and code blocks alternate.

@@ -42,7 +42,7 @@ each_database! {
         let list = outbox_ok(&db, &["subscriptions", "list", "--json"]).await.json();
         let status = outbox_ok(&db, &["status", "--json"]).await.json();
         for rows in [&list, &status["subscriptions"]] {
-            let summary = [0, 1].map(|row| json!([rows[row]["consumer"], rows[row]["instances"], rows[row]["backlog"]]));
+            let summary = [0, 1].map(|row: usize| json!([rows[row]["consumer"], rows[row]["instances"], rows[row]["backlog"]]));
             assert_eq!(summary, [json!(["billing", 1, 0]), json!(["retired", 0, 3])], "{rows}");
         }
         let status = outbox_ok(&db, &["status"]).await;

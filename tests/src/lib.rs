@@ -70,6 +70,9 @@ struct RetriesAndDeadLetters;
 #[doc = include_str!("../../book/src/sagas.md")]
 struct Sagas;
 
+#[doc = include_str!("../../book/src/database-transport.md")]
+struct DatabaseTransport;
+
 #[doc = include_str!("../../book/src/brokers.md")]
 struct Brokers;
 
