@@ -254,3 +254,29 @@ each_database! {
         assert_eq!(audit_log(&db).await, ["operator cancel asked", "operator discard corrupt"]);
     }
 }
+
+#[tokio::test]
+async fn conflict_keeps_the_edit_and_the_overview_counts_a_consumers_quarantine() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let id = billing.poison("a").await;
+    site.get("reader", "overview").await.assert(200, "Quarantined</span><strong>1<");
+    let fields = [("action", "replace"), ("reason", "my reason"), ("confirm", "true"), ("payload", "my edit")];
+    let stale = site.repair("admin", "billing", &id, &fields).await;
+    Page::fetch(site.repair("operator", "billing", &id, &SKIP).await).await.assert(303, "");
+    let page = Page::fetch(stale).await;
+    page.assert(409, "my edit</textarea>");
+    page.assert(409, "my reason");
+}
+
+#[tokio::test]
+async fn missing_schema_responds_with_404() {
+    let db = TestDb::empty(Kind::Sqlite).await;
+    let (site, id) = (Site::start(&db.conn).await, uuid::Uuid::now_v7().to_string());
+    site.get("reader", "overview").await.assert(404, "");
+    for consumer in ["", "billing"] {
+        site.get("reader", &format!("quarantined-event?consumer={consumer}&id={id}")).await.assert(404, "");
+        let hidden = [("consumer", consumer), ("id", &id), ("revision", "0")];
+        Page::fetch(site.form("operator", "repair", &[hidden, SKIP].concat())).await.assert(404, "");
+    }
+}
