@@ -11,6 +11,7 @@ mod consumer;
 mod cost;
 mod dashboard;
 mod database;
+mod database_bus;
 mod evolution;
 mod growth;
 mod latency;
@@ -63,6 +64,11 @@ enum Suite {
     /// Measures end-to-end throughput through real brokers.
     #[cfg(feature = "brokers")]
     Brokers(brokers::BrokersArguments),
+    /// Compares the database transport with the in-process bus, and measures how it scales.
+    DatabaseBus(database_bus::DatabaseBusArguments),
+    /// Child process of `database-bus`. Applies queued events and prints its peak memory use in kB.
+    #[command(hide = true)]
+    DatabaseBusChild { url: String, events: u32 },
     /// Measures save latency while cleanup deletes expired events.
     Cleanup(cleanup::CleanupArguments),
     /// Measures how the relay scales with table size, holds, lanes, relay count and long transactions.
@@ -116,6 +122,7 @@ impl Suite {
             Self::Upcast(arguments) => (None, arguments.options.json),
             #[cfg(feature = "brokers")]
             Self::Brokers(arguments) => (postgres, arguments.options.json),
+            Self::DatabaseBus(arguments) => (postgres, arguments.options.json),
             Self::Cleanup(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Growth(arguments) => (postgres, arguments.options.json),
             Self::Evolution(arguments) => (None, arguments.options.json),
@@ -125,6 +132,7 @@ impl Suite {
             Self::Soak(_) => (postgres, false),
             Self::SoakChild(_)
             | Self::SagaChild { .. }
+            | Self::DatabaseBusChild { .. }
             | Self::LatencyChild { .. }
             | Self::MemoryChild { .. }
             | Self::Drain { .. } => {
@@ -154,6 +162,8 @@ async fn main() -> anyhow::Result<()> {
         Suite::Upcast(arguments) => upcast::run(arguments.payloads, &arguments.options).await,
         #[cfg(feature = "brokers")]
         Suite::Brokers(arguments) => Box::pin(brokers::run(&arguments)).await,
+        Suite::DatabaseBus(arguments) => Box::pin(database_bus::run(&arguments)).await,
+        Suite::DatabaseBusChild { url, events } => Box::pin(database_bus::drain_sample(&url, events)).await,
         Suite::Cleanup(arguments) => Box::pin(cleanup::run(&arguments)).await,
         Suite::Growth(arguments) => Box::pin(growth::run(&arguments)).await,
         Suite::Evolution(arguments) => Box::pin(evolution::run(&arguments)).await,
