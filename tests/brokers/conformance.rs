@@ -1,8 +1,11 @@
 //! Runs the conformance suite against every broker adapter.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use outbox_runtime::{
@@ -11,10 +14,15 @@ use outbox_runtime::{
         LocalBus, LocalSource,
         conformance::{Broker, Case, check},
     },
-    transport::{PublishError, Publisher},
+    transport::{DatabaseBus, DatabaseSource, PublishError, Publisher},
 };
+use sea_orm::{ConnectOptions, Database};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use crate::support::{
+    Kind, TestDb, each_database,
+    network::{Link, LinkState},
+};
 
 macro_rules! each_case {
     ($($name:ident: $case:ident),* $(,)?) => {
@@ -63,6 +71,14 @@ macro_rules! each_case {
                 check(&Redis::start().await, Case::$case).await.unwrap();
             })*
         }
+        mod database_bus {
+            use super::*;
+            $(each_database! {
+                async fn $name(db: TestDb) {
+                    check_database_bus(&db, Case::$case).await;
+                }
+            })*
+        }
         #[test]
         fn every_conformance_case_has_a_test() {
             assert_eq!(Case::ALL, [$(Case::$case),*]);
@@ -80,6 +96,52 @@ each_case! {
     delivery_resumes_after_outage: Outage,
     slow_consumer_receives_every_event: SlowConsumer,
     batch_stops_at_first_failure: Batch,
+}
+
+/// The database transport, behind a proxy that can cut its connections. SQLite has no outages.
+struct ProxiedBus {
+    bus: DatabaseBus,
+    link: Option<Link>,
+}
+
+impl Broker for ProxiedBus {
+    type Publisher = DatabaseBus;
+    type Source = DatabaseSource;
+
+    async fn publisher(&self) -> Result<DatabaseBus, BoxError> {
+        Ok(self.bus.clone())
+    }
+
+    async fn source(&self, _group: &str) -> Result<DatabaseSource, BoxError> {
+        Ok(self.bus.source())
+    }
+
+    async fn interrupt(&self) -> Result<bool, BoxError> {
+        let Some(link) = &self.link else { return Ok(false) };
+        link.set_state(LinkState::Down).await;
+        Ok(true)
+    }
+
+    async fn restore(&self) -> Result<(), BoxError> {
+        if let Some(link) = &self.link {
+            link.set_state(LinkState::Up).await;
+        }
+        Ok(())
+    }
+}
+
+async fn check_database_bus(db: &TestDb, case: Case) {
+    let (pool, link) = if db.kind == Kind::Sqlite {
+        (db.conn.clone(), None)
+    } else {
+        let link = Link::to(db.address().to_owned()).await;
+        let mut options = ConnectOptions::new(db.url_at(link.address));
+        options.max_connections(4).acquire_timeout(Duration::from_secs(5)).sqlx_logging(false);
+        (Box::pin(Database::connect(options)).await.unwrap(), Some(link))
+    };
+    // A source that is closed during an outage keeps its share until its lease expires.
+    let bus = DatabaseBus::new(pool).lease(Duration::from_secs(2));
+    Box::pin(check(&ProxiedBus { bus, link }, case)).await.unwrap();
 }
 
 /// Publishes ordered batches and fails every seventh event.
