@@ -28,6 +28,9 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 /// Number of events that a replay reads per page.
 const REPLAY_PAGE_SIZE: i64 = 200;
 
+/// Number of events that a backfill reads per page.
+const BACKFILL_PAGE_SIZE: i64 = 1_000;
+
 const COUNT_LANE_OWNERS: &str = "SELECT count(DISTINCT claimed_by) FROM outbox_lanes";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +69,8 @@ struct Pipeline {
     /// Whether holds last up to a second, so that blocked events accumulate.
     long_holds: bool,
     batching: bool,
+    /// Whether the consumers quarantine an event that arrives early, so that the checker counts it.
+    rejects_early_events: bool,
     writes: bool,
     /// Set if a planned fault did not occur or a process exited unexpectedly.
     scenario_error: Option<String>,
@@ -86,6 +91,8 @@ impl Case {
             short_retention,
             long_holds,
             batching: self.batching,
+            // Subscribing makes the relays repeat unfinished publishes, which a later event can overtake.
+            rejects_early_events: !self.backends.has_broker() && !self.scenario.backfills(),
             writes: true,
             scenario_error: None,
         };
@@ -143,6 +150,9 @@ impl Pipeline {
         if self.batching {
             settings.push(("BATCH", "20"));
         }
+        if self.rejects_early_events {
+            settings.push(("REJECT", "1"));
+        }
         if self.writes {
             settings.push(("WRITES", "1"));
         }
@@ -160,7 +170,7 @@ impl Pipeline {
 
     /// Starts all processes and arms `faults` in those with the given role.
     fn start(&mut self, faults: Option<(Role, &str)>) {
-        let is_one_process = self.stack.backends == Backends::SqliteLocal;
+        let is_one_process = self.stack.backends == Backends::SqliteDatabase;
         let mut spawn = |role, instance| {
             let faults = faults.filter(|(target, _)| *target == role).map(|(_, faults)| faults);
             self.spawn(role, instance, faults, None);
@@ -213,6 +223,15 @@ impl Pipeline {
         true
     }
 
+    /// Waits until a process has aborted at its fault point, and restarts it. Returns `false` on timeout.
+    async fn until_killed(&mut self) -> bool {
+        self.until(async |pipeline| {
+            pipeline.restart_exited();
+            pipeline.kills > 0
+        })
+        .await
+    }
+
     /// Starts the processes and runs the scenario. Returns an error message if a planned fault did not occur.
     async fn inject_faults(&mut self, scenario: Scenario, rng: &mut StdRng) -> Option<String> {
         let mut pause = async |from: u64, to: u64| {
@@ -231,6 +250,7 @@ impl Pipeline {
                     self.kills += usize::from(!child.output.iter().any(|line| line == "done"));
                 }
                 self.child(Role::Migrator, 0, &[], None).wait_for_line(|line| line == "done").await;
+                self.stack.subscribe(scenario).await;
                 self.start(None);
                 pause(1_000, 1_000).await;
                 return (self.kills < 2).then(|| "the migration was not killed".into());
@@ -242,6 +262,22 @@ impl Pipeline {
                     checker::committed(&pipeline.stack.producer).await.values().sum::<i64>() > 3 * REPLAY_PAGE_SIZE
                 };
                 return (!self.until(committed).await).then(|| "too few events were committed for the replay".into());
+            }
+            Scenario::Point(point) if scenario.backfills() => {
+                self.spawn(Role::Writer, 0, None, None);
+                self.spawn(Role::Relay, 0, None, None);
+                // Kill a backfill on its second page, so that it has progress to resume from.
+                let (history, occurrence) =
+                    if point == FaultPoint::DuringBackfill { (BACKFILL_PAGE_SIZE + 50, 2) } else { (50, 1) };
+                let has_history = self
+                    .until(async |pipeline| pipeline.stack.producer.rows("outbox_deliveries").await > history)
+                    .await;
+                let faults = format!("{point}@{occurrence}");
+                self.spawn(Role::Consumer, 0, Some(&faults), None);
+                let was_reached = self.until_killed().await;
+                self.spawn(Role::Consumer, 1, None, None);
+                pause(500, 1_000).await;
+                return (!has_history || !was_reached).then(|| format!("{point} was never reached with history"));
             }
             Scenario::Point(point) => {
                 let occurrence = 1 + pause(0, 0).await % if is_rare(point) { 1 } else { 20 };
@@ -258,12 +294,7 @@ impl Pipeline {
                 } else {
                     self.start(Some((role, &faults)));
                 }
-                let was_reached = self
-                    .until(async |pipeline| {
-                        pipeline.restart_exited();
-                        pipeline.kills > 0
-                    })
-                    .await;
+                let was_reached = self.until_killed().await;
                 if role == Role::Writer {
                     // A relay always scans newly claimed lanes. Keep writing until after that, to test how it detects
                     // later commits.

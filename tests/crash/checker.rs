@@ -23,7 +23,7 @@ pub struct Report {
     /// Events that first reached the broker, or were applied, before their predecessor.
     pub inversions: i64,
     pub double_effects: i64,
-    /// Pending events, holds and parked events that remain after the faults have stopped.
+    /// The [`backlog`] that remains after the faults have stopped.
     pub stuck: i64,
     /// Duplicate messages at the broker. At-least-once delivery allows them.
     pub copies: i64,
@@ -96,11 +96,15 @@ pub async fn effects(db: &TestDb) -> i64 {
     db.count("SELECT count(*) FROM effects").await
 }
 
-/// Counts pending events, holds and parked events.
+/// Counts pending, queued and parked events, holds and unfinished backfills.
 pub async fn backlog(stack: &Stack) -> i64 {
     let pending = stack.producer.count("SELECT count(*) FROM outbox_pending").await;
     let held = stack.producer.count("SELECT count(*) FROM outbox_holds").await;
-    pending + held + stack.consumer.count("SELECT count(*) FROM consumer_parked").await
+    let queued = "SELECT count(*) FROM outbox_deliveries
+        WHERE subscription_id IN (SELECT subscription_id FROM outbox_subscriptions WHERE consumer_name = 'orders')";
+    let queued = stack.producer.count(queued).await;
+    let backfills = stack.producer.count("SELECT count(*) FROM outbox_subscriptions WHERE state <> 'live'").await;
+    pending + held + queued + backfills + stack.consumer.count("SELECT count(*) FROM consumer_parked").await
 }
 
 /// Compares the event log, the broker's journal and the consumer's effects with the committed changes.
@@ -129,15 +133,14 @@ pub async fn check(stack: &Stack, cleaned: bool, replayed: &BTreeMap<String, i64
     report.phantom += effects_report.phantom;
     report.double_effects += effects_report.double_effects;
     report.inversions += inversions;
-    if let Some(journal) = stack.journal().await {
-        let (broker_report, inversions) = compare(&committed, &journal);
-        report.add_lost("broker", broker_report.lost);
-        report.copies = broker_report.double_effects;
-        report.phantom += broker_report.phantom;
-        report.inversions += inversions;
-        let skipped = count_not_replayed(replayed, journal);
-        report.scenario_error = (skipped > 0).then(|| format!("the replay skipped {skipped} events"));
-    }
+    let journal = stack.journal().await;
+    let (broker_report, inversions) = compare(&committed, &journal);
+    report.add_lost("broker", broker_report.lost);
+    report.copies = broker_report.double_effects;
+    report.phantom += broker_report.phantom;
+    report.inversions += inversions;
+    let skipped = count_not_replayed(replayed, journal);
+    report.scenario_error = (skipped > 0).then(|| format!("the replay skipped {skipped} events"));
     report
 }
 

@@ -40,24 +40,32 @@ impl Scenario {
         }
     }
 
-    /// Returns whether this scenario can run on `backends`.
+    /// Returns whether the consumer subscribes after events have been published.
+    pub fn backfills(self) -> bool {
+        matches!(self, Self::Point(FaultPoint::AfterSubscription | FaultPoint::DuringBackfill))
+    }
+
+    /// Returns whether the matrix runs this scenario on `backends`.
     ///
-    /// The SQLite setup is a single process without servers. Kafka cannot run with clock skew, because librdkafka waits
-    /// for wall-clock deadlines and libfaketime does not change the kernel's clock.
+    /// The database transport runs every scenario that needs no server on SQLite, and the servers divide those that
+    /// concern the transport itself. Kafka cannot run with clock skew, because librdkafka waits for wall-clock
+    /// deadlines and libfaketime does not change the kernel's clock.
     pub fn supports(self, backends: Backends) -> bool {
-        if self == Self::Clocks && backends == Backends::PostgresKafka {
-            return false;
-        }
-        backends != Backends::SqliteLocal
-            || !matches!(
+        use FaultPoint::{AfterAcknowledgement, AfterSubscription, BeforeDequeue, DuringBackfill, DuringReplay};
+        match backends {
+            Backends::SqliteDatabase => {
+                matches!(self, Self::Kills | Self::Point(_)) && self != Self::Point(DuringReplay)
+            }
+            Backends::PostgresDatabase => matches!(
                 self,
-                Self::Database
-                    | Self::Broker
-                    | Self::Network
-                    | Self::Clocks
-                    | Self::Frozen
-                    | Self::Point(FaultPoint::DuringReplay)
-            )
+                Self::Kills | Self::Frozen | Self::Database | Self::Point(AfterSubscription | BeforeDequeue)
+            ),
+            Backends::MariaDatabase => {
+                matches!(self, Self::Kills | Self::Network | Self::Point(AfterAcknowledgement | DuringBackfill))
+            }
+            Backends::PostgresKafka if self == Self::Clocks => false,
+            _ => !matches!(self, Self::Point(AfterSubscription | DuringBackfill | BeforeDequeue)),
+        }
     }
 }
 
@@ -95,9 +103,9 @@ impl Role {
         match point {
             FaultPoint::DuringMigration => Self::Migrator,
             FaultPoint::DuringReplay => Self::Replayer,
-            _ if backends == Backends::SqliteLocal => Self::All,
+            _ if backends == Backends::SqliteDatabase => Self::All,
             FaultPoint::BeforeCommit | FaultPoint::AfterCommit => Self::Writer,
-            FaultPoint::AfterInbox | FaultPoint::AfterApply => Self::Consumer,
+            FaultPoint::AfterInbox | FaultPoint::AfterApply | FaultPoint::BeforeDequeue => Self::Consumer,
             _ => Self::Relay,
         }
     }

@@ -1,10 +1,11 @@
-//! Checks the global order of a shared sequence on every database and broker while relays and consumers are killed.
+//! Checks the global order of a shared sequence on every database and transport while relays and consumers are killed.
 
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 
 use super::{
+    case_filter,
     fault::Scenario,
     report,
     stack::{Backends, Stack},
@@ -21,12 +22,15 @@ async fn run(backends: Backends) {
     let stack = Stack::start(backends, Scenario::Kills).await;
     let settings = stack.settings();
     let roles: &[_] = match backends {
-        Backends::SqliteLocal => &[("all", "0")],
+        Backends::SqliteDatabase => &[("all", "0")],
         _ => &[("relay", "0"), ("relay", "1"), ("consumer", "0"), ("consumer", "1")],
     };
     let start = |(role, instance): &(&str, &str)| {
         let mut settings: Vec<(&str, &str)> = settings.iter().map(|(name, value)| (*name, value.as_str())).collect();
         settings.extend([("ROLE", *role), ("INSTANCE", *instance)]);
+        if !backends.has_broker() {
+            settings.push(("REJECT", "1"));
+        }
         Child::start_program("crash::program::program", &settings, &[])
     };
     let mut children: Vec<Child> = roles.iter().map(start).collect();
@@ -51,5 +55,7 @@ async fn run(backends: Backends) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn commit_order_survives_kills() {
-    stream::iter(Backends::ALL).for_each_concurrent(3, |backends| Box::pin(run(backends))).await;
+    let filter = case_filter();
+    let selected = Backends::ALL.into_iter().filter(|backends| format!("{backends}/kills").contains(&filter));
+    stream::iter(selected).for_each_concurrent(3, |backends| Box::pin(run(backends))).await;
 }

@@ -17,12 +17,30 @@ use outbox_brokers::{
     redis,
 };
 
-use crate::brokers::adapters::{Kafka, Nats, Rabbit, Redis};
+use crate::{
+    brokers::adapters::{Kafka, Nats, Rabbit, Redis},
+    support::TestDb,
+};
 
 /// Aggregate ID and sequence of each message. The messages of an aggregate are in the broker's order.
 pub type Journal = Vec<(String, i64)>;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A subscription to the database transport that has no consumer, so its queue keeps every message.
+pub const SUBSCRIPTION: &str = "journal";
+
+pub async fn read_database(db: &TestDb) -> Journal {
+    let sql = format!(
+        "SELECT d.envelope FROM outbox_deliveries d JOIN outbox_subscriptions s ON s.subscription_id = d.subscription_id
+         WHERE s.consumer_name = '{SUBSCRIPTION}' ORDER BY d.position"
+    );
+    let read = |text: String| {
+        let message: serde_json::Value = serde_json::from_str(&text).unwrap();
+        (message["aggregate_id"].as_str().unwrap().to_owned(), message["aggregate_sequence"].as_i64().unwrap())
+    };
+    db.texts(&sql).await.into_iter().map(read).collect()
+}
 
 pub async fn read_nats(nats: &Nats) -> Journal {
     let stream = async_nats::jetstream::new(nats.client().await).get_stream("outbox").await.unwrap();

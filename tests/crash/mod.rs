@@ -21,16 +21,21 @@ use outbox_runtime::testing::fault::FaultPoint;
 
 use self::{case::Case, fault::Scenario, stack::Backends};
 
-/// The cases of the default tier. They cover each database, each broker and each commit on an event's path.
-const FIXED_CASES: [Case; 8] = [
+/// The cases of the default tier. They cover each database, each transport and each commit on an event's path.
+const FIXED_CASES: [Case; 9] = [
     Case { backends: Backends::PostgresRabbit, scenario: Scenario::Kills, batching: true },
+    Case {
+        backends: Backends::PostgresDatabase,
+        scenario: Scenario::Point(FaultPoint::AfterSubscription),
+        batching: false,
+    },
     Case { backends: Backends::PostgresNats, scenario: Scenario::Point(FaultPoint::BeforePublish), batching: false },
     Case {
         backends: Backends::MariaRedis,
         scenario: Scenario::Point(FaultPoint::AfterAcknowledgement),
         batching: false,
     },
-    Case { backends: Backends::SqliteLocal, scenario: Scenario::Point(FaultPoint::BeforeCommit), batching: false },
+    Case { backends: Backends::SqliteDatabase, scenario: Scenario::Point(FaultPoint::BeforeCommit), batching: false },
     Case { backends: Backends::PostgresNats, scenario: Scenario::Point(FaultPoint::AfterCommit), batching: false },
     Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::AfterInbox), batching: true },
     Case { backends: Backends::PostgresKafka, scenario: Scenario::Point(FaultPoint::AfterApply), batching: true },
@@ -82,8 +87,11 @@ async fn matrix() {
     let mut cases = Vec::new();
     for scenario in Scenario::all() {
         for backends in Backends::ALL.into_iter().filter(|backends| scenario.supports(*backends)) {
-            cases.push(Case { backends, scenario, batching: false });
-            if scenario.affects_consumers() {
+            // The database transport runs each scenario once, to limit the duration of the matrix.
+            let batching =
+                !backends.has_broker() && matches!(scenario, Scenario::Kills | Scenario::Point(FaultPoint::AfterApply));
+            cases.push(Case { backends, scenario, batching });
+            if backends.has_broker() && scenario.affects_consumers() {
                 cases.push(Case { backends, scenario, batching: true });
             }
         }

@@ -11,12 +11,11 @@ use outbox_runtime::{
     replay::{Replay, Selection},
     retention::{CleanupConfig, Retention},
     testing::{
-        LocalBus,
         conformance::Broker as _,
         fault::{Fault, FaultGuard, arm},
     },
     transact,
-    transport::{BoxPublisher, PublishError, Publisher, Source},
+    transport::{BoxPublisher, DatabaseBus, PublishError, Publisher, Routes, Source},
 };
 use rand::Rng as _;
 use sea_orm::{
@@ -97,16 +96,17 @@ async fn run(role: &str) {
     let producer = connect(setting("PRODUCER").unwrap()).await;
     match role {
         "writer" => Box::pin(write(&producer)).await,
-        "relay" => relay(producer, publisher().await).await,
+        "relay" => relay(producer.clone(), publisher(&producer).await).await,
         "migrator" => {
             outbox_runtime::migrate(&producer).await.unwrap();
             notify_parent("done");
         }
-        "replayer" => replay(producer, publisher().await).await,
+        "replayer" => replay(producer.clone(), publisher(&producer).await).await,
         "consumer" => {
             let db = connect(setting("CONSUMER").unwrap()).await;
             let port = numeric_setting("PORT").unwrap().try_into().unwrap();
             match &*setting("BROKER").unwrap() {
+                "database" => consume(db, database_bus(&producer).source()).await,
                 "nats" => consume(db, Nats::at(port).source("orders").await.unwrap()).await,
                 "kafka" => {
                     let instance = numeric_setting("INSTANCE").unwrap().try_into().unwrap();
@@ -121,8 +121,8 @@ async fn run(role: &str) {
             }
         }
         "all" => {
-            let bus = LocalBus::new(["orders"]).unwrap();
-            let source = bus.source("orders").unwrap();
+            let bus = database_bus(&producer);
+            let source = bus.source();
             // Start the second relay once the first owns every lane, to force a handover.
             let second = async {
                 while claimed_lanes(&producer).await < i64::from(DEFAULT_LANES) {
@@ -148,9 +148,14 @@ async fn claimed_lanes(db: &DatabaseConnection) -> i64 {
     found.ok().flatten().map_or(0, |row| row.try_get_by_index(0).unwrap())
 }
 
-async fn publisher() -> BoxPublisher {
+fn database_bus(db: &DatabaseConnection) -> DatabaseBus {
+    DatabaseBus::new(db.clone()).lease(Duration::from_secs(3))
+}
+
+async fn publisher(db: &DatabaseConnection) -> BoxPublisher {
     let port = numeric_setting("PORT").unwrap().try_into().unwrap();
     match &*setting("BROKER").unwrap() {
+        "database" => database_bus(db).boxed(),
         "nats" => Nats::at(port).publisher().await.unwrap().boxed(),
         "kafka" => Kafka::at(&setting("DESTINATION").unwrap()).publisher().await.unwrap().boxed(),
         "rabbitmq" => Rabbit::at(port, &setting("DESTINATION").unwrap()).publisher().await.unwrap().boxed(),
@@ -215,6 +220,10 @@ impl Publisher for FlakyPublisher {
         self.publisher.publish(event).await
     }
 
+    fn routes(&self) -> Routes {
+        self.publisher.routes()
+    }
+
     fn client_timeout(&self) -> Option<Duration> {
         self.publisher.client_timeout()
     }
@@ -262,8 +271,7 @@ async fn replay(db: DatabaseConnection, publisher: BoxPublisher) {
 }
 
 async fn consume(db: DatabaseConnection, source: impl Source) {
-    // The local bus has no journal to check for order. Quarantine out-of-order events, so that the checker counts them.
-    let order = if setting("BROKER").unwrap() == "local" { OrderPolicy::Reject } else { OrderPolicy::Ordered };
+    let order = if setting("REJECT").is_some() { OrderPolicy::Reject } else { OrderPolicy::Ordered };
     let retries =
         RetryPolicy::default().max_attempts(1_000).backoff(Duration::from_millis(5), Duration::from_millis(50));
     let consumer = Consumer::builder(db, "orders").retries(retries).order(order).on(record_effect).on(record_booking);

@@ -16,7 +16,7 @@ use outbox_runtime::{
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{Instant, sleep};
 
-use super::{program::connect, report, seed};
+use super::{case_filter, program::connect, report, seed};
 use crate::{
     brokers::adapters::Nats,
     drill::{child::Child, until},
@@ -146,6 +146,9 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn money_and_stock_are_conserved_despite_kills() {
+    if !"postgres+nats/kills".contains(&case_filter()) {
+        return;
+    }
     assert_eq!(run(1_000, true).await, [""; 0]);
 }
 

@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use outbox_runtime::testing::{conformance::Broker as _, fault::FaultPoint};
+use outbox_runtime::{
+    testing::{conformance::Broker as _, fault::FaultPoint},
+    transport::{DatabaseBus, StartFrom},
+};
 use tempfile::NamedTempFile;
 
 use super::{fault::Scenario, journal, journal::Journal};
@@ -12,11 +15,13 @@ use crate::{
     support::{Kind, TestDb, database_server::DatabaseServer, network::Link},
 };
 
-/// A combination of database and broker.
+/// A combination of database and transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backends {
-    /// A single process with an in-process bus.
-    SqliteLocal,
+    /// Runs in a single process, unless the consumer must start later.
+    SqliteDatabase,
+    PostgresDatabase,
+    MariaDatabase,
     PostgresNats,
     PostgresKafka,
     PostgresRabbit,
@@ -24,14 +29,25 @@ pub enum Backends {
 }
 
 impl Backends {
-    pub const ALL: [Self; 5] =
-        [Self::SqliteLocal, Self::PostgresNats, Self::PostgresKafka, Self::PostgresRabbit, Self::MariaRedis];
+    pub const ALL: [Self; 7] = [
+        Self::SqliteDatabase,
+        Self::PostgresDatabase,
+        Self::MariaDatabase,
+        Self::PostgresNats,
+        Self::PostgresKafka,
+        Self::PostgresRabbit,
+        Self::MariaRedis,
+    ];
+
+    pub fn has_broker(self) -> bool {
+        !matches!(self, Self::SqliteDatabase | Self::PostgresDatabase | Self::MariaDatabase)
+    }
 
     fn kind(self) -> Kind {
         match self {
-            Self::SqliteLocal => Kind::Sqlite,
-            Self::PostgresNats | Self::PostgresKafka | Self::PostgresRabbit => Kind::Postgres,
-            Self::MariaRedis => Kind::MariaDb,
+            Self::SqliteDatabase => Kind::Sqlite,
+            Self::PostgresDatabase | Self::PostgresNats | Self::PostgresKafka | Self::PostgresRabbit => Kind::Postgres,
+            Self::MariaDatabase | Self::MariaRedis => Kind::MariaDb,
         }
     }
 }
@@ -39,7 +55,9 @@ impl Backends {
 impl fmt::Display for Backends {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::SqliteLocal => "sqlite+local",
+            Self::SqliteDatabase => "sqlite+database",
+            Self::PostgresDatabase => "postgres+database",
+            Self::MariaDatabase => "mariadb+database",
             Self::PostgresNats => "postgres+nats",
             Self::PostgresKafka => "postgres+kafka",
             Self::PostgresRabbit => "postgres+rabbitmq",
@@ -49,7 +67,8 @@ impl fmt::Display for Backends {
 }
 
 pub enum Broker {
-    Local,
+    /// The database transport, in the producer's database.
+    Database,
     Nats(Nats),
     Kafka(Kafka),
     Rabbit(Rabbit),
@@ -60,7 +79,7 @@ impl Broker {
     /// Makes the broker unavailable.
     pub async fn interrupt(&self) {
         let interrupted = match self {
-            Self::Local => Ok(true),
+            Self::Database => Ok(false),
             Self::Nats(nats) => nats.interrupt().await,
             Self::Kafka(kafka) => kafka.interrupt().await,
             Self::Rabbit(rabbit) => rabbit.interrupt().await,
@@ -71,7 +90,7 @@ impl Broker {
 
     pub async fn restore(&self) {
         let restored = match self {
-            Self::Local => Ok(()),
+            Self::Database => Ok(()),
             Self::Nats(nats) => nats.restore().await,
             Self::Kafka(kafka) => kafka.restore().await,
             Self::Rabbit(rabbit) => rabbit.restore().await,
@@ -130,7 +149,7 @@ impl Stack {
             }
         }
         let broker = match backends {
-            Backends::SqliteLocal => Broker::Local,
+            Backends::SqliteDatabase | Backends::PostgresDatabase | Backends::MariaDatabase => Broker::Database,
             Backends::PostgresNats => Broker::Nats(Nats::start().await),
             Backends::PostgresKafka if scenario == Scenario::Broker => Broker::Kafka(Kafka::private().await),
             Backends::PostgresKafka => Broker::Kafka(Kafka::start().await),
@@ -142,7 +161,23 @@ impl Stack {
             Backends::MariaRedis => Broker::Redis(Redis::start().await),
         };
         let commit_log = NamedTempFile::new().unwrap();
-        Self { backends, producer, consumer, broker, links, server, commit_log }
+        let stack = Self { backends, producer, consumer, broker, links, server, commit_log };
+        if scenario != Scenario::Point(FaultPoint::DuringMigration) {
+            stack.subscribe(scenario).await;
+        }
+        stack
+    }
+
+    /// Creates the subscriptions of the database transport: the journal's, and the consumer's unless it must backfill.
+    pub async fn subscribe(&self, scenario: Scenario) {
+        if self.backends.has_broker() {
+            return;
+        }
+        let bus = DatabaseBus::new(self.producer.conn.clone());
+        bus.subscribe(journal::SUBSCRIPTION, StartFrom::Now).await.unwrap();
+        if !scenario.backfills() {
+            bus.subscribe("orders", StartFrom::Now).await.unwrap();
+        }
     }
 
     /// Returns the settings that connect a child process to this stack.
@@ -151,7 +186,7 @@ impl Stack {
             self.links.get(index).map_or_else(|| db.url.clone(), |link: &Link| db.url_at(link.address))
         };
         let (broker, port, destination) = match &self.broker {
-            Broker::Local => ("local", 0, String::new()),
+            Broker::Database => ("database", 0, String::new()),
             Broker::Nats(nats) => ("nats", nats.port(), String::new()),
             Broker::Kafka(kafka) => ("kafka", 0, kafka.destination()),
             Broker::Rabbit(rabbit) => ("rabbitmq", rabbit.port(), rabbit.exchange().to_owned()),
@@ -167,14 +202,14 @@ impl Stack {
         ]
     }
 
-    /// Returns the messages stored by the broker, or `None` for the local bus, which stores none.
-    pub async fn journal(&self) -> Option<Journal> {
+    /// Returns the messages stored by the broker.
+    pub async fn journal(&self) -> Journal {
         match &self.broker {
-            Broker::Local => None,
-            Broker::Nats(nats) => Some(journal::read_nats(nats).await),
-            Broker::Kafka(kafka) => Some(journal::read_kafka(kafka).await),
-            Broker::Rabbit(rabbit) => Some(journal::read_rabbit(rabbit).await),
-            Broker::Redis(redis) => Some(journal::read_redis(redis).await),
+            Broker::Database => journal::read_database(&self.producer).await,
+            Broker::Nats(nats) => journal::read_nats(nats).await,
+            Broker::Kafka(kafka) => journal::read_kafka(kafka).await,
+            Broker::Rabbit(rabbit) => journal::read_rabbit(rabbit).await,
+            Broker::Redis(redis) => journal::read_redis(redis).await,
         }
     }
 
