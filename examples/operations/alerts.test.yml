@@ -153,6 +153,31 @@ tests:
       - { expr: *consumers, eval_time: 15m, exp_samples: [] }
       - { expr: *consumers, eval_time: 16m, exp_samples: [{ labels: '{alertname="OutboxConsumerLags",consumer="billing"}', value: 1 }] }
 
+  - name: a stopped consumer fires, but a restart does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_consumer_stopped_seconds{job="depot",consumer="billing"}', values: 0 20 0 40+60x3 0+0x3 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m, exp_samples: [] }
+      - { expr: *firing, eval_time: 4m, exp_samples: [{ labels: '{alertname="OutboxConsumerStopped"}', value: 1 }] }
+      - { expr: *firing, eval_time: 7m, exp_samples: [] }
+
+  - name: a lasting lag, a stall and dropped messages fire, but a burst does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_consumer_lag_events{job="depot",consumer="burst"}', values: 9000+0x9 0+0x20 }
+      - { series: 'outbox_consumer_lag_events{job="depot",consumer="slow"}', values: 2000+0x30 }
+      - { series: 'outbox_consumer_stalled{job="depot",consumer="stalled"}', values: 1+0x30 }
+      - { series: 'outbox_consumer_lost_messages{job="depot",consumer="trimmed"}', values: 0+0x14 1+0x15 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 14m, exp_samples: [] }
+      - { expr: 'max by (alertname, consumer) (ALERTS{alertstate="firing"})', eval_time: 20m, exp_samples: [
+          { labels: '{alertname="OutboxConsumerBehind",consumer="slow"}', value: 1 },
+          { labels: '{alertname="OutboxConsumerBehind",consumer="stalled"}', value: 1 },
+          { labels: '{alertname="OutboxConsumerLostMessages",consumer="trimmed"}', value: 1 }] }
+
   - name: stuck and overdue sagas fire, but a late reply or a deployment does not
     interval: 1m
     input_series:

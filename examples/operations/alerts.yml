@@ -113,6 +113,35 @@ groups:
 
   - name: outbox-consumers
     rules:
+      # A heartbeat expires after 30 seconds. The sampler must run in another process than the stopped consumer.
+      - alert: OutboxConsumerStopped
+        expr: max without (instance, pod) (outbox_consumer_stopped_seconds) > 30
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} has been stopped for {{ $value | humanizeDuration }}
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerstopped
+
+      # Fifteen minutes allows for catching up after a deployment.
+      - alert: OutboxConsumerBehind
+        expr: |
+          max without (instance, pod) (outbox_consumer_lag_events) > 1000
+          or max without (instance, pod) (outbox_consumer_stalled) == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} is behind its broker
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerbehind
+
+      # The gauge returns to 0 after an hour, whether or not the events were recovered.
+      - alert: OutboxConsumerLostMessages
+        expr: max without (instance, pod) (outbox_consumer_lost_messages) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} has missed messages that its broker dropped
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerlostmessages
+
       # Quarantined events need an operator.
       - alert: OutboxConsumerQuarantined
         expr: max without (instance, pod, reason) (outbox_consumer_parked_events{reason="quarantined"}) > 0

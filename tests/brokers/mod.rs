@@ -14,6 +14,7 @@ mod handover;
 mod http;
 mod kafka;
 mod killed;
+mod lag;
 mod program;
 mod propagation;
 mod rabbitmq;

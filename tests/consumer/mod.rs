@@ -17,6 +17,7 @@ pub mod foreign;
 pub mod handler_errors;
 pub mod handler_types;
 pub mod health;
+pub mod heartbeat;
 pub mod idle;
 pub mod idle_timeout;
 pub mod initial_position;

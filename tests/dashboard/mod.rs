@@ -1,5 +1,6 @@
 //! The dashboard, tested over HTTP. `browser.py` drives it with Chromium.
 
+mod consumers;
 mod repairs;
 mod security;
 mod subscriptions;

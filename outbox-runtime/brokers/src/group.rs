@@ -29,6 +29,12 @@ impl Group {
         self.explicit.as_deref().or(self.consumer.as_ref().map(|consumer| &*consumer.name)).unwrap_or_default()
     }
 
+    /// Returns the consumer's name, for log messages.
+    #[cfg(any(feature = "kafka", feature = "rabbitmq", feature = "redis"))]
+    pub(super) fn consumer(&self) -> &str {
+        self.consumer.as_ref().map_or_else(|| self.name(), |consumer| &*consumer.name)
+    }
+
     pub(super) fn check_named(&self) -> Result<(), SourceError> {
         if self.name().is_empty() {
             return Err(SourceError::fatal("the source has no group; call `Source::connect` with a consumer's name"));

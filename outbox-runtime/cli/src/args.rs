@@ -165,6 +165,9 @@ pub(super) enum DatabaseCommand {
     /// Inspect and repair events that could not be published or consumed
     #[command(subcommand)]
     Quarantine(QuarantineCommand),
+    /// Inspect and control consumers
+    #[command(subcommand)]
+    Consumers(ConsumersCommand),
     /// Inspect and repair sagas
     #[command(subcommand)]
     Saga(SagaCommand),
@@ -369,6 +372,22 @@ impl RepairArgs {
     pub(super) fn audit(&self) -> Audit<'_> {
         Audit::new(&self.actor, &self.reason)
     }
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ConsumersCommand {
+    /// List consumers with their state, instances, lag and last error
+    List,
+    /// Stop reporting a consumer that is no longer expected to run
+    Retire(ConsumerArgs),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ConsumerArgs {
+    /// Name of the consumer
+    pub(super) name: String,
+    #[command(flatten)]
+    pub(super) args: RepairArgs,
 }
 
 #[derive(Debug, Subcommand)]

@@ -30,6 +30,7 @@ mod args;
 mod asyncapi;
 mod broker;
 mod cleanup;
+mod consumers;
 #[cfg(feature = "dashboard")]
 mod dashboard;
 mod debezium;

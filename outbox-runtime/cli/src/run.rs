@@ -15,7 +15,7 @@ use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 
 use super::{
     args::{Cli, Command, DatabaseCommand, SchemaCommand},
-    asyncapi, cleanup, debezium, doctor,
+    asyncapi, cleanup, consumers, debezium, doctor,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
     events, migrate, names,
     output::{Output, sanitize},
@@ -150,6 +150,7 @@ async fn execute_on(
             return Ok(None);
         }
         DatabaseCommand::Events(command) => events::run(db, command).await?,
+        DatabaseCommand::Consumers(command) => Box::pin(consumers::run(db, command)).await?,
         DatabaseCommand::Quarantine(command) => quarantine::run(db, command).await?,
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Subscriptions(command) => Box::pin(subscriptions::run(db, command)).await?,
@@ -173,7 +174,7 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
 
     Ok(match command {
         Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
-        Saga(_) => vec![Schema::Inbox],
+        Saga(_) | DatabaseCommand::Consumers(_) => vec![Schema::Inbox],
         Quarantine(_)
         | Events(_)
         | Relay(_)

@@ -7,6 +7,7 @@ use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
 use super::{
+    consumers,
     error::CliError,
     output::{Output, format_age, plural, table, with_fields},
     subscriptions,
@@ -45,6 +46,9 @@ pub(super) fn to_text(status: &Status) -> String {
             ]
         });
         let _ = write!(text, "\n\n{}", table(&["SLOT", "STATE", "LAG", "RETAINED", "HEADROOM"], rows));
+    }
+    if !status.consumers.is_empty() {
+        let _ = write!(text, "\n\n{}", consumers::to_text(&status.consumers));
     }
     if !status.parked.is_empty() {
         let rows = status.parked.iter().map(|parked| {
@@ -170,6 +174,7 @@ pub(super) fn to_json(status: &Status) -> Value {
             "relay": lane.relay,
             "pending": backlog.lanes.as_ref().map(|lanes| lanes.get(&lane.lane).copied().unwrap_or(0)),
         })).collect::<Vec<_>>(),
+        "consumers": consumers::to_json(&status.consumers),
         "parked": status.parked.iter().map(|parked| json!({
             "consumer": parked.consumer,
             "reason": parked.reason.as_ref().map(ToString::to_string),

@@ -54,6 +54,7 @@ fn subject(subject: &AuditSubject) -> Markup {
         AuditSubject::Saga { name, key, .. } => {
             html! { "Saga " a href=(url("saga", &[("name", name), ("key", key)])) { (name) " " (key) } }
         }
+        AuditSubject::Consumer { name, .. } => html! { "Consumer " (name) },
         _ => html! {},
     }
 }

@@ -32,6 +32,7 @@ compile_error!("outbox-dashboard requires a database; enable its `sqlite`, `post
 mod access;
 mod audit;
 mod catalogue;
+mod consumers;
 mod database;
 mod events;
 mod html;

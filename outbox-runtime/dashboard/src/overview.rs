@@ -15,6 +15,7 @@ use serde::Deserialize;
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{
+    consumers as health,
     html::{badge, duration, empty, message, number, table, url},
     page::{Context, PageResult},
     payload::library_message,
@@ -117,6 +118,7 @@ fn issue(context: &Context, finding: &Finding) -> Markup {
         "sagas" => Some(("sagas?phase=stuck", "Show stuck sagas")),
         "subscriptions" => Some(("subscriptions", "Show the subscriptions")),
         "relays" => Some(("#relays", "Show the relays")),
+        "consumer health" => Some(("#consumers", "Show the consumers")),
         "slots" => Some(("#slots", "Show the slots")),
         _ => None,
     };
@@ -219,7 +221,13 @@ fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
         @for name in consumers {
             @let parked: Vec<_> = status.parked.iter().filter(|parked| parked.consumer == *name).collect();
             tr {
-                td { a href=(url("quarantine", &[("consumer", name)])) { (name) } }
+                @if let Some(consumer) = status.consumers.iter().find(|consumer| consumer.name == *name) {
+                    td { a href=(url("consumer", &[("name", name)])) { (name) } }
+                    (health::summary(consumer))
+                } @else {
+                    td { a href=(url("quarantine", &[("consumer", name)])) { (name) } }
+                    td.muted colspan=(health::SUMMARY.len()) { "Not expected to run" }
+                }
                 td {
                     @if status.rebuilds.iter().any(|rebuild| rebuild.consumer == *name) { (badge("note", "rebuilding")) " " }
                     @if parked.is_empty() { (badge("good", "none")) }
@@ -235,7 +243,8 @@ fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
             }
         }
     };
-    table(&["Consumer", "Parked events", "Oldest"], &rows)
+    let [state, ready, lag, progress] = health::SUMMARY;
+    table(&["Consumer", state, ready, lag, progress, "Parked events", "Oldest"], &rows)
 }
 
 fn slots(status: &Status) -> Markup {

@@ -152,6 +152,8 @@ impl From<AdminError> for PageError {
             | AdminError::SubscriptionInUse(_)
             | AdminError::NotScheduled(_)
             | AdminError::NotParked { .. }
+            | AdminError::UnknownConsumer(_)
+            | AdminError::ConsumerRunning(_)
             | AdminError::BeingRebuilt { .. } => Self::Conflict(error.to_string()),
             error => Self::Invalid(error.to_string()),
         }

@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::{
     access::Access,
-    audit, catalogue,
+    audit, catalogue, consumers,
     database::{Database, MAX_CONCURRENT_REQUESTS, TIMEOUT},
     events, overview,
     page::{Context, PageError},
@@ -65,6 +65,7 @@ impl Dashboard {
         let stylesheet = ([(header::CONTENT_TYPE, "text/css; charset=utf-8")], include_str!("style.css"));
         Router::new()
             .route("/overview", get(overview::show).with_state(Arc::default()))
+            .route("/consumer", get(consumers::show).post(consumers::control))
             .route("/events", get(events::search))
             .route("/event", get(events::show).post(events::end_schedule))
             .route("/quarantine", get(quarantine::list).post(quarantine::retry_group))

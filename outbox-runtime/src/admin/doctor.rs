@@ -16,9 +16,11 @@ use super::{
 use crate::{
     db::{StoreError, is_behind_pooler},
     store::{
+        inbox::instances::{ConsumerState, HEARTBEAT_TIMEOUT},
         migrations::Schema,
         outbox::debezium,
         stats::{
+            consumers::ConsumerHealth,
             doctor,
             overview::{self, RebuildInfo},
             slots::{SlotInfo, SlotState},
@@ -37,6 +39,7 @@ const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
 /// A replication slot is reported once it uses this fraction of its retention limit.
 const MAX_SLOT_RETENTION_USAGE: f64 = 0.75;
 const MAX_SLOT_LAG_BYTES: u64 = 1 << 30;
+const MAX_CONSUMER_LAG: u64 = 1_000;
 /// A larger skew makes scheduled times and reported ages misleading.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(5);
 
@@ -163,6 +166,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
                 let remedy = "stop the connector, run `outbox debezium enable` with the same slot, and start it again";
                 findings.push(finding("slots", Severity::Problem, found, remedy));
             }
+            findings.extend(status.consumers.iter().flat_map(check_consumer));
             findings.extend(status.parked.iter().filter_map(check_parked));
             findings.extend(status.rebuilds.iter().map(check_rebuild));
             findings.extend(status.sagas.iter().flat_map(check_saga));
@@ -451,6 +455,47 @@ fn check_slot(slot: &SlotInfo, is_debezium: bool) -> Finding {
         }
         SlotState::Active => passed("slots", found),
     }
+}
+
+fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
+    let ConsumerHealth { name, instances, .. } = consumer;
+    let mut findings = Vec::new();
+    let mut report = |severity, found: String, remedy: &str| {
+        findings.push(finding("consumer health", severity, format!("consumer `{name}` {found}"), remedy));
+    };
+    let check_logs = "check its last error with `outbox consumers list`, and its logs";
+    if let Some(stopped_for) = consumer.stopped_for {
+        // A deployment may stop the old instance before it starts the new one.
+        let severity = if stopped_for < HEARTBEAT_TIMEOUT { Severity::Note } else { Severity::Problem };
+        let remedy = format!("start it. If it is no longer needed, run `outbox consumers retire {name}`");
+        report(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy);
+    }
+    let mut unready = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
+    if let Some(problem) = unready.find_map(|instance| instance.problem.as_ref()) {
+        let (ready, total) = (consumer.ready_instances(), instances.len());
+        report(Severity::Warning, format!("has {ready} of {total} instances ready: {problem}"), check_logs);
+    }
+    let lag = consumer.lag.unwrap_or(0);
+    match consumer.state {
+        ConsumerState::Stalled => {
+            report(Severity::Warning, format!("is {lag} events behind and is making no progress"), check_logs);
+        }
+        _ if lag > MAX_CONSUMER_LAG => {
+            let remedy = "if the lag does not shrink, add instances, raise `concurrency` or speed up the handlers";
+            report(Severity::Warning, format!("is {lag} events behind"), remedy);
+        }
+        _ => {}
+    }
+    if consumer.has_lost_messages {
+        let remedy = "find and send the missing events with `outbox verify`, and raise the broker's retention. This \
+            warning ends after an hour";
+        report(Severity::Warning, "has missed messages, which its broker dropped".to_owned(), remedy);
+    }
+    if findings.is_empty() {
+        let (ready, total) = (consumer.ready_instances(), instances.len());
+        findings.push(passed("consumer health", format!("consumer `{name}` has {ready} of {total} instances ready")));
+    }
+    findings
 }
 
 /// Returns `None` for events that are only blocked by another parked event or by a rebuild.

@@ -100,6 +100,12 @@ pub enum AdminError {
     /// The filter has an event type, which is not supported for a consumer.
     #[error("cannot filter a consumer's events by event type; filter by aggregate type instead")]
     UnsupportedFilter,
+    /// No consumer with this name has run on this database, or it was retired.
+    #[error("unknown consumer `{0}`: it has not run on this database, or it was retired")]
+    UnknownConsumer(String),
+    /// The consumer has an instance with a current heartbeat.
+    #[error("cannot retire consumer `{0}`: it is running; stop it first, and after a crash wait for 30 seconds")]
+    ConsumerRunning(String),
     /// The saga instance has changed or was deleted since it was read.
     #[error("cannot repair saga `{name}` with key `{key}`: it has changed; inspect it again")]
     #[non_exhaustive]

@@ -6,6 +6,7 @@ mod activity;
 #[cfg(feature = "_schemas")]
 pub mod catalogue;
 mod cleanup;
+mod consumers;
 mod consumption;
 pub mod debezium;
 mod doctor;
@@ -26,6 +27,7 @@ mod subscriptions;
 
 pub use activity::{audit_log, throughput};
 pub use cleanup::Cleanup;
+pub use consumers::{consumer_health, retire_consumer};
 pub use consumption::{Consumption, wait_for_consumer};
 pub use doctor::{Finding, Severity, examine, examine_quickly};
 pub use error::AdminError;
@@ -43,11 +45,13 @@ pub use crate::{
     db::is_behind_pooler,
     retention::{error::CleanupError, status::CleanupReport},
     store::{
+        inbox::instances::ConsumerState,
         migrations::Schema,
         outbox::log::Publication,
         stats::{
             activity::{AuditEntry, AuditSubject, Throughput},
             backlog::Backlog,
+            consumers::{ConsumerHealth, ConsumerInstance},
             overview::RebuildInfo,
             slots::{SlotInfo, SlotState},
             subscriptions::SubscriptionInfo,

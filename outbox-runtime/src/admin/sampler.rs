@@ -12,9 +12,10 @@ use super::status::backlog;
 use crate::{
     db::StoreError,
     store::{
-        inbox::sagas,
+        inbox::{instances::ConsumerState, sagas},
         outbox::debezium,
         stats::{
+            consumers::{self, ConsumerHealth},
             overview,
             slots::{self, SlotState},
         },
@@ -22,7 +23,7 @@ use crate::{
     telemetry::{metrics as names, quiet},
 };
 
-/// Updates the [gauges](crate::metrics) for the backlog, holds, parked events, sagas, slots and table sizes.
+/// Updates the [gauges](crate::metrics) for the backlog, holds, consumers, parked events, sagas, slots and table sizes.
 ///
 /// Call [`sample`](Self::sample) before each scrape or on a timer; there is no background task. One sampler per
 /// database is enough. Tables that are missing or that the role cannot read are omitted.
@@ -83,6 +84,11 @@ impl Sampler {
                 let labels = vec![("consumer", group.consumer), ("reason", group.reason)];
                 values.push(((names::PARKED, labels.clone()), to_f64(group.events)));
                 values.push(((names::OLDEST_PARKED_SECONDS, labels), group.oldest.as_secs_f64()));
+            }
+        }
+        if has_table("consumer_parked") {
+            for consumer in StoreError::unless_denied(consumers::list(&self.db).await)?.unwrap_or_default() {
+                values.extend(consumer_gauges(&consumer));
             }
         }
         if has_table("consumer_sagas") {
@@ -164,6 +170,19 @@ impl Sampler {
             set_gauge(stale, if is_known { 0.0 } else { f64::NAN });
         }
     }
+}
+
+fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
+    let gauges = [
+        (names::CONSUMER_INSTANCES, to_f64(consumer.instances.len() as u64)),
+        (names::CONSUMER_READY_INSTANCES, to_f64(consumer.ready_instances() as u64)),
+        (names::CONSUMER_STOPPED_SECONDS, consumer.stopped_for.unwrap_or_default().as_secs_f64()),
+        (names::CONSUMER_STALLED, f64::from(u8::from(consumer.state == ConsumerState::Stalled))),
+        (names::CONSUMER_LAG_EVENTS, consumer.lag.map_or(f64::NAN, to_f64)),
+        (names::CONSUMER_IDLE_SECONDS, consumer.last_progress.map_or(f64::NAN, |age| age.as_secs_f64())),
+        (names::CONSUMER_LOST_MESSAGES, f64::from(u8::from(consumer.has_lost_messages))),
+    ];
+    gauges.into_iter().map(|(name, value)| ((name, vec![("consumer", consumer.name.clone())]), value)).collect()
 }
 
 fn set_gauge((name, labels): &GaugeKey, value: f64) {

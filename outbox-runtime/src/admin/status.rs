@@ -15,6 +15,7 @@ use crate::{
         outbox::{debezium, log, producer},
         stats::{
             backlog::{Backlog, measure},
+            consumers::{self, ConsumerHealth},
             overview::{self, Heartbeat, LaneLease, ParkedGroup, RebuildInfo},
             slots::{self, SlotInfo},
         },
@@ -42,6 +43,8 @@ pub struct Status {
     pub relays: Vec<RelayInfo>,
     /// All lanes in ascending order. Empty if the database has only the inbox tables.
     pub lanes: Vec<LaneOwner>,
+    /// The [health of each consumer](crate::admin::consumer_health). Empty if the role cannot read it.
+    pub consumers: Vec<ConsumerHealth>,
     /// Parked events by consumer and reason. Covers up to 20,000 events with a reason and 20,000 blocked events.
     pub parked: Vec<ParkedCount>,
     /// Unfinished consumer rebuilds, oldest first.
@@ -121,7 +124,7 @@ pub async fn backlog(db: &DatabaseConnection) -> Result<Backlog, StoreError> {
     measure(db).await
 }
 
-/// Reports the backlog, relays, lanes, parked events, rebuilds and sagas that need attention.
+/// Reports the backlog, relays, lanes, consumers, parked events, rebuilds and sagas that need attention.
 ///
 /// Runs about a dozen queries that are bounded like those of [`backlog()`], and takes no locks.
 ///
@@ -144,6 +147,7 @@ pub async fn status(db: &DatabaseConnection) -> Result<Status, StoreError> {
         status.parked = overview::parked_groups(db).await?.into_iter().map(to_count).collect();
         status.parked.sort_by(|a, b| a.consumer.cmp(&b.consumer).then(b.oldest.cmp(&a.oldest)));
         status.rebuilds = overview::rebuilds(db).await?;
+        status.consumers = StoreError::unless_denied(consumers::list(db).await)?.unwrap_or_default();
     }
     if has_table("consumer_sagas") {
         status.sagas = StoreError::unless_denied(sagas::problems(db).await)?.unwrap_or_default();

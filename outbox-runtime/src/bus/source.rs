@@ -13,7 +13,11 @@ use super::{
     subscribe::subscribe,
     task::LazyTask,
 };
-use crate::transport::{ConsumerInfo, Incoming, Source, SourceError};
+use crate::{
+    store::outbox::deliveries,
+    telemetry::quiet,
+    transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError},
+};
 
 /// Reads a consumer's subscription. Created by [`DatabaseBus::source`](crate::transport::DatabaseBus::source).
 ///
@@ -30,6 +34,7 @@ pub struct DatabaseSource {
     /// Subscribing can take long, so it survives the cancellation of `connect`.
     #[debug(skip)]
     subscribing: Option<AbortOnDropHandle<Result<i64, DatabaseBusError>>>,
+    subscription: Option<i64>,
     /// The token is cancelled when the reader has finished with the feed.
     #[debug(skip)]
     connection: Option<(Arc<Feed>, CancellationToken)>,
@@ -42,7 +47,7 @@ impl DatabaseSource {
         wakeups: Arc<Wakeups>,
         reader: Arc<LazyTask<Subscriber>>,
     ) -> Self {
-        Self { db, timing, wakeups, reader, subscribing: None, connection: None }
+        Self { db, timing, wakeups, reader, subscribing: None, subscription: None, connection: None }
     }
 }
 
@@ -63,8 +68,20 @@ impl Source for DatabaseSource {
         let guard = detached.clone().drop_guard();
         let subscriber = Subscriber::new(consumer.name.clone(), subscription, self.timing, Arc::clone(&feed), guard);
         self.reader.send(subscriber, |added| reader::run(self.db.clone(), Arc::clone(&self.wakeups), added).boxed());
+        self.subscription = Some(subscription);
         self.connection = Some((feed, detached));
         Ok(())
+    }
+
+    /// Counts up to 100,000 queued events, and none that a backfill has yet to queue.
+    fn lag(&self) -> Option<LagFuture> {
+        let (db, subscription) = (self.db.clone(), self.subscription?);
+        Some(Box::pin(async move {
+            // The query must not keep its connection if the caller stops polling.
+            let query = tokio::spawn(async move { quiet(deliveries::count(&db, subscription)).boxed().await });
+            let result = AbortOnDropHandle::new(query).await.map_err(SourceError::unavailable)?;
+            result.map(|events| Lag::new(events, false)).map_err(SourceError::unavailable)
+        }))
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {

@@ -774,7 +774,7 @@ impl<'a> InboxTx<'a> {
         let action = match result {
             Ok(Ok(action)) => action,
             Ok(Err(error)) => {
-                return Err(AttemptError::failed(info, with_pool_hint(Failure::from_handler(error))));
+                return Err(AttemptError::failed(info, with_pool_hint(self.instance, Failure::from_handler(error))));
             }
             Err(panic) => return Err(AttemptError::failed(info, Failure::from_panic(&*panic))),
         };

@@ -18,6 +18,7 @@
 // | `inbox` | The statements before and after a handler call |
 // | `processor` | Transactions and handler calls |
 // | `scheduler`, `permits`, `poller`, `reader` | Which work runs next |
+// | `lag`, `heartbeat` | What an instance reports about itself |
 // | `runner`, `rebuild`, `control`, `builder` | Entry points |
 
 mod batching;
@@ -28,9 +29,11 @@ mod delivery;
 pub mod effects;
 mod error;
 mod handler;
+mod heartbeat;
 mod inbox;
 mod instance;
 mod key;
+mod lag;
 mod memory;
 mod ordering;
 mod permits;

@@ -23,7 +23,7 @@ const EMPTY_POLL_DELAY: Duration = Duration::from_millis(20);
 
 /// How long a poll waits for the pool's quota before it uses the spare connection. Without a query, it could not
 /// distinguish slow handlers from an unresponsive database.
-const MAX_QUOTA_WAIT: Duration = Duration::from_secs(5);
+pub(super) const MAX_QUOTA_WAIT: Duration = Duration::from_secs(5);
 
 /// The number of aggregates to fetch, in addition to those that may already be running.
 const POLL_LIMIT: u32 = 64;
@@ -91,7 +91,8 @@ impl<'a> Poller<'a> {
                 Err(error) => {
                     drop(outage.replace(self.unready_guard()));
                     let error = chain(&error);
-                    tracing::warn!(error, "failed to query parked events; retrying");
+                    tracing::warn!(consumer = &*self.instance.name, error, "failed to query parked events; retrying");
+                    self.instance.status.record_error(&error);
                     POLL_INTERVAL
                 }
             };

@@ -341,7 +341,7 @@ impl Processor {
             Ok(Handling::UnknownType) => {
                 Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() })
             }
-            Err(failure) => with_pool_hint(failure),
+            Err(failure) => with_pool_hint(&self.instance, failure),
         };
         Err(AttemptError::failed(info, failure))
     }

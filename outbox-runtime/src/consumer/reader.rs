@@ -9,7 +9,7 @@ use super::{retry::outage_backoff, status::StatusReporter};
 use crate::{
     backoff::Backoff,
     telemetry::chain,
-    transport::{ConsumerInfo, Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
 };
 
 /// An idle source does not signal its recovery, so it counts as available after this long without an error. Must exceed
@@ -21,7 +21,7 @@ pub(super) struct Reader<S> {
     consumer: ConsumerInfo,
     status: StatusReporter,
     is_connected: bool,
-    /// A permanent error from connecting, for `next` to return.
+    /// A permanent error from connecting, for the next call to return.
     fatal: Option<SourceError>,
     delays: Backoff,
     retry_at: Option<Instant>,
@@ -47,8 +47,15 @@ impl<S: Source> Reader<S> {
         reader
     }
 
+    pub(super) fn lag(&self) -> Option<LagFuture> {
+        self.source.lag()
+    }
+
     /// Retries until the source has connected or failed permanently. Cancel safe.
-    async fn connect(&mut self) -> Result<(), SourceError> {
+    pub(super) async fn connect(&mut self) -> Result<(), SourceError> {
+        if let Some(error) = self.fatal.take() {
+            return Err(error);
+        }
         while !self.is_connected {
             if let Some(retry_at) = self.retry_at {
                 sleep_until(retry_at).await;
@@ -63,7 +70,8 @@ impl<S: Source> Reader<S> {
                 }
                 Err(SourceError::Unavailable { source }) => {
                     let error = chain(&*source);
-                    tracing::warn!(error, "source cannot connect; retrying");
+                    tracing::warn!(consumer = self.status.consumer(), error, "source cannot connect; retrying");
+                    self.status.record_error(&error);
                     self.retry_at = Some(Instant::now() + self.delays.next());
                     self.status.set_source_unavailable(true);
                 }
@@ -79,9 +87,6 @@ impl<S: Source> Reader<S> {
 
     /// Returns the next delivery, `None` if the source is closed, or a permanent error. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        if let Some(error) = self.fatal.take() {
-            return Err(error);
-        }
         self.connect().await?;
         loop {
             if let Some(retry_at) = self.retry_at {
@@ -105,7 +110,8 @@ impl<S: Source> Reader<S> {
             match result {
                 Err(SourceError::Unavailable { source }) => {
                     let error = chain(&*source);
-                    tracing::warn!(error, "source is unavailable; retrying");
+                    tracing::warn!(consumer = self.status.consumer(), error, "source is unavailable; retrying");
+                    self.status.record_error(&error);
                     self.retry_at = Some(Instant::now() + self.delays.next());
                     self.status.set_source_unavailable(true);
                 }

@@ -204,7 +204,8 @@ impl<'a> Retry<'a> {
             ErrorClass::Conflict | ErrorClass::Outage => {}
         }
         let error = chain(&error);
-        tracing::error!(error, "database operation failed; retrying");
+        tracing::error!(consumer = &*instance.name, error, "database operation failed; retrying");
+        instance.status.record_error(&error);
         instance.sleep(self.outage_delays.next()).await.map(Ok)
     }
 }

@@ -1,10 +1,10 @@
 //! The main loop of a consumer that reads from a source.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 
 use futures_util::{
     FutureExt as _, TryFutureExt as _,
-    future::{BoxFuture, OptionFuture, join, join_all},
+    future::{BoxFuture, OptionFuture, join_all, join3},
     stream::{FuturesUnordered, StreamExt as _},
 };
 use sea_orm::DbBackend;
@@ -14,8 +14,10 @@ use tokio_util::sync::CancellationToken;
 use super::{
     config::{DEFAULT_CONCURRENCY, OrderPolicy},
     error::ConsumerError,
+    heartbeat::{self, Heartbeat},
     inbox,
     instance::Instance,
+    lag::LagMonitor,
     permits::{Permit, Permits},
     poller::Poller,
     processor::Processor,
@@ -28,6 +30,7 @@ use crate::{
     db::StoreError,
     fault::{FaultPoint, reach},
     store::inbox::ParkReason,
+    telemetry::chain,
     transport::{ConsumerInfo, Incoming, Source, SourceError, StartFrom},
 };
 
@@ -60,6 +63,7 @@ fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<Co
     Box::pin(async move {
         let Instance { config, db, store, .. } = instance;
         let inbox_id = inbox::initialize(instance, has_effects).await?;
+        heartbeat::register(instance).await?;
         let has_started = || store.processed.has_received_events(db).map_err(StoreError::from);
         // If the transport has lost the subscription, starting from now again would skip events.
         let is_resuming = config.start_from == StartFrom::Now && with_retry(instance, has_started).await?;
@@ -100,18 +104,38 @@ pub(super) async fn run<S: Source>(
     warn_if_pool_is_small(instance, processor.has_effects());
     let reader = Reader::new(source, consumer, status.clone());
     let _running = status.running_guard();
+    // Rebound so that the source is dropped before the consumer is reported as stopped.
+    let mut reader = reader;
+    let mut heartbeat = Heartbeat::new(instance);
+    let result = work(&processor, &mut reader, &mut heartbeat, shutdown).await;
+    // Unfinished jobs have been dropped by now. They may have held the connection that the source needs.
+    let _ = timeout(UNRESPONSIVE_AFTER.min(config.shutdown_timeout), reader.disconnect()).await;
+    if let Err(error) = &result {
+        status.record_error(&chain(error));
+    }
+    heartbeat.finish().await;
+    result
+}
 
+/// Reads, schedules and runs jobs until the instance has to stop.
+async fn work<S: Source>(
+    processor: &Processor,
+    reader: &mut Reader<S>,
+    heartbeat: &mut Heartbeat<'_>,
+    mut shutdown: Pin<&mut impl Future>,
+) -> Result<(), ConsumerError> {
+    let instance = processor.instance();
+    let Instance { config, status, .. } = instance;
     let parallelism = parallelism(instance);
     // Stops the poller and maintenance. Unlike shutdown, it lets buffered deliveries finish after the source closes.
     let draining = CancellationToken::new();
     let permits = Permits::new(config.concurrency.unwrap_or(DEFAULT_CONCURRENCY));
     let poller = Poller::new(instance, draining.clone());
-    // Rebound so that the source is dropped before the consumer is reported as stopped.
-    let mut reader = reader;
+    let mut monitor = LagMonitor::new(status.clone());
     let mut scheduler = Scheduler::new(config.batch_key.clone());
     let mut jobs = FuturesUnordered::new();
     let mut due = Some(poller.next_due(false, 0));
-    let mut maintenance = Some(maintenance(instance, draining.clone())?);
+    let mut maintenance = Some(maintenance(instance, heartbeat.run(draining.clone()), draining.clone())?);
     let mut is_source_open = true;
     let mut fatal = None;
     let mut deadline = pin!(shutdown_deadline(instance));
@@ -123,7 +147,7 @@ pub(super) async fn run<S: Source>(
             && fatal.is_none()
             && !instance.shutdown.is_cancelled()
             && has_capacity(instance, &scheduler, &permits)
-            && let Some(received) = reader.next().now_or_never()
+            && let Some(received) = monitor.receive(reader, true).now_or_never()
         {
             is_source_open = enqueue(instance, &mut scheduler, received, &mut fatal);
         }
@@ -139,7 +163,7 @@ pub(super) async fn run<S: Source>(
             && let Some(permit) = permits.try_acquire()
             && let Some(job) = scheduler.next_job(batch_size, parallelism)
         {
-            jobs.push(run_job(&processor, &poller, permit, job));
+            jobs.push(run_job(processor, &poller, permit, job));
         }
         let is_reading = is_source_open && !is_stopping;
         if !is_reading {
@@ -152,7 +176,7 @@ pub(super) async fn run<S: Source>(
         let wakeup = tokio::select! {
             Some(result) = jobs.next(), if !jobs.is_empty() => Wakeup::JobFinished(result),
             Some(keys) = async { OptionFuture::from(due.as_mut()).await }, if due.is_some() => Wakeup::RetriesDue(keys),
-            received = reader.next(), if can_read => Wakeup::Received(received),
+            received = monitor.receive(reader, can_read), if is_reading => Wakeup::Received(received),
             () = permits.released() => Wakeup::CapacityFreed,
             () = instance.memory.freed(), if !can_read => Wakeup::CapacityFreed,
             Some(()) = async { OptionFuture::from(maintenance.as_mut()).await }, if maintenance.is_some() => {
@@ -177,19 +201,20 @@ pub(super) async fn run<S: Source>(
             Wakeup::Shutdown => instance.shutdown.cancel(),
         }
     }
-    // Unfinished work may hold the connection that the source needs.
-    drop((jobs, due, maintenance));
-    let _ = timeout(UNRESPONSIVE_AFTER.min(config.shutdown_timeout), reader.disconnect()).await;
     fatal.map_or(Ok(()), Err)
 }
 
-/// Returns a future that runs inbox cleanup and the timers of sagas until `stop` is cancelled.
-fn maintenance(instance: &Instance, stop: CancellationToken) -> Result<BoxFuture<'_, ()>, ConsumerError> {
+/// Returns a future that runs `heartbeats`, inbox cleanup and the timers of sagas until `stop` is cancelled.
+fn maintenance<'a>(
+    instance: &'a Instance,
+    heartbeats: BoxFuture<'a, ()>,
+    stop: CancellationToken,
+) -> Result<BoxFuture<'a, ()>, ConsumerError> {
     let Instance { name, config, db, quota, sagas, status, .. } = instance;
     let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
     Ok(Box::pin(async move {
         let timers = join_all(sagas.iter().map(|saga| saga.run_timers(db, quota, status, &stop)));
-        join(OptionFuture::from(cleanup), timers).await;
+        join3(heartbeats, OptionFuture::from(cleanup), timers).await;
     }))
 }
 

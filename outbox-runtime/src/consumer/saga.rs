@@ -91,7 +91,8 @@ impl SagaRunner {
         };
         let stored = self.store.ensure_start_point(db, proposed).await?;
         if proposed != stored {
-            tracing::warn!(saga = self.saga.name(), %stored, "saga already has another start point; keeping it");
+            let (consumer, saga) = (&*self.consumer, self.saga.name());
+            tracing::warn!(consumer, saga, %stored, "saga already has another start point; keeping it");
         }
         let _ = self.start_point.set(stored);
         Ok(())
@@ -109,7 +110,8 @@ impl SagaRunner {
                 Some(_) if event.context.headers.contains_key(REPLAY_HEADER) => return Ok(Handling::Skipped),
                 Some(Trigger::Start(_)) if self.precedes_start_point(event) => {
                     let (saga, event_id) = (self.saga.name(), event.context.event_id);
-                    tracing::warn!(saga, %event_id, "start event precedes the saga's start point; ignoring it");
+                    let consumer = &*self.consumer;
+                    tracing::warn!(consumer, saga, %event_id, "start event precedes the saga's start point; ignoring it");
                     Ok(Some("before_start_point"))
                 }
                 Some(Trigger::Start(start)) => self.start(tx, start, event).await,
@@ -119,7 +121,8 @@ impl SagaRunner {
                 Ok(None) => Ok(Handling::Accepted),
                 Ok(Some(reason)) => {
                     let (saga, event_id) = (self.saga.name(), event.context.event_id);
-                    tracing::debug!(saga, %event_id, reason, "event caused no saga transition");
+                    let consumer = &*self.consumer;
+                    tracing::debug!(consumer, saga, %event_id, reason, "event caused no saga transition");
                     metrics::count_saga_ignored(saga, reason);
                     Ok(Handling::Skipped)
                 }
@@ -221,7 +224,8 @@ impl SagaRunner {
         let Transition { progress, messages, timeout } = transition;
         self.store.update(tx, key, &progress, headers, timeout).await?;
         if let Some(reason) = progress.stuck_reason() {
-            tracing::error!(saga = self.saga.name(), key, reason, "saga is stuck; inspect it with `outbox saga show`");
+            let (consumer, saga) = (&*self.consumer, self.saga.name());
+            tracing::error!(consumer, saga, key, reason, "saga is stuck; inspect it with `outbox saga show`");
         }
         self.send(tx, key, messages, headers).await
     }
@@ -286,8 +290,8 @@ impl SagaRunner {
                     if let Some(error) = error.database_error() {
                         db::failover::reconnect_if_read_only(db, error);
                     }
-                    let (saga, error) = (self.saga.name(), chain(&error));
-                    tracing::warn!(saga, error, "failed to process saga deadlines or retention; retrying");
+                    let (consumer, saga, error) = (&*self.consumer, self.saga.name(), chain(&error));
+                    tracing::warn!(consumer, saga, error, "failed to process saga deadlines or retention; retrying");
                 }
             }
         }
@@ -315,7 +319,8 @@ impl SagaRunner {
             };
             // The problem may affect only this instance, which must not stay at the front of the queue.
             if let Some(reason) = reason {
-                tracing::warn!(saga = self.saga.name(), key, reason, "cannot process saga deadline; postponing it");
+                let (consumer, saga) = (&*self.consumer, self.saga.name());
+                tracing::warn!(consumer, saga, key, reason, "cannot process saga deadline; postponing it");
                 let reason = format!("cannot process the deadline: {}", reason.replace('\0', "\u{fffd}"));
                 self.store.postpone(db, &key, &reason, self.upgrade_retry_interval).await?;
             }

@@ -37,19 +37,19 @@ impl UnackedDelivery {
 
     /// Acknowledges the delivery and its duplicates. Call this only after its transaction has committed.
     pub(super) async fn acknowledge(self, status: &StatusReporter) {
-        acknowledge(self.acknowledger).await;
+        acknowledge(self.acknowledger, status).await;
         for duplicate in self.duplicates {
             status.record(&Outcome::DUPLICATE);
-            acknowledge(duplicate).await;
+            acknowledge(duplicate, status).await;
         }
     }
 }
 
-async fn acknowledge(acknowledger: Box<dyn Acknowledge>) {
+async fn acknowledge(acknowledger: Box<dyn Acknowledge>, status: &StatusReporter) {
     if let Err(error) = acknowledger.acknowledge().await {
         // The broker will redeliver the event, and the inbox will detect the duplicate.
         let error = chain(&error);
-        tracing::warn!(error, "failed to acknowledge a processed delivery");
+        tracing::warn!(consumer = status.consumer(), error, "failed to acknowledge a processed delivery");
     }
 }
 

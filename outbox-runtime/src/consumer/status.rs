@@ -3,7 +3,7 @@
 use std::{
     mem,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -18,9 +18,11 @@ use crate::{
     event::FOREIGN_PRODUCER,
     store::inbox::ParkReason,
     telemetry::{Health, chain, metrics},
+    transport::Lag,
 };
 
 const REBUILD_WARNING_INTERVAL: Duration = Duration::from_mins(1);
+const MAX_ERROR_CHARS: usize = 1_000;
 
 /// The state and counters of one consumer instance. See [`Consumer::status`](crate::Consumer::status).
 ///
@@ -46,6 +48,8 @@ pub struct ConsumerStatus {
     /// The rebuild that causes events to be parked instead of applied. An interrupted rebuild blocks the consumer until
     /// it is resumed or replaced. See [`Replay::rebuild`](crate::replay::Replay::rebuild).
     pub blocked_by_rebuild: Option<Uuid>,
+    /// The latest measurement of [`Lag::events`], which covers all instances. `None` if the source does not know it.
+    pub lag: Option<u64>,
     /// Events that were handled and committed.
     pub applied: u64,
     /// Applied events that were not next in sequence, which
@@ -105,6 +109,15 @@ impl ConsumerStatus {
     }
 }
 
+/// The latest problems of an instance, for its heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Incidents {
+    pub(super) error: Option<(Instant, String)>,
+    /// When the broker began to show dropped messages.
+    pub(super) loss: Option<Instant>,
+    shows_loss: bool,
+}
+
 /// Publishes a consumer's status and emits the corresponding metrics and log events.
 #[derive(Clone, Debug)]
 pub(super) struct StatusReporter {
@@ -115,16 +128,60 @@ pub(super) struct StatusReporter {
     /// Like `outages`, for `blocked_by_handler`.
     stalls: Arc<AtomicUsize>,
     last_rebuild_warning: Arc<Mutex<Option<Instant>>>,
+    incidents: Arc<Mutex<Incidents>>,
 }
 
 impl StatusReporter {
     pub(super) fn new(consumer: Arc<str>) -> Self {
         let status = watch::Sender::new(ConsumerStatus::default());
-        Self { consumer, status, outages: Arc::default(), stalls: Arc::default(), last_rebuild_warning: Arc::default() }
+        Self {
+            consumer,
+            status,
+            outages: Arc::default(),
+            stalls: Arc::default(),
+            last_rebuild_warning: Arc::default(),
+            incidents: Arc::default(),
+        }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<ConsumerStatus> {
         self.status.subscribe()
+    }
+
+    pub(super) fn consumer(&self) -> &str {
+        &self.consumer
+    }
+
+    pub(super) fn current(&self) -> ConsumerStatus {
+        *self.status.borrow()
+    }
+
+    pub(super) fn incidents(&self) -> Incidents {
+        self.lock_incidents().clone()
+    }
+
+    fn lock_incidents(&self) -> MutexGuard<'_, Incidents> {
+        self.incidents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Keeps an error for the heartbeat. Do not pass one that may quote an event, because no repair would remove it.
+    pub(super) fn record_error(&self, error: &str) {
+        let text: String = error.chars().filter(|c| *c != '\0').take(MAX_ERROR_CHARS).collect();
+        self.lock_incidents().error = Some((Instant::now(), text));
+    }
+
+    pub(super) fn set_lag(&self, lag: Option<Lag>) {
+        let events = lag.map(|lag| lag.events);
+        self.status.send_if_modified(|status| mem::replace(&mut status.lag, events) != events);
+        let Some(Lag { has_lost_messages, .. }) = lag else { return };
+        let showed_loss = mem::replace(&mut self.lock_incidents().shows_loss, has_lost_messages);
+        if has_lost_messages && !showed_loss {
+            self.lock_incidents().loss = Some(Instant::now());
+            tracing::warn!(
+                consumer = &*self.consumer,
+                "the broker has dropped messages that this consumer had not read; find them with `outbox verify`"
+            );
+        }
     }
 
     /// Reports the consumer as running until the guard is dropped.
@@ -300,6 +357,7 @@ impl StatusReporter {
 
     pub(super) fn record_write_error(&self, ordering_key: &str, error: &StoreError) {
         self.status.send_modify(|status| status.write_errors += 1);
+        self.record_error("the database rejected a write for an event; the log has the details");
         metrics::count_labeled(metrics::CONSUMER_WRITE_ERRORS, "consumer", &self.consumer);
         let error = chain(error);
         tracing::error!(
@@ -314,6 +372,9 @@ impl StatusReporter {
         let consumer = &*self.consumer;
         let AttemptInfo { event_id, producer_id, aggregate_type, aggregate_id, sequence, attempt, .. } = info;
         let error = error.unwrap_or_default();
+        if !matches!(reason, ParkReason::Gap | ParkReason::BehindParked) {
+            self.record_error(&format!("event {event_id} was parked with reason `{}`", reason.as_str()));
+        }
         match reason {
             ParkReason::Quarantined if producer_id == FOREIGN_PRODUCER => tracing::error!(
                 consumer, %event_id, aggregate_type, aggregate_id, attempt, error,

@@ -48,13 +48,13 @@ pub(super) fn timed_out<'a>(
 }
 
 /// Adds the remedy to the failure of a callback that waited for the pool while it had a transaction.
-pub(super) fn with_pool_hint(failure: Failure) -> Failure {
+pub(super) fn with_pool_hint(instance: &Instance, failure: Failure) -> Failure {
     match failure {
         // Compare messages, because transparent wrappers such as `anyhow::Error` hide the type of the cause.
         Failure::Handler(error) if chain(&*error).contains(&ConnAcquireErr::Timeout.to_string()) => {
             let error = PoolExhausted(error);
             // A batch discards its failures, so do not rely on the event being parked.
-            tracing::warn!("{error}");
+            tracing::warn!(consumer = &*instance.name, "{error}");
             Failure::Handler(Box::new(error))
         }
         failure => failure,

@@ -164,6 +164,30 @@ define_metrics! {
     UNCLAIMED_LANES: Gauge("outbox_unclaimed_lanes", []),
         "Lanes that no live relay owns.";
 
+    CONSUMER_INSTANCES: Gauge("outbox_consumer_instances", ["consumer"]),
+        "Instances with a current heartbeat.";
+
+    CONSUMER_READY_INSTANCES: Gauge("outbox_consumer_ready_instances", ["consumer"]),
+        "Instances that are ready.";
+
+    /// 0 while the consumer is running, and after it is retired.
+    CONSUMER_STOPPED_SECONDS: Gauge("outbox_consumer_stopped_seconds", ["consumer"]),
+        "Time since the last heartbeat of a stopped consumer.";
+
+    CONSUMER_STALLED: Gauge("outbox_consumer_stalled", ["consumer"]),
+        "1 if the consumer has had unread events for five minutes without progress, otherwise 0.";
+
+    /// NaN if no running instance knows the lag.
+    CONSUMER_LAG_EVENTS: Gauge("outbox_consumer_lag_events", ["consumer"]),
+        "Events in the broker that the consumer has yet to process.";
+
+    /// NaN before its first event.
+    CONSUMER_IDLE_SECONDS: Gauge("outbox_consumer_idle_seconds", ["consumer"]),
+        "Time since the consumer last applied or skipped an event.";
+
+    CONSUMER_LOST_MESSAGES: Gauge("outbox_consumer_lost_messages", ["consumer"]),
+        "1 for an hour after the broker is found to have dropped unread messages, otherwise 0.";
+
     /// Capped at 20,000 across all consumers. Blocked events (`behind_parked`) have a separate cap of the same size.
     PARKED: Gauge("outbox_consumer_parked_events", ["consumer", "reason"]),
         "Parked events.";

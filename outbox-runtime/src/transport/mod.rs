@@ -18,7 +18,7 @@ pub use factory::Transport;
 pub use publisher::{BoxPublisher, Publisher};
 pub use router::Router;
 pub use routes::Routes;
-pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source, StartFrom};
+pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Lag, LagFuture, Source, StartFrom};
 pub(crate) use timeout::publish_with_timeout;
 
 #[cfg(feature = "_database")]

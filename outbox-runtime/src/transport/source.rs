@@ -10,6 +10,9 @@ use crate::event::Envelope;
 /// The future returned by [`Acknowledge::acknowledge`].
 pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send>>;
 
+/// The future returned by [`Source::lag`].
+pub type LagFuture = Pin<Box<dyn Future<Output = Result<Lag, SourceError>> + Send>>;
+
 /// Delivers events from a broker to a consumer, at least once.
 ///
 /// # Contract
@@ -63,6 +66,15 @@ pub trait Source: Send {
         std::future::ready(Ok(()))
     }
 
+    /// Returns a future that measures the lag of the whole consumer, or `None` if the source cannot do so at present.
+    ///
+    /// A consumer awaits one measurement before its first read, which could hide that messages were dropped. It then
+    /// measures every 10 seconds while it reads. It cancels a measurement after 5 seconds, and treats an error as an
+    /// unknown lag. The default returns `None`, so a wrapper should forward the call.
+    fn lag(&self) -> Option<LagFuture> {
+        None
+    }
+
     /// Waits for the next delivery. Returns `None` once the source is closed and drained.
     ///
     /// # Errors
@@ -75,6 +87,24 @@ pub trait Source: Send {
     /// The default does nothing, so a wrapper should forward it.
     fn disconnect(&mut self) -> impl Future<Output = ()> + Send {
         std::future::ready(())
+    }
+}
+
+/// How far a consumer is behind its broker. See [`Source::lag`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Lag {
+    /// The approximate number of messages that the consumer has not acknowledged. Excludes parked events.
+    pub events: u64,
+    /// Whether the broker has deleted messages that the consumer had yet to read. A broker may show this only until the
+    /// next read, or not at all.
+    pub has_lost_messages: bool,
+}
+
+impl Lag {
+    /// Creates a measurement.
+    pub fn new(events: u64, has_lost_messages: bool) -> Self {
+        Self { events, has_lost_messages }
     }
 }
 

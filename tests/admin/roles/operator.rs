@@ -179,6 +179,9 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     repair::apply(db, Target::Consumer("billing"), second.context.event_id, None, Change::Skip, AUDIT).await.unwrap();
     drop(broker);
     within(running).await.unwrap().unwrap();
+    // The last heartbeat is not guaranteed.
+    age(&fixture.db, "consumer_instances", "heartbeat_at", 1, "1 = 1").await;
+    admin::retire_consumer(db, "billing", AUDIT).await.unwrap();
 }
 
 /// Exercises a replay that waits for pending events, then a redelivery and rebuilds, which also need the consumer role.

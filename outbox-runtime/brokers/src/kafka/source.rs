@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc, thread, time::Dura
 use futures_util::FutureExt as _;
 use outbox_runtime::{
     BoxError, Envelope,
-    transport::{ConsumerInfo, Incoming, Source, SourceError, StartFrom, decode_message},
+    transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, StartFrom, decode_message},
 };
 use rdkafka::{
     ClientConfig, ClientContext, Message as _, Offset, TopicPartitionList,
@@ -151,7 +151,8 @@ impl KafkaSource {
         let context = RebalanceContext(Arc::clone(&offsets));
         let consumer = self.config.set("group.id", self.group.name()).create_with_context(context);
         let owner = self.group.owner().map(|owner| format!("{OWNER_PREFIX}{owner}"));
-        let client = Client { consumer: Some(consumer.map_err(SourceError::fatal)?), offsets, owner };
+        let name = self.group.consumer().to_owned();
+        let client = Client { consumer: Some(consumer.map_err(SourceError::fatal)?), offsets, owner, name };
         Ok(Arc::clone(self.client.insert(Arc::new(client))))
     }
 
@@ -213,10 +214,16 @@ async fn check_group(
         }
         Ok(offsets)
     };
-    // These requests block. Runtime shutdown would wait for `spawn_blocking`.
+    run_blocking(check).await
+}
+
+/// Runs requests that block. Runtime shutdown would wait for `spawn_blocking`.
+async fn run_blocking<T: Send + 'static>(
+    requests: impl FnOnce() -> Result<T, SourceError> + Send + 'static,
+) -> Result<T, SourceError> {
     let (sender, receiver) = oneshot::channel();
     let builder = thread::Builder::new().name("outbox-kafka-group".into());
-    builder.spawn(move || drop(sender.send(check()))).map_err(SourceError::unavailable)?;
+    builder.spawn(move || drop(sender.send(requests()))).map_err(SourceError::unavailable)?;
     receiver.await.map_err(SourceError::unavailable)?
 }
 
@@ -227,6 +234,8 @@ struct Client {
     offsets: Arc<OffsetTracker>,
     /// The metadata of every committed offset.
     owner: Option<String>,
+    /// The consumer's name, for log messages.
+    name: String,
 }
 
 impl Client {
@@ -264,6 +273,46 @@ impl Client {
         let error =
             offsets.elements().iter().filter_map(|element| element.error().err()).find(|error| !is_missing(error));
         error.map_or(Ok(offsets), Err)
+    }
+
+    /// Compares the committed offsets with the first and last offsets of their partitions. Blocks.
+    fn lag(&self, selection: &Selection) -> Result<Lag, KafkaError> {
+        let partitions = self.committed_offsets(selection)?;
+        if partitions.count() == 0 {
+            return Ok(Lag::default());
+        }
+        // Unlike `fetch_watermarks`, this needs one request per broker instead of one per partition.
+        let watermarks = |bound: Offset| -> Result<TopicPartitionList, KafkaError> {
+            let mut list = TopicPartitionList::new();
+            for element in partitions.elements() {
+                list.add_partition_offset(element.topic(), element.partition(), bound)?;
+            }
+            self.consumer()?.offsets_for_times(list, REQUEST_TIMEOUT)
+        };
+        let (starts, ends) = (watermarks(Offset::Beginning)?, watermarks(Offset::End)?);
+        // Read the offsets again, so that a message that is committed and then deleted does not look lost.
+        let committed = self.committed_offsets(selection)?;
+        let has_pattern =
+            matches!(selection, Selection::Topics(topics) if topics.iter().any(|name| name.starts_with('^')));
+        let mut lag = Lag::default();
+        for element in committed.elements() {
+            let find = |list: &TopicPartitionList| {
+                list.find_partition(element.topic(), element.partition()).map(|found| found.offset())
+            };
+            let (Some(Offset::Offset(start)), Some(Offset::Offset(end))) = (find(&starts), find(&ends)) else {
+                continue;
+            };
+            let next = match element.offset() {
+                Offset::Offset(next) => next,
+                // With a pattern, the list includes topics that the group does not read.
+                _ if has_pattern => continue,
+                _ => start,
+            };
+            lag.events += u64::try_from(end - next.max(start)).unwrap_or(0);
+            // Claiming a new group commits offset 0.
+            lag.has_lost_messages |= (1..start).contains(&next);
+        }
+        Ok(lag)
     }
 
     /// Commits the end of every partition, unless the group has an offset. Blocks.
@@ -347,7 +396,11 @@ impl Client {
         {
             if !is_outage(error) {
                 // Some errors, such as a missing topic, are reported only once.
-                tracing::warn!(cause = %error, "Kafka consumer reported an error; continuing with available messages");
+                tracing::warn!(
+                    consumer = self.name.as_str(),
+                    cause = %error,
+                    "Kafka consumer reported an error; continuing with available messages"
+                );
             }
             received = next;
         }
@@ -409,6 +462,11 @@ impl Source for KafkaSource {
             self.poll().await?;
         }
         Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        let (client, selection) = (self.client.clone()?, self.selection.clone());
+        Some(Box::pin(run_blocking(move || client.lag(&selection).map_err(SourceError::unavailable))))
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {

@@ -23,7 +23,9 @@ use futures_util::{
 };
 use outbox_runtime::{
     BoxError, Envelope,
-    transport::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source, SourceError, StartFrom, decode_message},
+    transport::{
+        AckFuture, Acknowledge, ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, StartFrom, decode_message,
+    },
 };
 use tokio::{
     runtime::Handle,
@@ -301,6 +303,29 @@ impl SubscriptionConfig {
     }
 }
 
+/// Measures the lag of the group that `consumers` belong to.
+async fn measure_lag(config: SubscriptionConfig, consumers: Vec<PullConsumer>) -> Result<Lag, SourceError> {
+    // Read the stream first, so that a message that is delivered and then deleted does not look lost.
+    let context = jetstream::new(config.client.clone());
+    let stream = context.get_stream(&config.stream).await.map_err(SourceError::unavailable)?;
+    let requests: Vec<_> = consumers.iter().map(PullConsumer::get_info).collect();
+    let infos = try_join_all(requests).await.map_err(SourceError::unavailable)?;
+    let events: u64 = infos.iter().map(|info| info.num_pending + info.num_ack_pending as u64).sum();
+    // A partition without recent messages has an old position, so only the newest position is conclusive. The deleted
+    // messages after it are the group's unless the stream has other subjects.
+    let delivered = infos.iter().map(|info| info.delivered.stream_sequence).max().unwrap_or(0);
+    let subject = &config.subject;
+    let own = if config.is_partitioned {
+        vec![format!("{subject}.*"), format!("{subject}.>")]
+    } else {
+        vec![subject.clone()]
+    };
+    let info = stream.cached_info();
+    let is_exclusive =
+        !info.config.subjects.is_empty() && info.config.subjects.iter().all(|subject| own.contains(subject));
+    Ok(Lag::new(events, is_exclusive && info.state.first_sequence > delivered + 1))
+}
+
 /// Creates or updates a durable consumer. Refuses to change its filter, because the consumer would keep its position
 /// and skip the new subject's earlier messages.
 async fn open_consumer(
@@ -343,6 +368,11 @@ impl Source for NatsSource {
         self.config.allows_reordering = consumer.allows_reordering;
         self.config.start_from = consumer.start_from;
         self.ensure_subscribed().await
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        let consumers = self.subscription.as_ref()?.consumers.clone();
+        Some(Box::pin(measure_lag(self.config.clone(), consumers)))
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {

@@ -22,7 +22,7 @@ use lapin::{
 };
 use outbox_runtime::{
     Envelope,
-    transport::{ConsumerInfo, Incoming, Source, SourceError, decode_message},
+    transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, decode_message},
 };
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
@@ -79,6 +79,8 @@ struct Subscription {
     /// Each partition has its own channel, because only closing a channel requeues its unacknowledged messages before
     /// the next consumer becomes active.
     channels: BTreeMap<u16, (Channel, AbortHandle)>,
+    /// The channel for measuring the lag. A failed request closes its channel, so it has no consumer.
+    monitor: Option<Channel>,
     /// Yields a `None` item when the server cancels a queue's consumer because the queue was deleted or its node
     /// failed.
     deliveries: SelectAll<PartitionStream>,
@@ -277,6 +279,7 @@ impl SubscriptionConfig {
             }
             Err(error) if is_precondition_failed(&error) => {
                 tracing::info!(
+                    consumer = self.group.consumer(),
                     queue = %self.queue_name(0),
                     "queue was declared without `x-delivery-limit`; RabbitMQ 4 and later drop events after 20 failed \
                      deliveries unless a policy raises `delivery-limit`"
@@ -292,6 +295,7 @@ impl SubscriptionConfig {
             connection: self.connector.connect().await.map_err(SourceError::unavailable)?,
             config: self.clone(),
             channels: BTreeMap::new(),
+            monitor: None,
             deliveries: SelectAll::new(),
             active: BTreeSet::new(),
             rebalance_at: Instant::now() + REBALANCE_INTERVAL,
@@ -301,11 +305,12 @@ impl SubscriptionConfig {
     }
 
     async fn consume_queues(&self, mut subscription: Subscription) -> lapin::Result<Subscription> {
+        let channel = with_timeout(subscription.connection.create_channel()).await?;
+        subscription.monitor = Some(channel.clone());
         if let Some(queue) = &self.plain_queue {
             with_timeout(subscription.consume(0, ShortString::truncated(queue.as_str()))).await?;
             return Ok(subscription);
         }
-        let channel = with_timeout(subscription.connection.create_channel()).await?;
         let exchange = ShortString::truncated(&*self.exchange);
         let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
         with_timeout(channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, durable, FieldTable::default()))
@@ -331,6 +336,16 @@ impl Source for RabbitSource {
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         self.config.group.set_consumer(consumer);
         self.ensure_subscribed().await
+    }
+
+    /// Excludes prefetched messages. RabbitMQ does not show whether it has dropped any.
+    fn lag(&self) -> Option<LagFuture> {
+        let channel = self.subscription.as_ref()?.monitor.clone()?;
+        let queues: Vec<_> = match &self.config.plain_queue {
+            Some(queue) => vec![ShortString::truncated(queue.as_str())],
+            None => (0..PARTITIONS).map(|partition| self.config.queue_name(partition)).collect(),
+        };
+        Some(Box::pin(measure_lag(channel, queues)))
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
@@ -365,6 +380,16 @@ impl Source for RabbitSource {
             }
         }
     }
+}
+
+async fn measure_lag(channel: Channel, queues: Vec<ShortString>) -> Result<Lag, SourceError> {
+    let mut events = 0;
+    for name in queues {
+        let passive = QueueDeclareOptions { passive: true, ..DURABLE };
+        let queue = channel.queue_declare(name, passive, FieldTable::default()).await;
+        events += u64::from(queue.map_err(SourceError::unavailable)?.message_count());
+    }
+    Ok(Lag::new(events, false))
 }
 
 /// Converts a header to the string form of an attribute. The AMQP binding also allows native types.

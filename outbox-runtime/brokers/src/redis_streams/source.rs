@@ -8,9 +8,9 @@ use std::{
 
 use outbox_runtime::{
     Envelope,
-    transport::{ConsumerInfo, Incoming, Source, SourceError, StartFrom, decode_message},
+    transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, StartFrom, decode_message},
 };
-use redis::{Client, aio::MultiplexedConnection};
+use redis::{Client, Script, aio::MultiplexedConnection};
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
@@ -138,6 +138,10 @@ impl Source for RedisSource {
         self.ensure_joined().await
     }
 
+    fn lag(&self) -> Option<LagFuture> {
+        Some(Box::pin(measure_lag(self.keys.clone(), self.connection.clone()?)))
+    }
+
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         self.ensure_joined().await?;
         loop {
@@ -169,11 +173,30 @@ impl Source for RedisSource {
     }
 }
 
+async fn measure_lag(keys: GroupKeys, mut connection: MultiplexedConnection) -> Result<Lag, SourceError> {
+    let script = Script::new(include_str!("lag.lua"));
+    let mut invocation = script.prepare_invoke();
+    for partition in 0..keys.partitions() {
+        invocation.key(keys.stream_key(partition));
+    }
+    invocation.arg(keys.group.name());
+    let (events, lost): (i64, i64) =
+        invocation.invoke_async(&mut connection).await.map_err(SourceError::unavailable)?;
+    let events = u64::try_from(events).map_err(|_| SourceError::unavailable("Redis does not know the group's lag"))?;
+    Ok(Lag::new(events, lost == 1))
+}
+
 /// Converts an entry to a delivery. Returns `None` if the entry was trimmed while pending.
 async fn into_incoming(entry: Entry, keys: &GroupKeys, mut connection: MultiplexedConnection) -> Option<Incoming> {
     let Entry { stream, id, fields } = entry;
     let Some(fields) = fields else {
-        tracing::error!(stream, id, "event lost for this consumer: stream entry was trimmed before it was read");
+        let consumer = keys.group.consumer();
+        tracing::error!(
+            consumer,
+            stream,
+            id,
+            "event lost for this consumer: stream entry was trimmed before it was read"
+        );
         // Acknowledge the entry so that the loss is not logged again. A failure only repeats the log message.
         let _ = redis::cmd("XACK").arg(stream).arg(keys.group.name()).arg(id).query_async::<()>(&mut connection).await;
         return None;

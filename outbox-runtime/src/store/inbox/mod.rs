@@ -9,6 +9,7 @@ pub(crate) mod batch;
 pub(crate) mod effects;
 mod envelope;
 pub(crate) mod history;
+pub(crate) mod instances;
 pub(crate) mod lookup;
 mod parked;
 mod positions;
@@ -24,8 +25,8 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use self::{
-    batch::Batches, effects::EffectJournal, history::History, parked::ParkedEvents, positions::Positions,
-    processed::ProcessedEvents, rebuild::RebuildLock, scope::ConsumerScope,
+    batch::Batches, effects::EffectJournal, history::History, instances::InstanceRow, parked::ParkedEvents,
+    positions::Positions, processed::ProcessedEvents, rebuild::RebuildLock, scope::ConsumerScope,
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
@@ -43,6 +44,7 @@ pub(crate) struct Inbox {
     pub(crate) parked: ParkedEvents,
     pub(crate) batches: Batches,
     pub(crate) rebuild_lock: RebuildLock,
+    pub(crate) heartbeat: InstanceRow,
     scope: ConsumerScope,
 }
 
@@ -61,6 +63,7 @@ impl Inbox {
             parked: ParkedEvents::new(scope.clone(), order),
             batches: Batches::new(scope.clone()),
             rebuild_lock: RebuildLock::new(scope.clone()),
+            heartbeat: InstanceRow::new(scope.clone()),
             scope,
         })
     }

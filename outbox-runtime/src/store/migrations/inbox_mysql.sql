@@ -89,6 +89,25 @@ CREATE TABLE consumer_repairs (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
+CREATE TABLE consumer_instances (
+  consumer_name varchar(255) NOT NULL,
+  instance_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  state varchar(16) NOT NULL,
+  -- Why the instance is not ready.
+  problem longtext,
+  last_error longtext,
+  lag_events bigint,
+  started_at datetime(6) NOT NULL,
+  heartbeat_at datetime(6) NOT NULL,
+  progress_at datetime(6),
+  error_at datetime(6),
+  -- When the source last found that its broker had dropped unread messages.
+  loss_at datetime(6),
+  PRIMARY KEY (consumer_name, instance_id)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
 CREATE TABLE consumer_rebuild_locks (
   consumer_name varchar(255) NOT NULL,

@@ -80,6 +80,24 @@ CREATE TABLE consumer_repairs (
 );
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
 
+-- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
+CREATE TABLE consumer_instances (
+  consumer_name text NOT NULL,
+  instance_id uuid NOT NULL,
+  state text NOT NULL,
+  -- Why the instance is not ready.
+  problem text,
+  last_error text,
+  lag_events bigint,
+  started_at timestamptz NOT NULL,
+  heartbeat_at timestamptz NOT NULL,
+  progress_at timestamptz,
+  error_at timestamptz,
+  -- When the source last found that its broker had dropped unread messages.
+  loss_at timestamptz,
+  PRIMARY KEY (consumer_name, instance_id)
+);
+
 -- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
 -- IDs are text here and in consumer_rebuilds so that all databases can share the same queries.
 CREATE TABLE consumer_rebuild_locks (

@@ -78,6 +78,24 @@ CREATE TABLE consumer_repairs (
 );
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
 
+-- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
+CREATE TABLE consumer_instances (
+  consumer_name TEXT NOT NULL,
+  instance_id TEXT NOT NULL,
+  state TEXT NOT NULL,
+  -- Why the instance is not ready.
+  problem TEXT,
+  last_error TEXT,
+  lag_events INTEGER,
+  started_at INTEGER NOT NULL,
+  heartbeat_at INTEGER NOT NULL,
+  progress_at INTEGER,
+  error_at INTEGER,
+  -- When the source last found that its broker had dropped unread messages.
+  loss_at INTEGER,
+  PRIMARY KEY (consumer_name, instance_id)
+);
+
 -- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
 CREATE TABLE consumer_rebuild_locks (
   consumer_name TEXT PRIMARY KEY NOT NULL,

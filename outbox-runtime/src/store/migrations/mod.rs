@@ -49,6 +49,7 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_parked",
     "consumer_cleanup_leases",
     "consumer_repairs",
+    "consumer_instances",
     "consumer_rebuild_locks",
     "consumer_rebuilds",
     "consumer_former_positions",

@@ -26,6 +26,15 @@ pub(crate) struct NewDelivery {
     pub(crate) envelope: String,
 }
 
+/// Counts a subscription's queued events, up to 100,000.
+pub(crate) async fn count(db: &DatabaseConnection, subscription: i64) -> Result<u64, StoreError> {
+    let sql = "SELECT count(*) AS events
+               FROM (SELECT 1 AS one FROM outbox_deliveries WHERE subscription_id = $1 LIMIT 100000) queued";
+    let row = autocommit::query_one(db, &Dialect::of(db)?.statement(sql, [subscription.into()])).await?;
+    let events = row.map(|row| row.try_get::<i64>("", "events")).transpose()?;
+    Ok(u64::try_from(events.unwrap_or(0)).unwrap_or(0))
+}
+
 /// Atomically queues `events` for every subscription. Returns `false` if there is none.
 pub(crate) async fn insert(db: &DatabaseConnection, events: &[&NewDelivery]) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;

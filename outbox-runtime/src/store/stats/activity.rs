@@ -88,6 +88,12 @@ pub enum AuditSubject {
         /// The name of the consumer.
         consumer: String,
     },
+    /// A consumer. The entry's kind is `retire`.
+    #[non_exhaustive]
+    Consumer {
+        /// The name of the consumer.
+        name: String,
+    },
     /// A saga instance.
     #[non_exhaustive]
     Saga {
@@ -127,6 +133,7 @@ pub(crate) async fn audit_log(
                 (kind, AuditSubject::Subscription { consumer: consumer.unwrap_or_default() })
             }
             None if kind == "retry_all" => (kind, AuditSubject::Quarantined { consumer }),
+            None if kind == "retire" => (kind, AuditSubject::Consumer { name: consumer.unwrap_or_default() }),
             None => (kind, AuditSubject::Event { consumer, event_id }),
         };
         Ok(AuditEntry {

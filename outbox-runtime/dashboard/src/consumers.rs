@@ -1,0 +1,127 @@
+//! The health and the instances of one consumer, and the forms that control it.
+
+use axum::{
+    Extension, Form,
+    extract::Query,
+    response::{IntoResponse as _, Redirect},
+};
+use maud::{Markup, html};
+use outbox_runtime::admin::{self, ConsumerHealth, ConsumerState, Schema};
+use serde::Deserialize;
+
+use super::{
+    html::{badge, duration, empty, number, short_id, submit, table, url},
+    page::{Context, PageError, PageResult},
+    payload::stored_error,
+};
+
+pub(super) fn state_badge(state: ConsumerState) -> Markup {
+    let tone = match state {
+        ConsumerState::Running => "good",
+        ConsumerState::Stopped => "problem",
+        _ => "warning",
+    };
+    badge(tone, state)
+}
+
+/// The headings of [`summary`].
+pub(super) const SUMMARY: [&str; 4] = ["State", "Ready", "Lag", "Last progress"];
+
+/// Renders the cells that summarize a consumer.
+pub(super) fn summary(consumer: &ConsumerHealth) -> Markup {
+    html! {
+        td { (state_badge(consumer.state)) @if let Some(time) = consumer.stopped_for { " for " (duration(time)) } }
+        td { (consumer.ready_instances()) " of " (consumer.instances.len()) }
+        td { (consumer.lag.map_or("–".into(), number)) }
+        td { @if let Some(age) = consumer.last_progress { (duration(age)) " ago" } @else { "–" } }
+    }
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Parameters {
+    name: String,
+}
+
+pub(super) async fn show(
+    Extension(context): Extension<Context>,
+    Query(Parameters { name }): Query<Parameters>,
+) -> PageResult {
+    let consumers =
+        if context.has(Schema::Inbox).await? { admin::consumer_health(&context.db).await? } else { Vec::new() };
+    let Some(consumer) = consumers.iter().find(|consumer| consumer.name == name) else {
+        return Err(PageError::NotFound("This consumer has not run on this database, or it was retired.".into()));
+    };
+    let instances = html! {
+        @for instance in &consumer.instances {
+            tr {
+                td { (short_id(instance.id)) }
+                td { (state_badge(instance.state)) @if let Some(problem) = &instance.problem { " " (problem) } }
+                td { (duration(instance.age)) " ago" }
+            }
+        }
+    };
+    let body = html! {
+        @if consumer.has_lost_messages {
+            p.notice.warning { "The broker has dropped unread messages. Find them with " code { "outbox verify" } "." }
+        }
+        (table(&SUMMARY, &html! { tr { (summary(consumer)) } }))
+        @if let Some((age, error)) = &consumer.last_error {
+            p { "Last error, " (duration(*age)) " ago: " (stored_error(&context, error)) }
+        }
+        p { a href=(url("quarantine", &[("consumer", name.as_str())])) { "Show parked events" } }
+        h2 { "Instances" }
+        @if consumer.instances.is_empty() { (empty("No instance is running", "Events wait until one starts.")) }
+        @else { (table(&["Instance", "State", "Started"], &instances)) }
+        @if context.access.may_repair() { (forms(consumer)) }
+    };
+    Ok(context.page("overview", &format!("Consumer {name}"), &body))
+}
+
+fn forms(consumer: &ConsumerHealth) -> Markup {
+    let card = |action: &str, label: &str, description: &str, confirmation: Option<&str>| {
+        html! {
+            form.card method="post" action="consumer" {
+                h3 { (label) }
+                p.muted { (description) }
+                input type="hidden" name="name" value=(consumer.name);
+                input type="hidden" name="action" value=(action);
+                (submit(label, "", confirmation))
+            }
+        }
+    };
+    html! {
+        div.columns {
+            @if consumer.instances.is_empty() {
+                (card("retire", "Retire", "Stops reporting the consumer. Its inbox and subscription remain.", Some("This consumer is no longer expected to run")))
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Action {
+    Retire,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ControlForm {
+    name: String,
+    action: Action,
+    #[serde(default)]
+    reason: String,
+    #[serde(default)]
+    confirm: bool,
+}
+
+pub(super) async fn control(Extension(context): Extension<Context>, Form(form): Form<ControlForm>) -> PageResult {
+    let ControlForm { name, action, reason, confirm } = form;
+    let audit = context.audit(&reason, confirm).map_err(PageError::Invalid)?;
+    let target = match action {
+        Action::Retire => {
+            admin::retire_consumer(&context.db, &name, audit).await?;
+            "audit".to_owned()
+        }
+    };
+    Ok(Redirect::to(&target).into_response())
+}

@@ -1,0 +1,144 @@
+//! Records in the consumer's database that an instance is running, and in what state.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{instance::Instance, poller::MAX_QUOTA_WAIT, retry::with_retry, types::Halt};
+use crate::{
+    store::inbox::instances::{ConsumerState, Report},
+    telemetry::{chain, quiet},
+};
+
+/// The maximum time between heartbeats. Two can be missed before the instance counts as stopped.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often the status is checked for a change that is worth an early heartbeat. This needs no query.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+const STALLED_AFTER: Duration = Duration::from_mins(5);
+
+/// How long a heartbeat may delay the shutdown. If the last one is lost, the previous one expires.
+const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
+
+/// Writes the first heartbeat, from which on the consumer is expected to run.
+pub(super) async fn register(instance: &Instance) -> Result<(), Halt> {
+    let (db, row, report) = (&instance.db, &instance.store.heartbeat, Heartbeat::new(instance).report(Instant::now()));
+    with_retry(instance, || row.write(db, &report)).await?;
+    with_retry(instance, || row.delete_old(db)).await
+}
+
+pub(super) struct Heartbeat<'a> {
+    instance: &'a Instance,
+    progress: Progress,
+}
+
+impl<'a> Heartbeat<'a> {
+    pub(super) fn new(instance: &'a Instance) -> Self {
+        Self { instance, progress: Progress::new(Instant::now()) }
+    }
+
+    /// Writes heartbeats until `stop` is cancelled.
+    pub(super) fn run(&mut self, stop: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let limit = async {
+                stop.cancelled().await;
+                sleep(SHUTDOWN_LIMIT).await;
+            };
+            tokio::select! {
+                () = self.repeat(&stop) => {}
+                () = limit => {}
+            }
+        })
+    }
+
+    /// Records that the instance has stopped.
+    pub(super) fn finish(mut self) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let report = Report { state: ConsumerState::Stopped, problem: None, ..self.report(Instant::now()) };
+            let _ = timeout(SHUTDOWN_LIMIT.min(self.instance.config.shutdown_timeout), self.write(&report)).await;
+        })
+    }
+
+    async fn repeat(&mut self, stop: &CancellationToken) {
+        let (instance, mut written, mut due_at) = (self.instance, None, Instant::now());
+        while timeout(CHECK_INTERVAL, stop.cancelled()).await.is_err() {
+            let report = self.report(Instant::now());
+            let summary = Some((report.state, report.problem, report.lag, instance.status.incidents()));
+            if summary == written && Instant::now() < due_at {
+                continue;
+            }
+            let acquiring = timeout(MAX_QUOTA_WAIT, instance.quota.acquire());
+            let Some(_connection) = stop.run_until_cancelled(acquiring).await else { return };
+            (written, due_at) = (summary, Instant::now() + INTERVAL);
+            let report = self.report(Instant::now());
+            self.write(&report).await;
+        }
+    }
+
+    async fn write(&self, report: &Report) {
+        let Instance { name, db, store, .. } = self.instance;
+        if let Err(error) = quiet(store.heartbeat.write(db, report)).await {
+            tracing::warn!(consumer = &**name, error = chain(&error), "failed to write a heartbeat");
+        }
+    }
+
+    fn report(&mut self, now: Instant) -> Report {
+        let (status, incidents) = (self.instance.status.current(), self.instance.status.incidents());
+        let has_work = status.lag.is_some_and(|lag| lag > 0);
+        let is_stalled = self.progress.update(status.applied + status.ignored + status.duplicates, has_work, now);
+        let problem = status.health().reason;
+        let state = if problem.is_some() {
+            ConsumerState::NotReady
+        } else if is_stalled {
+            ConsumerState::Stalled
+        } else {
+            ConsumerState::Running
+        };
+        let (error_age, last_error) = incidents.error.map(|(at, error)| (now - at, error)).unzip();
+        let (progress_age, loss_age) = (self.progress.made_at.map(|at| now - at), incidents.loss.map(|at| now - at));
+        Report { state, problem, last_error, lag: status.lag, progress_age, error_age, loss_age }
+    }
+}
+
+/// Derives progress from samples of the counters, so that deliveries do no extra work.
+struct Progress {
+    processed: u64,
+    made_at: Option<Instant>,
+    /// When the instance last made progress or had nothing to do.
+    waiting_since: Instant,
+}
+
+impl Progress {
+    fn new(now: Instant) -> Self {
+        Self { processed: 0, made_at: None, waiting_since: now }
+    }
+
+    /// Returns whether the instance is stalled.
+    fn update(&mut self, processed: u64, has_work: bool, now: Instant) -> bool {
+        if processed != self.processed {
+            *self = Self { processed, made_at: Some(now), waiting_since: now };
+        } else if !has_work {
+            self.waiting_since = now;
+        }
+        now - self.waiting_since >= STALLED_AFTER
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instance_stalls_only_while_it_has_work() {
+        let start = Instant::now();
+        let mut progress = Progress::new(start);
+        let mut is_stalled =
+            |minute, processed, has_work| progress.update(processed, has_work, start + Duration::from_mins(minute));
+        assert!(!is_stalled(60, 0, false) && !is_stalled(64, 0, true));
+        assert!(is_stalled(65, 0, true));
+        assert!(!is_stalled(66, 1, true) && !is_stalled(70, 1, true));
+    }
+}

@@ -1,0 +1,119 @@
+//! The heartbeats of consumer instances (`consumer_instances`).
+
+use std::{fmt, time::Duration};
+
+use sea_orm::{DatabaseConnection, Statement, Value};
+use uuid::Uuid;
+
+use super::scope::ConsumerScope;
+use crate::db::{Dialect, StoreError, autocommit, dialect::millis};
+
+/// An instance counts as stopped once its heartbeat is this old.
+pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the row of a stopped instance outlives it at least, and how long dropped messages are reported.
+pub(crate) const INCIDENT_RETENTION: Duration = Duration::from_hours(1);
+
+/// The state of a consumer or of one of its instances, ordered from most to least active.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ConsumerState {
+    /// It is processing events or has none to process.
+    Running,
+    /// Its broker has reported unread events for five minutes, during which it has made no progress.
+    Stalled,
+    /// It is starting, or cannot use its database or source. See
+    /// [`ConsumerStatus::health`](crate::consumer::ConsumerStatus::health).
+    NotReady,
+    /// It has shut down, or has sent no heartbeat for 30 seconds.
+    Stopped,
+}
+
+impl ConsumerState {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Stalled => "stalled",
+            Self::NotReady => "not ready",
+            Self::Stopped => "stopped",
+        }
+    }
+
+    /// Parses a stored state. One that a newer version has stored counts as not ready.
+    pub(crate) fn parse(text: &str) -> Self {
+        let states = [Self::Running, Self::Stalled, Self::Stopped];
+        states.into_iter().find(|state| state.as_str() == text).unwrap_or(Self::NotReady)
+    }
+}
+
+impl fmt::Display for ConsumerState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// The contents of a heartbeat. It has ages instead of times, so that the row uses only the database clock.
+#[derive(Debug)]
+pub(crate) struct Report {
+    pub(crate) state: ConsumerState,
+    pub(crate) problem: Option<String>,
+    pub(crate) last_error: Option<String>,
+    pub(crate) lag: Option<u64>,
+    pub(crate) progress_age: Option<Duration>,
+    pub(crate) error_age: Option<Duration>,
+    pub(crate) loss_age: Option<Duration>,
+}
+
+/// The row of one instance.
+#[derive(Debug)]
+pub(crate) struct InstanceRow {
+    scope: ConsumerScope,
+    id: Uuid,
+}
+
+impl InstanceRow {
+    pub(super) fn new(scope: ConsumerScope) -> Self {
+        Self { scope, id: Uuid::now_v7() }
+    }
+
+    /// Creates or updates the row.
+    pub(crate) async fn write(&self, db: &DatabaseConnection, report: &Report) -> Result<(), StoreError> {
+        const UPDATED: [&str; 8] =
+            ["state", "problem", "last_error", "lag_events", "progress_at", "error_at", "loss_at", "heartbeat_at"];
+
+        let dialect = self.scope.dialect();
+        let (now, columns) = (dialect.now(), UPDATED.join(", "));
+        let ages = ["$7", "$8", "$9"].map(|age| format!("{now} - {}", dialect.interval(age))).join(", ");
+        let upsert = dialect.upsert("consumer_name, instance_id", &UPDATED);
+        let sql = format!(
+            "INSERT INTO consumer_instances (consumer_name, instance_id, {columns}, started_at)
+             VALUES ($1, $2, $3, $4, $5, $6, {ages}, {now}, {now}) {upsert}"
+        );
+        let values: [Value; 8] = [
+            dialect.uuid(self.id),
+            report.state.as_str().into(),
+            report.problem.clone().into(),
+            report.last_error.clone().into(),
+            report.lag.map(|lag| i64::try_from(lag).unwrap_or(i64::MAX)).into(),
+            report.progress_age.map(millis).into(),
+            report.error_age.map(millis).into(),
+            report.loss_age.map(millis).into(),
+        ];
+        autocommit::execute(db, &self.scope.statement(sql, values)).await.map(drop)
+    }
+
+    /// Deletes the consumer's old rows. Call this after [`write`](Self::write), so that one row remains.
+    pub(crate) async fn delete_old(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        let dialect = self.scope.dialect();
+        let (now, retention) = (dialect.now(), dialect.interval("$2"));
+        let sql =
+            format!("DELETE FROM consumer_instances WHERE consumer_name = $1 AND heartbeat_at < {now} - {retention}");
+        let statement = self.scope.statement(sql, [millis(INCIDENT_RETENTION).into()]);
+        autocommit::execute(db, &statement).await.map(drop)
+    }
+}
+
+/// Returns the statement that deletes all rows of a consumer.
+pub(crate) fn retire(dialect: Dialect, consumer: &str) -> Statement {
+    dialect.statement("DELETE FROM consumer_instances WHERE consumer_name = $1", [consumer.into()])
+}

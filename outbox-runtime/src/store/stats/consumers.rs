@@ -1,0 +1,114 @@
+//! The health of consumers, according to their heartbeats.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use sea_orm::{DatabaseConnection, DbErr, QueryResult};
+use uuid::Uuid;
+
+use super::query::{fetch, millis_since};
+use crate::{
+    db::{Dialect, StoreError},
+    store::inbox::instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION},
+};
+
+/// A consumer that has run and has not been [retired](crate::admin::retire_consumer).
+///
+/// Instances report every 10 seconds, and within about a second of a change of state. Ages use the database clock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerHealth {
+    /// The name of the consumer.
+    pub name: String,
+    /// The state of its most active instance.
+    pub state: ConsumerState,
+    /// The instances that have not stopped, oldest first.
+    pub instances: Vec<ConsumerInstance>,
+    /// The time since the last heartbeat, if all instances have stopped.
+    pub stopped_for: Option<Duration>,
+    /// The number of [events in the broker](crate::transport::Lag::events) that the consumer has yet to process. `None`
+    /// if no running instance knows it.
+    pub lag: Option<u64>,
+    /// The time since an instance last applied or skipped an event. Instances that stopped long ago are not included.
+    pub last_progress: Option<Duration>,
+    /// The age and text of the latest error, which may have been resolved since.
+    pub last_error: Option<(Duration, String)>,
+    /// Whether a source has found, within the last hour, that its broker dropped unread messages.
+    pub has_lost_messages: bool,
+}
+
+impl ConsumerHealth {
+    /// Returns the number of instances that are ready.
+    pub fn ready_instances(&self) -> usize {
+        self.instances.iter().filter(|instance| instance.state != ConsumerState::NotReady).count()
+    }
+}
+
+/// A running instance of a consumer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerInstance {
+    /// The ID of the instance, which changes on every start.
+    pub id: Uuid,
+    /// The state at the last heartbeat.
+    pub state: ConsumerState,
+    /// Why the instance is not ready.
+    pub problem: Option<String>,
+    /// The time since the instance started.
+    pub age: Duration,
+}
+
+/// Returns the consumers, ordered by name.
+pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let ages = ["started", "heartbeat", "progress", "error", "loss"]
+        .map(|name| format!("{} AS {name}_ms", millis_since(dialect, &format!("{name}_at"))))
+        .join(", ");
+    let sql = format!(
+        "SELECT consumer_name, instance_id, state, problem, last_error, lag_events, {ages}
+         FROM consumer_instances ORDER BY started_at, instance_id"
+    );
+    let mut consumers = BTreeMap::new();
+    for row in fetch(db, &sql, &[]).await? {
+        let name: String = row.try_get("", "consumer_name")?;
+        let consumer = consumers.entry(name.clone()).or_insert_with(|| ConsumerHealth {
+            name,
+            state: ConsumerState::Stopped,
+            instances: Vec::new(),
+            stopped_for: Some(Duration::MAX),
+            lag: None,
+            last_progress: None,
+            last_error: None,
+            has_lost_messages: false,
+        });
+        add_instance(consumer, dialect, &row)?;
+    }
+    Ok(consumers.into_values().collect())
+}
+
+fn add_instance(consumer: &mut ConsumerHealth, dialect: Dialect, row: &QueryResult) -> Result<(), DbErr> {
+    let unsigned = |column: &str| -> Result<Option<u64>, DbErr> {
+        Ok(row.try_get::<Option<i64>>("", column)?.map(|value| u64::try_from(value).unwrap_or(0)))
+    };
+    let age = |column: &str| unsigned(column).map(|millis| millis.map(Duration::from_millis));
+    let error = age("error_ms")?.zip(row.try_get::<Option<String>>("", "last_error")?);
+    consumer.last_error = consumer.last_error.take().into_iter().chain(error).min();
+    consumer.last_progress = consumer.last_progress.into_iter().chain(age("progress_ms")?).min();
+    consumer.has_lost_messages |= age("loss_ms")?.is_some_and(|loss| loss < INCIDENT_RETENTION);
+
+    let silence = age("heartbeat_ms")?.unwrap_or_default();
+    let state = ConsumerState::parse(&row.try_get::<String>("", "state")?);
+    if state == ConsumerState::Stopped || silence >= HEARTBEAT_TIMEOUT {
+        consumer.stopped_for = consumer.stopped_for.map(|other| other.min(silence));
+        return Ok(());
+    }
+    consumer.stopped_for = None;
+    consumer.state = consumer.state.min(state);
+    consumer.lag = consumer.lag.max(unsigned("lag_events")?);
+    consumer.instances.push(ConsumerInstance {
+        id: dialect.get_uuid(row, "instance_id")?,
+        state,
+        problem: row.try_get("", "problem")?,
+        age: age("started_ms")?.unwrap_or_default(),
+    });
+    Ok(())
+}

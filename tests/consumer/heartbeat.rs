@@ -1,0 +1,129 @@
+//! The reports on consumers that their heartbeats allow.
+
+use std::{future::ready, process::ExitCode, time::Duration};
+
+use outbox_runtime::{
+    Consumer,
+    admin::{self, AdminError, ConsumerHealth, ConsumerState, Severity, repair::Audit},
+    replay::{Replay, Selection},
+    testing::deliver_pending,
+    transport::{Incoming, Lag, LagFuture, Source, SourceError},
+};
+use tokio::sync::mpsc;
+
+use super::fixture::*;
+use crate::{
+    cli::outbox::{outbox, outbox_ok},
+    relay::age,
+    support::{Kind, TestDb, each_database},
+};
+
+pub const AUDIT: Audit<'static> = Audit::new("ada", "maintenance");
+
+/// Waits until the health of the only consumer satisfies `reached`.
+pub async fn until_health(db: &TestDb, reached: impl Fn(&ConsumerHealth) -> bool) -> ConsumerHealth {
+    within(async {
+        loop {
+            if let Some(health) = admin::consumer_health(&db.conn).await.unwrap().pop().filter(&reached) {
+                return health;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await
+}
+
+/// Returns the findings about consumers' health that have `severity`.
+pub async fn findings(db: &TestDb, severity: Severity) -> Vec<String> {
+    let findings = admin::examine_quickly(&db.conn).await.unwrap().into_iter();
+    let matching = findings.filter(|finding| finding.subject == "consumer health" && finding.severity == severity);
+    matching.map(|finding| finding.found).collect()
+}
+
+async fn start(db: &TestDb) -> (Broker, Consumer) {
+    let (broker, source) = Broker::new();
+    (broker, within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).start(source)).await.unwrap())
+}
+
+struct Lagging(mpsc::Receiver<Incoming>, Lag);
+
+impl Source for Lagging {
+    fn lag(&self) -> Option<LagFuture> {
+        Some(Box::pin(ready(Ok(self.1))))
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        Ok(self.0.recv().await)
+    }
+}
+
+each_database! {
+    async fn stopped_consumer_is_reported_until_it_is_retired(db: TestDb) {
+        let ((_first, old), (_second, new)) = (start(&db).await, start(&db).await);
+        until_health(&db, |health| health.ready_instances() == 2).await;
+        within(old.stop()).await.unwrap();
+        let health = until_health(&db, |health| health.instances.len() == 1).await;
+        assert_eq!((health.state, health.stopped_for), (ConsumerState::Running, None));
+        let refused = admin::retire_consumer(&db.conn, "billing", AUDIT).await;
+        assert!(matches!(refused, Err(AdminError::ConsumerRunning(_))), "{refused:?}");
+
+        within(new.stop()).await.unwrap();
+        until_health(&db, |health| health.state == ConsumerState::Stopped).await;
+        age(&db, "consumer_instances", "heartbeat_at", 2, "1 = 1").await;
+        assert!(findings(&db, Severity::Problem).await.concat().contains("`billing` has been stopped"));
+        assert_eq!(outbox(&db, &["doctor"]).await.code, ExitCode::from(3));
+        assert!(outbox_ok(&db, &["status"]).await.stdout.contains("stopped for 2h"));
+
+        let retire = |flag| ["consumers", "retire", "billing", "--actor", "ada", "--reason", "obsolete", flag];
+        outbox_ok(&db, &retire("--dry-run")).await;
+        assert_eq!(db.rows("consumer_instances").await, 2);
+        outbox_ok(&db, &retire("--yes")).await;
+        assert!(findings(&db, Severity::Problem).await.is_empty());
+        assert!(outbox(&db, &retire("--yes")).await.stderr.contains("unknown consumer `billing`"));
+        let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
+        assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["retire"]);
+    }
+
+    async fn heartbeat_has_the_lag_progress_and_last_error(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let (mut broker, source) = Broker::new();
+        let builder = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+        let _consumer = within(builder.start(Lagging(source, Lag::new(2_000, true)))).await.unwrap();
+        broker.settle(&event("a", 1)).await;
+        let newer = event_of("ledger.added", 2, "b", 1);
+        broker.settle(&newer).await;
+        let health = until_health(&db, |health| health.last_progress.is_some() && health.last_error.is_some()).await;
+        assert_eq!((health.state, health.lag, health.has_lost_messages), (ConsumerState::Running, Some(2_000), true));
+        assert!(health.last_error.unwrap().1.contains(&newer.context.event_id.to_string()));
+        let warnings = findings(&db, Severity::Warning).await.concat();
+        assert!(warnings.contains("2000 events behind") && warnings.contains("broker dropped"), "{warnings}");
+        assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["consumers"][0]["lag"], 2_000);
+    }
+}
+
+#[tokio::test]
+async fn killed_consumer_is_reported_and_replaced() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (_broker, killed) = start(&db).await;
+    until_health(&db, |health| health.state == ConsumerState::Running).await;
+    let mut status = killed.status();
+    drop(killed);
+    until(&mut status, |status| status.ended).await;
+    db.run("UPDATE consumer_instances SET heartbeat_at = heartbeat_at - 31000000").await;
+    assert_eq!(findings(&db, Severity::Problem).await.len(), 1);
+
+    age(&db, "consumer_instances", "heartbeat_at", 2, "1 = 1").await;
+    let _running = start(&db).await;
+    assert_eq!(db.rows("consumer_instances").await, 1);
+    assert!(findings(&db, Severity::Problem).await.is_empty());
+}
+
+#[tokio::test]
+async fn replays_and_test_deliveries_register_no_consumer() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let billing = || Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    within(deliver_pending(&db.conn, [billing()])).await.unwrap();
+    within(Replay::redeliver(db.conn.clone(), Selection::all(), billing()).run()).await.unwrap();
+    assert!(admin::consumers(&db.conn).await.unwrap().contains("billing"));
+    assert!(admin::consumer_health(&db.conn).await.unwrap().is_empty());
+}

@@ -1,0 +1,34 @@
+//! The health of consumers, and the forms that control them.
+
+use super::{Billing, Page, Site, audit_log};
+use crate::{
+    consumer::heartbeat::until_health,
+    relay::age,
+    support::{Kind, TestDb},
+};
+
+const PAGE: &str = "consumer?name=billing";
+
+async fn submit(site: &Site, user: &str, action: &str) -> Page {
+    let fields = [("name", "billing"), ("action", action), ("reason", "ticket 7"), ("confirm", "true")];
+    Page::fetch(site.form(user, "consumer", &fields)).await
+}
+
+#[tokio::test]
+async fn stopped_consumer_is_shown_and_retired() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (site, billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    until_health(&db, |health| health.ready_instances() == 1).await;
+    site.get("reader", PAGE).await.assert(200, "1 of 1");
+    submit(&site, "operator", "retire").await.assert(409, "it is running");
+
+    billing.stop().await;
+    age(&db, "consumer_instances", "heartbeat_at", 2, "1 = 1").await;
+    let overview = site.get("reader", "overview").await;
+    overview.assert(200, "has been stopped");
+    assert!(!overview.body.contains("Healthy."), "{overview:?}");
+    submit(&site, "reader", "retire").await.assert(403, "");
+    submit(&site, "operator", "retire").await.assert(303, "");
+    site.get("reader", PAGE).await.assert(404, "retired");
+    assert_eq!(audit_log(&db).await, ["operator retire ticket 7"]);
+}
