@@ -178,6 +178,15 @@ tests:
           { labels: '{alertname="OutboxConsumerBehind",consumer="stalled"}', value: 1 },
           { labels: '{alertname="OutboxConsumerLostMessages",consumer="trimmed"}', value: 1 }] }
 
+  - name: an unavailable dependency fires after fifteen minutes
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_consumer_oldest_parked_seconds{job="depot",consumer="crm",reason="unavailable"}', values: 0+60x20 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 15m, exp_samples: [] }
+      - { expr: *firing, eval_time: 18m, exp_samples: [{ labels: '{alertname="OutboxConsumerDependencyUnavailable"}', value: 1 }] }
+
   - name: stuck and overdue sagas fire, but a late reply or a deployment does not
     interval: 1m
     input_series:

@@ -142,6 +142,15 @@ groups:
           summary: Consumer {{ $labels.consumer }} has missed messages that its broker dropped
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerlostmessages
 
+      # These events are never quarantined, so no other alert reports them.
+      - alert: OutboxConsumerDependencyUnavailable
+        expr: max without (instance, pod, reason) (outbox_consumer_oldest_parked_seconds{reason="unavailable"}) > 900
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} has waited for a dependency for {{ $value | humanizeDuration }}
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerdependencyunavailable
+
       # Quarantined events need an operator.
       - alert: OutboxConsumerQuarantined
         expr: max without (instance, pod, reason) (outbox_consumer_parked_events{reason="quarantined"}) > 0

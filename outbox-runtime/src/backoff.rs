@@ -120,6 +120,11 @@ impl RetryPolicy {
         (attempt < self.max_attempts).then(|| self.delay_forever(attempt))
     }
 
+    /// Limits `delay` to the bounds of the backoff.
+    pub(crate) fn bounded(&self, delay: Duration) -> Duration {
+        delay.min(self.max_delay).max(self.min_delay)
+    }
+
     /// Like [`delay_after`](Self::delay_after), but ignores the attempt limit.
     pub(crate) fn delay_forever(&self, attempt: u32) -> Duration {
         let mut backoff = Backoff::new(self.min_delay, self.max_delay);

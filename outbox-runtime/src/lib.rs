@@ -50,6 +50,8 @@ mod fault;
 pub mod notify;
 pub mod prelude;
 #[cfg(feature = "_database")]
+mod rate_limiter;
+#[cfg(feature = "_database")]
 pub mod relay;
 #[cfg(feature = "_database")]
 pub mod replay;

@@ -33,5 +33,6 @@ pub mod retries;
 pub mod runner;
 pub mod settings;
 pub mod timeouts;
+pub mod unavailable;
 pub mod views;
 pub mod write_errors;

@@ -11,7 +11,7 @@ use regex::Regex;
 /// A top-level module may import modules of earlier layers only.
 const LAYERS: [&[&str]; 12] = [
     &["event", "fault", "settings"],
-    &["telemetry", "saga", "backoff"],
+    &["telemetry", "saga", "backoff", "rate_limiter"],
     &["db"],
     &["store"],
     &["notify"],

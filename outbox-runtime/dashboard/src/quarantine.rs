@@ -139,7 +139,7 @@ fn is_retryable(reason: &Reason) -> bool {
 }
 
 fn reason_badge(reason: &Reason) -> Markup {
-    let resolves_itself = matches!(reason, Reason::Failing | Reason::Gap | Reason::NewerVersion);
+    let resolves_itself = matches!(reason, Reason::Failing | Reason::Unavailable | Reason::Gap | Reason::NewerVersion);
     badge(if resolves_itself { "warning" } else { "problem" }, reason)
 }
 
@@ -166,6 +166,7 @@ fn explanation(context: &Context, event: &QuarantinedEvent) -> Markup {
                 Reason::Gap if missing >= event.aggregate_sequence => "The consumer will apply the event shortly.",
                 Reason::Gap => { "Sequence " (missing) " has not arrived. Replay the missing events, or accept the gap." },
                 Reason::Failing => "The event is waiting for its next attempt.",
+                Reason::Unavailable => "A dependency of the handler is unavailable. The consumer keeps retrying.",
                 Reason::SequenceConflict => "The consumer has already applied another event with this sequence.",
                 _ => "The consumer has stopped retrying.",
             }

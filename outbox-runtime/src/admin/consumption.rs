@@ -82,8 +82,11 @@ pub async fn wait_for_consumer(
     loop {
         let query = Box::pin(quiet(lookup::find(db, consumer, event_id)));
         let state = Consumption::from(with_timeout(remaining().max(MIN_QUERY_TIMEOUT), query).await?);
-        let may_progress =
-            matches!(state, Consumption::TimedOut | Consumption::Parked(None | Some(Reason::Gap | Reason::Failing)));
+        let may_progress = matches!(
+            state,
+            Consumption::TimedOut
+                | Consumption::Parked(None | Some(Reason::Gap | Reason::Failing | Reason::Unavailable))
+        );
         if !may_progress || remaining().is_zero() {
             return Ok(state);
         }

@@ -186,6 +186,7 @@ impl ConsumerBuilder {
                 older_versions,
                 upgrade_retry_interval,
                 concurrency,
+                rate_limit,
                 handler_timeout,
                 shutdown_timeout,
                 max_buffer_bytes,
@@ -274,6 +275,17 @@ impl ConsumerBuilder {
     /// small pool therefore lowers the effective limit: a single consumer uses at most 7 of 10 connections.
     pub fn concurrency(mut self, deliveries: usize) -> Self {
         self.config.concurrency = Some(deliveries.max(1));
+        self
+    }
+
+    /// Limits how many deliveries and retries **each instance** starts per second. Unlimited by default; 0 is treated
+    /// as 1.
+    ///
+    /// The starts are spaced evenly, and include events that turn out to be duplicates or need no handler. A limit
+    /// disables batching. A replay has its own limit instead.
+    #[doc(alias = "throttle")]
+    pub fn rate_limit(mut self, events_per_second: u32) -> Self {
+        self.config.rate_limit = Some(events_per_second.max(1));
         self
     }
 

@@ -33,6 +33,7 @@ pub(super) struct Config {
     pub(super) emit_during_replay: bool,
     /// `None` for [`DEFAULT_CONCURRENCY`].
     pub(super) concurrency: Option<usize>,
+    pub(super) rate_limit: Option<u32>,
     pub(super) handler_timeout: Duration,
     pub(super) shutdown_timeout: Duration,
     pub(super) max_buffer_bytes: usize,
@@ -69,6 +70,7 @@ impl Default for Config {
             accept_foreign_events: false,
             emit_during_replay: false,
             concurrency: None,
+            rate_limit: None,
             handler_timeout: Duration::from_secs(30),
             shutdown_timeout: Duration::from_secs(30),
             max_buffer_bytes: 64 * 1024 * 1024,

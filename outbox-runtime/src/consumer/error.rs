@@ -1,6 +1,6 @@
 //! Errors from consumers and their handlers.
 
-use std::{error::Error, iter::successors};
+use std::{error::Error, fmt, iter::successors, time::Duration};
 
 use sea_orm::TransactionError;
 
@@ -64,7 +64,7 @@ fn remedy(error: &StoreError) -> &'static str {
 /// [`BoxError`].
 ///
 /// The consumer rolls back the handler's changes and parks the event with the error message. It retries the event later
-/// unless the error is [`permanent`].
+/// unless the error is [`permanent`]. An [`unavailable`] error uses up no attempt.
 // A generic error type could not be inferred for a closure that ends in `Ok(())`. With the trait object lifetime of
 // `BoxError` in a closure's output, the compiler cannot prove that the consumer's future is `Send`.
 pub type HandlerError = anyhow::Error;
@@ -102,6 +102,81 @@ pub(super) fn is_permanent(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(<dyn Error>::is::<Permanent>)
 }
 
+/// Marks an error or message as the outage of a dependency, such as an external API.
+///
+/// The consumer parks the event and retries it without counting attempts, so an outage of any length quarantines
+/// nothing. The delay grows with the time that the event has been parked, within the bounds of the
+/// [`RetryPolicy`](crate::RetryPolicy). Later events of its aggregate wait.
+///
+/// If three new events fail like this and none succeeds in between, the instance backs off. It then attempts one event
+/// at a time, up to 30 seconds apart, until one is applied. It stays ready meanwhile.
+///
+/// This works wherever [`permanent`] does, which takes precedence. A replay treats it like any other error.
+///
+/// ```
+/// use outbox_runtime::{HandlerError, consumer::{permanent, unavailable}};
+///
+/// fn check(status: u16) -> Result<(), HandlerError> {
+///     match status {
+///         200..300 => Ok(()),
+///         429 | 502..=504 => Err(unavailable(format!("the CRM returned {status}"))),
+///         _ => Err(permanent(format!("the CRM returned {status}"))),
+///     }
+/// }
+/// assert_eq!(format!("{:#}", check(503).unwrap_err()), "dependency is unavailable: the CRM returned 503");
+/// ```
+#[must_use]
+#[doc(alias("circuit breaker", "outage", "snooze"))]
+pub fn unavailable(error: impl Into<BoxError>) -> HandlerError {
+    unavailable_for(Duration::ZERO, error)
+}
+
+/// Like [`unavailable`], but retries the event no sooner than after `delay`, such as that of a `Retry-After` header.
+///
+/// The delay is capped at one day. An instance that backs off also waits for it, but for at most five minutes.
+#[must_use]
+pub fn unavailable_for(delay: Duration, error: impl Into<BoxError>) -> HandlerError {
+    let delay = delay.min(Duration::from_hours(24));
+    HandlerError::new(Unavailable { delay, error: error.into() }).context("dependency is unavailable")
+}
+
+/// Displays as its error, like [`Permanent`].
+#[derive(Debug)]
+struct Unavailable {
+    delay: Duration,
+    error: BoxError,
+}
+
+impl fmt::Display for Unavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.error, f)
+    }
+}
+
+impl Error for Unavailable {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.error.source()
+    }
+}
+
+/// Returns the minimum delay before a retry if the error reports an outage and is not permanent.
+pub(super) fn outage_delay(error: &(dyn Error + 'static)) -> Option<Duration> {
+    let outage = causes(error).find_map(<dyn Error>::downcast_ref::<Unavailable>)?;
+    (!is_permanent(error)).then_some(outage.delay)
+}
+
+fn is_marked(error: &(dyn Error + 'static)) -> bool {
+    is_permanent(error) || outage_delay(error).is_some()
+}
+
+/// Returns an error with `message` and the mark of `marked`.
+fn with_mark_of(marked: &(dyn Error + 'static), message: String) -> BoxError {
+    match outage_delay(marked) {
+        Some(delay) => Box::new(Unavailable { delay, error: message.into() }),
+        None => Box::new(Permanent(message.into())),
+    }
+}
+
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     successors(Some(error), |&error| error.source().or_else(|| closure_error(error)))
 }
@@ -119,17 +194,16 @@ fn closure_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error 
 
 /// Boxes a handler's error. Unlike with `into`, the result can be downcast to the application's type.
 pub(crate) fn into_boxed(error: HandlerError) -> BoxError {
-    if closure_error(error.root_cause()).is_some_and(is_permanent) {
+    if closure_error(error.root_cause()).is_some_and(is_marked) {
         // The reason is not among the sources, so it would be neither logged nor stored.
         let mut messages: Vec<_> = causes(&*error).map(ToString::to_string).collect();
         messages.dedup();
-        return Box::new(Permanent(messages.join(": ").into()));
+        return with_mark_of(&*error, messages.join(": "));
     }
     // A context value is not among the sources either, but anyhow can downcast to it.
-    if let Some(context) = error.downcast_ref::<HandlerError>().filter(|context| is_permanent(&***context)) {
-        return Box::new(Permanent(
-            format!("{error:#}").replacen(&context.to_string(), &format!("{context:#}"), 1).into(),
-        ));
+    if let Some(context) = error.downcast_ref::<HandlerError>().filter(|context| is_marked(&***context)) {
+        let message = format!("{error:#}").replacen(&context.to_string(), &format!("{context:#}"), 1);
+        return with_mark_of(&**context, message);
     }
     error.reallocate_into_boxed_dyn_error_without_backtrace()
 }
@@ -160,6 +234,23 @@ mod tests {
             assert!(is_permanent(&*into_boxed(wrap(permanent("invalid")))));
             assert!(!is_permanent(&*into_boxed(wrap(HandlerError::msg("permanent error")))));
         }
+    }
+
+    #[test]
+    fn outage_is_recognized_through_wrappers() {
+        let wrappers: [fn(HandlerError) -> HandlerError; 5] = [
+            |error| error.context("outer"),
+            |error| Wrapper::Transparent(error).into(),
+            |error| Wrapper::Source(error.into()).into(),
+            |error| HandlerError::msg("inner").context(error),
+            |error| anyhow::anyhow!(TransactionError::Transaction(error)),
+        ];
+        let delay = Duration::from_secs(7);
+        for wrap in wrappers {
+            let error = into_boxed(wrap(unavailable_for(delay, "down")));
+            assert_eq!((outage_delay(&*error), is_permanent(&*error)), (Some(delay), false), "{error}");
+        }
+        assert_eq!(outage_delay(&*into_boxed(permanent(unavailable("down")))), None);
     }
 
     #[test]

@@ -92,6 +92,8 @@ impl<'a> Heartbeat<'a> {
         let problem = status.health().reason;
         let state = if problem.is_some() {
             ConsumerState::NotReady
+        } else if status.backing_off {
+            ConsumerState::BackingOff
         } else if is_stalled {
             ConsumerState::Stalled
         } else {

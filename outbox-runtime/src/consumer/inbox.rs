@@ -18,7 +18,7 @@ use super::{
     instance::Instance,
     memory::Reservation,
     ordering::{self, Arrival, DeliveryDecision, RetryDecision},
-    retry::{park_state_after, try_with_retry, with_retry},
+    retry::{park_state_after, park_state_after_waiting, try_with_retry, with_retry},
     timeout::{timed_out, with_pool_hint},
     types::{
         AggregateKey, AttemptError, AttemptInfo, Continuity, DeliveryOrigin, FailedAttempt, Failure, Halt, Mode,
@@ -108,6 +108,7 @@ pub(super) struct ParkedRetry {
     pub(super) is_reconciled: bool,
     info: AttemptInfo,
     previous_reason: Option<ParkReason>,
+    age: Duration,
     _memory: Reservation,
 }
 
@@ -326,12 +327,12 @@ impl<'a> InboxTx<'a> {
         retry: ParkedRetry,
         failure: &'a Failure,
     ) -> BoxFuture<'a, Result<Outcome, AttemptError>> {
-        let ParkedRetry { info, previous_reason, .. } = retry;
-        let state = park_state_after(failure, info.attempt, &self.instance.config);
+        let ParkedRetry { info, previous_reason, age, .. } = retry;
+        let state = park_state_after_waiting(failure, info.attempt, age, &self.instance.config);
         Box::pin(async move {
             self.require_row(self.store.parked.update(self.tx, info.event_id, &state).await?, "consumer_parked")?;
-            let is_failure = state.reason != ParkReason::NewerVersion;
-            if !is_failure && previous_reason == Some(ParkReason::NewerVersion) {
+            let is_failure = !matches!(state.reason, ParkReason::NewerVersion | ParkReason::Unavailable);
+            if state.reason == ParkReason::NewerVersion && previous_reason == Some(ParkReason::NewerVersion) {
                 return Ok(Outcome::Unchanged);
             }
             Ok(Outcome::Parked { info, reason: state.reason, is_new: false, is_failure, error: state.error })
@@ -695,6 +696,7 @@ impl<'a> InboxTx<'a> {
             is_reconciled: self.instance.config.is_ordered() && continuity == Continuity::OutOfOrder,
             info,
             previous_reason: entry.reason,
+            age: entry.age,
             _memory: self.instance.memory.reserve(size),
         };
         let Some(failed) = failed else { return Ok(Plan::Retry(retry)) };

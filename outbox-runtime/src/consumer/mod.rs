@@ -17,7 +17,7 @@
 // | `effects`, `key`, `delivery`, `handler` | The interface to application code |
 // | `inbox` | The statements before and after a handler call |
 // | `processor` | Transactions and handler calls |
-// | `scheduler`, `permits`, `poller`, `reader` | Which work runs next |
+// | `scheduler`, `permits`, `throttle`, `poller`, `reader` | Which work runs next |
 // | `lag`, `heartbeat` | What an instance reports about itself |
 // | `runner`, `rebuild`, `control`, `builder` | Entry points |
 
@@ -48,6 +48,7 @@ mod saga;
 mod scheduler;
 mod settings;
 mod status;
+mod throttle;
 mod timeout;
 mod types;
 
@@ -56,7 +57,7 @@ pub use config::{Gap, GapAction, OlderVersions, OrderPolicy, ReconcileFuture, Re
 pub(crate) use control::{ConsumerControl, ConsumerTask};
 pub use delivery::Delivery;
 pub(crate) use error::into_boxed;
-pub use error::{ConsumerError, HandlerError, permanent};
+pub use error::{ConsumerError, HandlerError, permanent, unavailable, unavailable_for};
 pub use handler::{Handled, Handler, Next};
 pub use key::{FromAggregateId, KeyError};
 pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};

@@ -163,7 +163,10 @@ impl ReplayConsumer {
                 ReplayOutcome::Failed(error.into())
             }
             Outcome::Parked { reason: ParkReason::Failing, .. } if defers => ReplayOutcome::Accepted,
-            Outcome::Parked { is_failure: true, error, .. } => ReplayOutcome::Parked(error.unwrap_or_default()),
+            Outcome::Parked { is_failure: true, error, .. }
+            | Outcome::Parked { reason: ParkReason::Unavailable, error, .. } => {
+                ReplayOutcome::Parked(error.unwrap_or_default())
+            }
             Outcome::Applied { .. } | Outcome::Ignored { .. } => ReplayOutcome::Applied,
             Outcome::Stale => ReplayOutcome::Stale,
             Outcome::MissingPredecessor(sequence) => ReplayOutcome::MissingPredecessor(sequence),

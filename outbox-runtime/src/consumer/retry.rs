@@ -6,6 +6,7 @@
 //! | Outage | Unlimited retries with backoff, during which the consumer is not ready |
 //! | Statement rejected by an available database | Returned to the caller |
 //! | Closed pool | The instance stops |
+//! | Unavailable dependency of a handler | The event is parked and retried without a limit |
 //! | Failure of the event or its handler | The event is parked; see [`park_state_after`] |
 //!
 //! Only the last kind uses up an event's attempts.
@@ -36,6 +37,9 @@ pub(super) const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 pub(super) const MAX_DISCONNECTS: u32 = 3;
 
 const MAX_CONFLICT_RETRIES: usize = 5;
+
+/// Prevents a busy loop of unlimited retries if the policy has no backoff.
+const MIN_OUTAGE_DELAY: Duration = Duration::from_millis(10);
 
 /// Returns the delays for retrying an unavailable database or source.
 pub(super) fn outage_backoff() -> Backoff {
@@ -246,6 +250,17 @@ where
 
 /// Returns the state in which to park an event after the given attempt failed.
 pub(super) fn park_state_after(failure: &Failure, attempt: u32, config: &Config) -> ParkState {
+    park_state_after_waiting(failure, attempt, Duration::ZERO, config)
+}
+
+/// Like [`park_state_after`], for an event that has been parked for `age`.
+pub(super) fn park_state_after_waiting(failure: &Failure, attempt: u32, age: Duration, config: &Config) -> ParkState {
+    if let Some(requested) = failure.outage_delay() {
+        // Waiting as long again doubles the delay without a count of retries.
+        let retry_after = Some(config.retries.bounded(age).max(requested).max(MIN_OUTAGE_DELAY));
+        let (reason, attempts) = (ParkReason::Unavailable, attempt.saturating_sub(1));
+        return ParkState { reason, attempts, retry_after, error: Some(failure.describe()) };
+    }
     let (reason, attempts, retry_after) = match config.retries.delay_after(attempt) {
         // The event is not at fault, so the attempt does not count.
         _ if failure.needs_upgrade() => {
@@ -294,6 +309,18 @@ mod tests {
         let failure = Failure::Handler("failed".into());
         assert_eq!(parked_as(&failure, 7), (ParkReason::Failing, 7, true));
         assert_eq!(parked_as(&failure, 8), (ParkReason::Quarantined, 8, false));
+    }
+
+    #[test]
+    fn outage_uses_no_attempt_and_its_delay_grows() {
+        let delay = |requested, age| {
+            let failure =
+                Failure::from_handler(crate::consumer::unavailable_for(Duration::from_secs(requested), "down"));
+            let state = park_state_after_waiting(&failure, 8, Duration::from_secs(age), &Config::default());
+            assert_eq!((state.reason, state.attempts), (ParkReason::Unavailable, 7));
+            state.retry_after.map(|delay| delay.as_secs())
+        };
+        assert_eq!([delay(0, 0), delay(0, 40), delay(0, 3_600), delay(900, 0)], [1, 40, 300, 900].map(Some));
     }
 
     #[test]

@@ -1,6 +1,10 @@
 //! The main loop of a consumer that reads from a source.
 
-use std::pin::{Pin, pin};
+use std::{
+    mem,
+    pin::{Pin, pin},
+    time::Duration,
+};
 
 use futures_util::{
     FutureExt as _, TryFutureExt as _,
@@ -8,7 +12,7 @@ use futures_util::{
     stream::{FuturesUnordered, StreamExt as _},
 };
 use sea_orm::DbBackend;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -24,6 +28,7 @@ use super::{
     reader::Reader,
     retry::{ProcessError, Retry, UNRESPONSIVE_AFTER, rejection_backoff, with_retry},
     scheduler::{AggregateBatch, Job, Scheduler, Task, UnackedDelivery},
+    throttle::Throttle,
     types::{AggregateKey, DeliveryOrigin, Halt, Outcome, PriorAttempt, WorkItem},
 };
 use crate::{
@@ -51,10 +56,17 @@ enum Wakeup {
     Shutdown,
 }
 
+#[derive(Clone, Copy)]
+struct JobContext<'a> {
+    processor: &'a Processor,
+    poller: &'a Poller<'a>,
+    throttle: &'a Throttle,
+}
+
 struct JobResult {
     /// Each aggregate of the job, with the deliveries that it did not process.
     unprocessed: Vec<AggregateBatch>,
-    /// The aggregate, if it reached [`MAX_CONSECUTIVE_RETRIES`].
+    /// The aggregate, if it reached [`MAX_CONSECUTIVE_RETRIES`] or the throttle.
     deferred_retry: Result<Option<AggregateKey>, Halt>,
 }
 
@@ -131,6 +143,8 @@ async fn work<S: Source>(
     let draining = CancellationToken::new();
     let permits = Permits::new(config.concurrency.unwrap_or(DEFAULT_CONCURRENCY));
     let poller = Poller::new(instance, draining.clone());
+    let throttle = Throttle::new(config);
+    let context = JobContext { processor, poller: &poller, throttle: &throttle };
     let mut monitor = LagMonitor::new(status.clone());
     let mut scheduler = Scheduler::new(config.batch_key.clone());
     let mut jobs = FuturesUnordered::new();
@@ -140,7 +154,7 @@ async fn work<S: Source>(
     let mut fatal = None;
     let mut deadline = pin!(shutdown_deadline(instance));
     loop {
-        let batch_size = processor.batch_size();
+        let batch_size = if throttle.allows_batches() { processor.batch_size() } else { 1 };
         // Collect the deliveries that have already arrived, so that they can share a transaction.
         while batch_size > 1
             && is_source_open
@@ -159,16 +173,21 @@ async fn work<S: Source>(
         if is_stopping {
             scheduler.discard_queued();
         }
+        let now = Instant::now();
         while scheduler.has_ready()
             && let Some(permit) = permits.try_acquire()
+            && throttle.try_start(now, jobs.len() > permits.suspended())
             && let Some(job) = scheduler.next_job(batch_size, parallelism)
         {
-            jobs.push(run_job(processor, &poller, permit, job));
+            jobs.push(run_job(context, permit, job));
         }
+        let next_start = throttle.next_start();
+        let is_throttled = scheduler.has_ready() && next_start > now;
+        status.set_backing_off(scheduler.has_ready() && throttle.is_probing());
         let is_reading = is_source_open && !is_stopping;
         if !is_reading {
             draining.cancel();
-            if jobs.is_empty() && maintenance.is_none() && due.is_none() {
+            if jobs.is_empty() && !is_throttled && maintenance.is_none() && due.is_none() {
                 break;
             }
         }
@@ -178,6 +197,7 @@ async fn work<S: Source>(
             Some(keys) = async { OptionFuture::from(due.as_mut()).await }, if due.is_some() => Wakeup::RetriesDue(keys),
             received = monitor.receive(reader, can_read), if is_reading => Wakeup::Received(received),
             () = permits.released() => Wakeup::CapacityFreed,
+            () = async { sleep_until(next_start).await }, if is_throttled => Wakeup::CapacityFreed,
             () = instance.memory.freed(), if !can_read => Wakeup::CapacityFreed,
             Some(()) = async { OptionFuture::from(maintenance.as_mut()).await }, if maintenance.is_some() => {
                 Wakeup::MaintenanceStopped
@@ -288,14 +308,14 @@ fn finish_job(scheduler: &mut Scheduler, result: JobResult, fatal: &mut Option<C
     }
 }
 
-async fn run_job(processor: &Processor, poller: &Poller<'_>, mut permit: Permit<'_>, job: Job) -> JobResult {
+async fn run_job(context: JobContext<'_>, mut permit: Permit<'_>, job: Job) -> JobResult {
     match job {
         Job::Single(key, task) => {
-            let deferred_retry = run_task(processor, poller, &mut permit, &key, task).await;
+            let deferred_retry = run_task(context, &mut permit, &key, task).await;
             JobResult { unprocessed: vec![AggregateBatch { key, deliveries: Vec::new() }], deferred_retry }
         }
         Job::Batch(batches) => {
-            let unprocessed = run_batch(processor, batches).await;
+            let unprocessed = run_batch(context, batches).await;
             JobResult { unprocessed, deferred_retry: Ok(None) }
         }
     }
@@ -303,16 +323,17 @@ async fn run_job(processor: &Processor, poller: &Poller<'_>, mut permit: Permit<
 
 /// Processes the task's delivery, if any, and then the aggregate's due parked events. Returns the key if more are due.
 async fn run_task(
-    processor: &Processor,
-    poller: &Poller<'_>,
+    context: JobContext<'_>,
     permit: &mut Permit<'_>,
     key: &AggregateKey,
     task: Task,
 ) -> Result<Option<AggregateKey>, Halt> {
-    let instance = processor.instance();
+    let instance = context.processor.instance();
+    // The throttle has admitted the job's first attempt.
+    let mut is_admitted = matches!(task, Task::RetryParked);
     if let Task::Deliver(delivery) = task {
         let item = WorkItem::Delivery(delivery.event(), DeliveryOrigin::Source);
-        let outcome = process_until_committed(processor, poller, permit, &item).await?;
+        let outcome = process_until_committed(context, permit, &item).await?;
         if reach(FaultPoint::AfterApply).await.is_ok() {
             delivery.acknowledge(&instance.status).await;
         }
@@ -322,10 +343,11 @@ async fn run_task(
     }
     let item = WorkItem::Parked(key.clone());
     for _ in 0..MAX_CONSECUTIVE_RETRIES {
+        if !mem::take(&mut is_admitted) && !context.throttle.try_start(Instant::now(), false) {
+            break;
+        }
         // On shutdown, the remaining events stay due in the database for another instance.
-        if instance.shutdown.is_cancelled()
-            || !process_until_committed(processor, poller, permit, &item).await?.has_more_due()
-        {
+        if instance.shutdown.is_cancelled() || !process_until_committed(context, permit, &item).await?.has_more_due() {
             return Ok(None);
         }
     }
@@ -334,11 +356,11 @@ async fn run_task(
 
 /// Retries `item` indefinitely. Releases the permit while waiting on a problem that affects only this aggregate.
 async fn process_until_committed(
-    processor: &Processor,
-    poller: &Poller<'_>,
+    context: JobContext<'_>,
     permit: &mut Permit<'_>,
     item: &WorkItem,
 ) -> Result<Outcome, Halt> {
+    let JobContext { processor, poller, throttle } = context;
     let instance = processor.instance();
     let mut retry = Retry::new(instance).with_disconnect_probe();
     let mut rejection_delays = rejection_backoff();
@@ -348,7 +370,9 @@ async fn process_until_committed(
         match result {
             Ok(outcome) => {
                 instance.status.record(&outcome);
-                if matches!(outcome, Outcome::Parked { reason: ParkReason::Failing, .. }) {
+                let requested = prior.failed().and_then(|failed| failed.failure.outage_delay());
+                throttle.record(&outcome, requested.unwrap_or_default(), Instant::now());
+                if matches!(outcome, Outcome::Parked { reason: ParkReason::Failing | ParkReason::Unavailable, .. }) {
                     poller.wake();
                 }
                 return Ok(outcome);
@@ -365,7 +389,8 @@ async fn process_until_committed(
 }
 
 /// Applies and acknowledges as many deliveries as possible in one transaction, and returns the others.
-async fn run_batch(processor: &Processor, mut batches: Vec<AggregateBatch>) -> Vec<AggregateBatch> {
+async fn run_batch(context: JobContext<'_>, mut batches: Vec<AggregateBatch>) -> Vec<AggregateBatch> {
+    let JobContext { processor, throttle, .. } = context;
     let status = &processor.instance().status;
     batches.sort_by(|left, right| left.key.cmp(&right.key));
     let groups = batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
@@ -375,6 +400,7 @@ async fn run_batch(processor: &Processor, mut batches: Vec<AggregateBatch>) -> V
         let committed = outcomes.next().unwrap_or_default();
         for outcome in &committed {
             status.record(outcome);
+            throttle.record(outcome, Duration::ZERO, Instant::now());
         }
         applied.extend(batch.deliveries.drain(..committed.len().min(batch.deliveries.len())));
     }

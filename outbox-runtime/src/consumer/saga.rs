@@ -436,7 +436,7 @@ impl CatchUp {
     }
 
     fn is_complete(&mut self, status: &ConsumerStatus, now: Instant) -> bool {
-        if !status.health().ready {
+        if !status.health().ready || status.backing_off {
             *self = Self::new(now);
         }
         let received = status.applied + status.ignored + status.duplicates + status.parked;

@@ -34,6 +34,7 @@ pub struct ConsumerSettings {
     #[serde(deserialize_with = "optional_duration")]
     pub(super) upgrade_retry_interval: Option<Duration>,
     pub(super) concurrency: Option<usize>,
+    pub(super) rate_limit: Option<u32>,
     #[serde(deserialize_with = "optional_duration")]
     pub(super) handler_timeout: Option<Duration>,
     #[serde(deserialize_with = "optional_duration")]

@@ -45,6 +45,8 @@ pub struct ConsumerStatus {
     pub blocked_by_handler: bool,
     /// The source cannot reach its broker.
     pub source_unavailable: bool,
+    /// Events wait because a dependency is [unavailable](crate::consumer::unavailable). Readiness is unaffected.
+    pub backing_off: bool,
     /// The rebuild that causes events to be parked instead of applied. An interrupted rebuild blocks the consumer until
     /// it is resumed or replaced. See [`Replay::rebuild`](crate::replay::Replay::rebuild).
     pub blocked_by_rebuild: Option<Uuid>,
@@ -228,6 +230,10 @@ impl StatusReporter {
         self.status.send_if_modified(|status| mem::replace(&mut status.source_unavailable, unavailable) != unavailable);
     }
 
+    pub(super) fn set_backing_off(&self, backing_off: bool) {
+        self.status.send_if_modified(|status| mem::replace(&mut status.backing_off, backing_off) != backing_off);
+    }
+
     pub(super) fn is_blocked_by_rebuild(&self) -> bool {
         self.status.borrow().blocked_by_rebuild.is_some()
     }
@@ -336,7 +342,7 @@ impl StatusReporter {
                     ParkReason::NewerVersion => count(metrics::CONSUMER_NEWER_VERSION),
                     ParkReason::Quarantined => count(metrics::CONSUMER_QUARANTINED),
                     ParkReason::SequenceConflict => count(metrics::CONSUMER_CONFLICTS),
-                    ParkReason::Gap | ParkReason::Failing | ParkReason::BehindParked => {}
+                    ParkReason::Gap | ParkReason::Failing | ParkReason::Unavailable | ParkReason::BehindParked => {}
                 }
             }
             Outcome::GapQuarantined { .. } => {
@@ -395,6 +401,10 @@ impl StatusReporter {
             ParkReason::Failing => tracing::warn!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
                 "handler failed; event parked for retry"
+            ),
+            ParkReason::Unavailable => tracing::warn!(
+                consumer, %event_id, aggregate_type, aggregate_id, sequence, error,
+                "a dependency is unavailable; event parked for retry"
             ),
             ParkReason::Gap => tracing::warn!(
                 consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence, error,

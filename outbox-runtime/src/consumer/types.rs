@@ -5,7 +5,7 @@ use std::{any::Any, sync::Arc, time::Duration};
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use super::error::{ConsumerError, HandlerError, into_boxed, is_permanent};
+use super::error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay};
 use crate::{
     db::StoreError,
     event::{BoxError, DecodeError, Envelope, EventContext, REPLAY_HEADER},
@@ -243,6 +243,11 @@ impl Failure {
             Self::Decode(_) | Self::Unreadable(_) | Self::NeedsUpgrade { .. } => true,
             Self::Handler(error) => is_permanent(&**error),
         }
+    }
+
+    /// Returns the minimum delay before a retry if application code has reported that a dependency is unavailable.
+    pub(super) fn outage_delay(&self) -> Option<Duration> {
+        if let Self::Handler(error) = self { outage_delay(&**error) } else { None }
     }
 
     pub(super) fn is_timeout(&self) -> bool {

@@ -36,7 +36,6 @@ mod error;
 mod gaps;
 mod lease;
 mod outcome;
-mod rate_limiter;
 mod rebuild;
 mod runner;
 mod selection;

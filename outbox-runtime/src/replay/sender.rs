@@ -10,12 +10,12 @@ use super::{
     error::{Interrupt, ReplayError},
     lease::ReplayLease,
     outcome::ReportedEvent,
-    rate_limiter::RateLimiter,
     target::{Receipt, ReceiveOptions, ReplayTarget},
 };
 use crate::{
     backoff::Backoff,
     event::{self, DecodeError, Envelope, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, UpcasterError},
+    rate_limiter::RateLimiter,
     store::outbox::replays::LogRow,
     telemetry,
     transport::PublishError,

@@ -269,6 +269,8 @@ pub enum Reason {
     Gap,
     /// The handler failed and will be retried.
     Failing,
+    /// The handler reported that a dependency is [unavailable](crate::consumer::unavailable), and will be retried.
+    Unavailable,
     /// The consumer cannot decode the event, has rejected it or has no attempts left.
     Quarantined,
     /// The event is new, but its sequence is already taken. The producer may have been restored from a backup.
@@ -284,6 +286,7 @@ impl Reason {
             "newer_version" => Self::NewerVersion,
             "gap" => Self::Gap,
             "failing" => Self::Failing,
+            "unavailable" => Self::Unavailable,
             "quarantined" => Self::Quarantined,
             "sequence_conflict" => Self::SequenceConflict,
             _ => Self::Other(stored.to_owned()),
@@ -299,6 +302,7 @@ impl fmt::Display for Reason {
             Self::NewerVersion => "newer version",
             Self::Gap => "gap",
             Self::Failing => "failing",
+            Self::Unavailable => "unavailable",
             Self::Quarantined => "quarantined",
             Self::SequenceConflict => "sequence conflict",
             Self::Other(reason) => reason,

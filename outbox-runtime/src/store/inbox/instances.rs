@@ -20,6 +20,8 @@ pub(crate) const INCIDENT_RETENTION: Duration = Duration::from_hours(1);
 pub enum ConsumerState {
     /// It is processing events or has none to process.
     Running,
+    /// It attempts few events, because a dependency is [unavailable](crate::consumer::unavailable).
+    BackingOff,
     /// Its broker has reported unread events for five minutes, during which it has made no progress.
     Stalled,
     /// It is starting, or cannot use its database or source. See
@@ -33,6 +35,7 @@ impl ConsumerState {
     fn as_str(self) -> &'static str {
         match self {
             Self::Running => "running",
+            Self::BackingOff => "backing off",
             Self::Stalled => "stalled",
             Self::NotReady => "not ready",
             Self::Stopped => "stopped",
@@ -41,7 +44,7 @@ impl ConsumerState {
 
     /// Parses a stored state. One that a newer version has stored counts as not ready.
     pub(crate) fn parse(text: &str) -> Self {
-        let states = [Self::Running, Self::Stalled, Self::Stopped];
+        let states = [Self::Running, Self::BackingOff, Self::Stalled, Self::Stopped];
         states.into_iter().find(|state| state.as_str() == text).unwrap_or(Self::NotReady)
     }
 }

@@ -27,6 +27,8 @@ pub(crate) enum ParkReason {
     Gap,
     /// The handler failed and will be retried.
     Failing,
+    /// A dependency of the handler was unavailable. The event is retried without a limit.
+    Unavailable,
     /// The event is undecodable, was rejected or has no attempts left. It needs a repair.
     Quarantined,
     /// The event is blocked by an earlier parked event or by a rebuild.
@@ -41,6 +43,7 @@ impl ParkReason {
             Self::NewerVersion => "newer_version",
             Self::Gap => "gap",
             Self::Failing => "failing",
+            Self::Unavailable => "unavailable",
             Self::Quarantined => "quarantined",
             Self::BehindParked => "behind_parked",
             Self::SequenceConflict => "sequence_conflict",
@@ -48,9 +51,17 @@ impl ParkReason {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        [Self::NewerVersion, Self::Gap, Self::Failing, Self::Quarantined, Self::BehindParked, Self::SequenceConflict]
-            .into_iter()
-            .find(|reason| reason.as_str() == text)
+        [
+            Self::NewerVersion,
+            Self::Gap,
+            Self::Failing,
+            Self::Unavailable,
+            Self::Quarantined,
+            Self::BehindParked,
+            Self::SequenceConflict,
+        ]
+        .into_iter()
+        .find(|reason| reason.as_str() == text)
     }
 }
 
@@ -82,6 +93,8 @@ pub(crate) struct ParkedEntry {
     pub(crate) reason: Option<ParkReason>,
     pub(crate) attempts: u32,
     pub(crate) is_due: bool,
+    /// The time since the event was first parked.
+    pub(crate) age: Duration,
     /// The envelope, or the error from decoding it.
     pub(crate) envelope: Result<Envelope, String>,
 }
@@ -236,10 +249,10 @@ impl ParkedEvents {
     }
 
     fn select_entry(&self, filter: &str) -> String {
-        let now = self.scope.dialect().now();
+        let (now, since) = (self.scope.dialect().now(), self.scope.dialect().millis_until("since"));
         format!(
             "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason, attempt_count,
-               COALESCE(retry_at <= {now}, 1 = 0) AS is_due
+               COALESCE(retry_at <= {now}, 1 = 0) AS is_due, {since} AS since_ms
              FROM consumer_parked q WHERE {filter}"
         )
     }
@@ -258,6 +271,7 @@ impl ParkedEvents {
             reason: ParkReason::parse(&row.try_get::<String>("", "reason")?),
             attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
             is_due: row.try_get("", "is_due")?,
+            age: Duration::from_millis(row.try_get::<i64>("", "since_ms")?.min(0).unsigned_abs()),
             envelope: envelope::from_row(&row).map_err(|error| format!("envelope: {error}")),
         }))
     }

@@ -44,7 +44,7 @@ CREATE TABLE consumer_parked (
   aggregate_sequence bigint NOT NULL,
   envelope longtext NOT NULL,
   reason varchar(32) NOT NULL CHECK (reason IN
-    ('newer_version', 'gap', 'failing', 'quarantined', 'behind_parked', 'sequence_conflict')),
+    ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'behind_parked', 'sequence_conflict')),
   attempt_count integer NOT NULL DEFAULT 0,
   retry_at datetime(6),
   last_error longtext,

@@ -36,7 +36,7 @@ CREATE TABLE consumer_parked (
   aggregate_sequence INTEGER NOT NULL,
   envelope TEXT NOT NULL,
   reason TEXT NOT NULL CHECK (reason IN
-    ('newer_version', 'gap', 'failing', 'quarantined', 'behind_parked', 'sequence_conflict')),
+    ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'behind_parked', 'sequence_conflict')),
   attempt_count INTEGER NOT NULL DEFAULT 0,
   retry_at INTEGER,
   last_error TEXT,

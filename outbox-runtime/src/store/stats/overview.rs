@@ -152,7 +152,8 @@ pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedG
         // MySQL has no partial indexes. Listing the reasons lets it use `consumer_parked_heads`.
         Dialect::MySql => format!(
             "({select} consumer_parked
-               WHERE reason IN ('newer_version', 'gap', 'failing', 'quarantined', 'sequence_conflict') LIMIT $1)
+               WHERE reason IN ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'sequence_conflict')
+               LIMIT $1)
              UNION ALL
              ({select} ({select} consumer_parked LIMIT $1) first_rows WHERE reason = 'behind_parked')"
         ),

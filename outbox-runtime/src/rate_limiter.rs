@@ -1,4 +1,4 @@
-//! Rate limiting for replays.
+//! Rate limiting for replays and consumers.
 
 use std::time::Duration;
 
@@ -9,20 +9,25 @@ const MAX_CATCH_UP: Duration = Duration::from_millis(5);
 
 /// Spaces events evenly. Unused capacity expires after [`MAX_CATCH_UP`], so a stall is not followed by a burst.
 #[derive(Debug)]
-pub(super) struct RateLimiter {
+pub(crate) struct RateLimiter {
     interval: Duration,
     next_slot: Instant,
 }
 
 impl RateLimiter {
     /// Creates a limiter. `None` means no limit.
-    pub(super) fn new(events_per_second: Option<u32>) -> Self {
+    pub(crate) fn new(events_per_second: Option<u32>) -> Self {
         let interval = events_per_second.map_or(Duration::ZERO, |rate| Duration::from_secs(1) / rate.max(1));
         Self { interval, next_slot: Instant::now() }
     }
 
+    /// Returns the time of the next free slot.
+    pub(crate) fn next_slot(&self) -> Instant {
+        self.next_slot
+    }
+
     /// Reserves a slot for one event and returns the earliest time to send it.
-    pub(super) fn reserve(&mut self, now: Instant) -> Instant {
+    pub(crate) fn reserve(&mut self, now: Instant) -> Instant {
         let slot = self.next_slot.max(now.checked_sub(MAX_CATCH_UP).unwrap_or(now));
         self.next_slot = slot + self.interval;
         slot
