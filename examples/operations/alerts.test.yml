@@ -187,6 +187,16 @@ tests:
       - { expr: *firing, eval_time: 15m, exp_samples: [] }
       - { expr: *firing, eval_time: 18m, exp_samples: [{ labels: '{alertname="OutboxConsumerDependencyUnavailable"}', value: 1 }] }
 
+  - name: a pause fires after an hour, and its lag does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_consumer_paused{job="depot",consumer="billing"}', values: 1+0x70 }
+      - { series: 'outbox_consumer_lag_events{job="depot",consumer="billing"}', values: 5000+0x70 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 59m, exp_samples: [] }
+      - { expr: *firing, eval_time: 61m, exp_samples: [{ labels: '{alertname="OutboxConsumerPaused"}', value: 1 }] }
+
   - name: stuck and overdue sagas fire, but a late reply or a deployment does not
     interval: 1m
     input_series:

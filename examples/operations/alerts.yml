@@ -125,8 +125,9 @@ groups:
       # Fifteen minutes allows for catching up after a deployment.
       - alert: OutboxConsumerBehind
         expr: |
-          max without (instance, pod) (outbox_consumer_lag_events) > 1000
-          or max without (instance, pod) (outbox_consumer_stalled) == 1
+          (max without (instance, pod) (outbox_consumer_lag_events) > 1000
+            or max without (instance, pod) (outbox_consumer_stalled) == 1)
+          unless max without (instance, pod) (outbox_consumer_paused) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -141,6 +142,15 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} has missed messages that its broker dropped
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerlostmessages
+
+      # A pause lasts until an operator ends it, so it can be forgotten.
+      - alert: OutboxConsumerPaused
+        expr: max without (instance, pod) (outbox_consumer_paused) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} has been paused for over an hour
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerpaused
 
       # These events are never quarantined, so no other alert reports them.
       - alert: OutboxConsumerDependencyUnavailable

@@ -15,6 +15,7 @@ mod http;
 mod kafka;
 mod killed;
 mod lag;
+mod pause;
 mod program;
 mod propagation;
 mod rabbitmq;

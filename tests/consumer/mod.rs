@@ -26,6 +26,7 @@ pub mod metrics;
 pub mod ordering;
 pub mod ordering_key;
 pub mod outage;
+pub mod pause;
 pub mod plans;
 pub mod readiness;
 pub mod resources;

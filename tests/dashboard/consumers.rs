@@ -32,3 +32,18 @@ async fn stopped_consumer_is_shown_and_retired() {
     site.get("reader", PAGE).await.assert(404, "retired");
     assert_eq!(audit_log(&db).await, ["operator retire ticket 7"]);
 }
+
+#[tokio::test]
+async fn consumer_is_paused_and_resumed() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (site, billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    until_health(&db, |_| true).await;
+    assert!(!site.get("reader", PAGE).await.body.contains("<form"));
+    for action in ["pause", "resume"] {
+        assert_eq!(site.get("operator", PAGE).await.input("action"), action);
+        submit(&site, "operator", action).await.assert(303, "");
+        submit(&site, "operator", action).await.assert(409, "in the meantime");
+    }
+    assert_eq!(audit_log(&db).await, ["operator pause ticket 7", "operator resume ticket 7"]);
+    billing.stop().await;
+}

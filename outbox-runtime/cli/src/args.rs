@@ -378,6 +378,10 @@ impl RepairArgs {
 pub(super) enum ConsumersCommand {
     /// List consumers with their state, instances, lag and last error
     List,
+    /// Stop a consumer from processing events, even after a restart
+    Pause(ConsumerArgs),
+    /// End a consumer's pause
+    Resume(ConsumerArgs),
     /// Stop reporting a consumer that is no longer expected to run
     Retire(ConsumerArgs),
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{
     args::{ConsumerArgs, ConsumersCommand},
     error::CliError,
-    output::{Output, format_age, table},
+    output::{Output, format_age, table, with_fields},
     prompt::confirm,
 };
 
@@ -18,6 +18,8 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     let (verb, ConsumerArgs { name, args }) = match command {
         ConsumersCommand::List if consumers.is_empty() => return Ok(Output::new("No consumers.", json!([]))),
         ConsumersCommand::List => return Ok(Output::new(to_text(&consumers), to_json(&consumers))),
+        ConsumersCommand::Pause(args) => ("pause", args),
+        ConsumersCommand::Resume(args) => ("resume", args),
         ConsumersCommand::Retire(args) => ("retire", args),
     };
     args.audit().validate()?;
@@ -31,8 +33,13 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
         return Ok(Output::new(format!("Would {verb} consumer `{name}`."), json));
     }
     confirm(&format!("Really {verb} consumer `{name}`?"), args.yes)?;
-    admin::retire_consumer(db, name, args.audit()).await?;
-    Ok(Output::new(format!("Consumer `{name}` is {verb}d."), json))
+    let is_changed = match command {
+        ConsumersCommand::Pause(_) => admin::pause_consumer(db, name, args.audit()).await?,
+        ConsumersCommand::Resume(_) => admin::resume_consumer(db, name, args.audit()).await?,
+        _ => admin::retire_consumer(db, name, args.audit()).await.map(|()| true)?,
+    };
+    let text = if is_changed { format!("Consumer `{name}` is {verb}d.") } else { format!("Nothing to {verb}.") };
+    Ok(Output::new(text, with_fields(json, [("changed", is_changed.into())])))
 }
 
 pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
@@ -47,7 +54,10 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
         ]
     });
     let mut text = table(&["CONSUMER", "STATE", "READY", "LAG", "PROGRESS"], rows);
-    for ConsumerHealth { name, instances, last_error, has_lost_messages, .. } in consumers {
+    for ConsumerHealth { name, instances, paused_for, last_error, has_lost_messages, .. } in consumers {
+        if let Some(time) = paused_for {
+            let _ = write!(text, "\n\nConsumer `{name}` has been paused for {}.", format_age(*time));
+        }
         if let Some(problem) = instances.iter().find_map(|instance| instance.problem.as_ref()) {
             let _ = write!(text, "\n\nAn instance of `{name}` is not ready: {problem}");
         }
@@ -75,6 +85,7 @@ pub(super) fn to_json(consumers: &[ConsumerHealth]) -> Value {
                 "age_seconds": seconds(instance.age),
             })).collect::<Vec<_>>(),
             "stopped_seconds": consumer.stopped_for.map(seconds),
+            "paused_seconds": consumer.paused_for.map(seconds),
             "lag": consumer.lag,
             "last_progress_seconds": consumer.last_progress.map(seconds),
             "last_error": consumer.last_error.as_ref().map(|(_, error)| error),

@@ -64,6 +64,7 @@ pub(super) async fn show(
         @if consumer.has_lost_messages {
             p.notice.warning { "The broker has dropped unread messages. Find them with " code { "outbox verify" } "." }
         }
+        @if let Some(time) = consumer.paused_for { p.notice.warning { "Paused for " (duration(time)) "." } }
         (table(&SUMMARY, &html! { tr { (summary(consumer)) } }))
         @if let Some((age, error)) = &consumer.last_error {
             p { "Last error, " (duration(*age)) " ago: " (stored_error(&context, error)) }
@@ -91,6 +92,11 @@ fn forms(consumer: &ConsumerHealth) -> Markup {
     };
     html! {
         div.columns {
+            @if consumer.paused_for.is_some() {
+                (card("resume", "Resume", "Continues with the events that have been waiting.", None))
+            } @else {
+                (card("pause", "Pause", "Events wait in the broker, even if the consumer restarts.", None))
+            }
             @if consumer.instances.is_empty() {
                 (card("retire", "Retire", "Stops reporting the consumer. Its inbox and subscription remain.", Some("This consumer is no longer expected to run")))
             }
@@ -101,6 +107,8 @@ fn forms(consumer: &ConsumerHealth) -> Markup {
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Action {
+    Pause,
+    Resume,
     Retire,
 }
 
@@ -116,12 +124,16 @@ pub(super) struct ControlForm {
 
 pub(super) async fn control(Extension(context): Extension<Context>, Form(form): Form<ControlForm>) -> PageResult {
     let ControlForm { name, action, reason, confirm } = form;
-    let audit = context.audit(&reason, confirm).map_err(PageError::Invalid)?;
-    let target = match action {
-        Action::Retire => {
-            admin::retire_consumer(&context.db, &name, audit).await?;
-            "audit".to_owned()
-        }
+    let is_retiring = matches!(action, Action::Retire);
+    let audit = context.audit(&reason, confirm || !is_retiring).map_err(PageError::Invalid)?;
+    let is_changed = match action {
+        Action::Pause => admin::pause_consumer(&context.db, &name, audit).await?,
+        Action::Resume => admin::resume_consumer(&context.db, &name, audit).await?,
+        Action::Retire => admin::retire_consumer(&context.db, &name, audit).await.map(|()| true)?,
     };
+    if !is_changed {
+        return Err(PageError::Conflict("The consumer has been paused or resumed in the meantime.".into()));
+    }
+    let target = if is_retiring { "audit".to_owned() } else { url("consumer", &[("name", name.as_str())]) };
     Ok(Redirect::to(&target).into_response())
 }

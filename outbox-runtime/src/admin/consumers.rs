@@ -24,9 +24,38 @@ pub async fn consumer_health(db: &DatabaseConnection) -> Result<Vec<ConsumerHeal
     list(db).await
 }
 
+/// Pauses a consumer until it is [resumed](resume_consumer), even across restarts, and records this in the audit log.
+/// Returns `false` and changes nothing if it is already paused.
+///
+/// This does not wait for the instances. Within about a second, they stop starting deliveries, retries and saga
+/// deadlines; running handlers finish. They stay ready. Events wait in the broker, whose retention must outlast the
+/// pause. Replays are not affected.
+///
+/// # Errors
+/// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+#[doc(alias = "suspend")]
+pub async fn pause_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<bool, AdminError> {
+    audit.validate()?;
+    find(db, name).await?;
+    let statements = vec![instances::pause(Dialect::of(db)?, name)];
+    Ok(Box::pin(change(db, name, "pause", audit, statements)).await?)
+}
+
+/// Ends a [pause](pause_consumer) and records this in the audit log. Returns `false` and changes nothing if the
+/// consumer is not paused.
+///
+/// # Errors
+/// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+pub async fn resume_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<bool, AdminError> {
+    audit.validate()?;
+    find(db, name).await?;
+    let statements = vec![instances::resume(Dialect::of(db)?, name)];
+    Ok(Box::pin(change(db, name, "resume", audit, statements)).await?)
+}
+
 /// Stops reporting a consumer that is no longer expected to run, and records this in the audit log.
 ///
-/// Its inbox, parked events and subscription remain. It is reported again if it starts.
+/// Its inbox, parked events and subscription remain, and a pause ends. It is reported again if it starts.
 ///
 /// # Errors
 /// Returns [`AdminError::UnknownConsumer`], [`AdminError::ConsumerRunning`] until all instances count as stopped,
@@ -37,7 +66,7 @@ pub async fn retire_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'
         return Err(AdminError::ConsumerRunning(name.to_owned()));
     }
     let dialect = Dialect::of(db)?;
-    let statements = vec![instances::retire(dialect, name)];
+    let statements = vec![instances::retire(dialect, name), instances::resume(dialect, name)];
     Box::pin(change(db, name, "retire", audit, statements)).await?;
     Ok(())
 }

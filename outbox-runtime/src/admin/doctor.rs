@@ -470,8 +470,12 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
         let remedy = format!("start it. If it is no longer needed, run `outbox consumers retire {name}`");
         report(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy);
     }
-    let mut unready = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
-    if let Some(problem) = unready.find_map(|instance| instance.problem.as_ref()) {
+    if let Some(paused_for) = consumer.paused_for {
+        let remedy = format!("run `outbox consumers resume {name}` before the broker's retention ends");
+        report(Severity::Warning, format!("has been paused for {} s", paused_for.as_secs()), &remedy);
+    }
+    let mut started = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
+    if let Some(problem) = started.find_map(|instance| instance.problem.as_ref()) {
         let (ready, total) = (consumer.ready_instances(), instances.len());
         report(Severity::Warning, format!("has {ready} of {total} instances ready: {problem}"), check_logs);
     }
@@ -484,7 +488,7 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
         ConsumerState::Stalled => {
             report(Severity::Warning, format!("is {lag} events behind and is making no progress"), check_logs);
         }
-        _ if lag > MAX_CONSUMER_LAG => {
+        _ if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() => {
             let remedy = "if the lag does not shrink, add instances, raise `concurrency` or speed up the handlers";
             report(Severity::Warning, format!("is {lag} events behind"), remedy);
         }

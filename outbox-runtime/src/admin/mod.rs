@@ -27,7 +27,7 @@ mod subscriptions;
 
 pub use activity::{audit_log, throughput};
 pub use cleanup::Cleanup;
-pub use consumers::{consumer_health, retire_consumer};
+pub use consumers::{consumer_health, pause_consumer, resume_consumer, retire_consumer};
 pub use consumption::{Consumption, wait_for_consumer};
 pub use doctor::{Finding, Severity, examine, examine_quickly};
 pub use error::AdminError;

@@ -177,6 +177,7 @@ fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
         (names::CONSUMER_INSTANCES, to_f64(consumer.instances.len() as u64)),
         (names::CONSUMER_READY_INSTANCES, to_f64(consumer.ready_instances() as u64)),
         (names::CONSUMER_STOPPED_SECONDS, consumer.stopped_for.unwrap_or_default().as_secs_f64()),
+        (names::CONSUMER_PAUSED, f64::from(u8::from(consumer.paused_for.is_some()))),
         (names::CONSUMER_STALLED, f64::from(u8::from(consumer.state == ConsumerState::Stalled))),
         (names::CONSUMER_LAG_EVENTS, consumer.lag.map_or(f64::NAN, to_f64)),
         (names::CONSUMER_IDLE_SECONDS, consumer.last_progress.map_or(f64::NAN, |age| age.as_secs_f64())),

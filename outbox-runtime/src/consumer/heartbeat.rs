@@ -87,11 +87,13 @@ impl<'a> Heartbeat<'a> {
 
     fn report(&mut self, now: Instant) -> Report {
         let (status, incidents) = (self.instance.status.current(), self.instance.status.incidents());
-        let has_work = status.lag.is_some_and(|lag| lag > 0);
+        let has_work = !status.paused && status.lag.is_some_and(|lag| lag > 0);
         let is_stalled = self.progress.update(status.applied + status.ignored + status.duplicates, has_work, now);
         let problem = status.health().reason;
         let state = if problem.is_some() {
             ConsumerState::NotReady
+        } else if status.paused {
+            ConsumerState::Paused
         } else if status.backing_off {
             ConsumerState::BackingOff
         } else if is_stalled {

@@ -28,6 +28,11 @@ impl LagMonitor {
         Self { status, step: Box::pin(ready(())), is_measuring: false, has_measured: false }
     }
 
+    /// Measures again before the next read.
+    pub(super) fn restart(&mut self) {
+        *self = Self::new(self.status.clone());
+    }
+
     /// Connects, measures the lag, and returns the result of [`Reader::next`] if `can_read` is set. Cancel safe.
     pub(super) async fn receive<S: Source>(
         &mut self,

@@ -1,4 +1,4 @@
-//! Finds aggregates whose parked events are due.
+//! Finds aggregates whose parked events are due, and notices when the consumer is paused or resumed.
 
 use std::{mem, pin::pin, time::Duration};
 
@@ -49,8 +49,8 @@ impl<'a> Poller<'a> {
         self.retry_wakeup.notify_one();
     }
 
-    /// Waits for due aggregates, or returns an empty list once stopped. Set `throttle` if the previous call found no
-    /// new work.
+    /// Waits for due aggregates, or returns an empty list once stopped, paused or resumed. Set `throttle` if the
+    /// previous call found no new work.
     pub(super) fn next_due(&self, throttle: bool, running_jobs: usize) -> BoxFuture<'_, Vec<AggregateKey>> {
         let limit = POLL_LIMIT.saturating_add(u32::try_from(running_jobs).unwrap_or(u32::MAX));
         Box::pin(self.poll_until_due(if throttle { POLL_INTERVAL } else { Duration::ZERO }, limit))
@@ -114,10 +114,16 @@ impl<'a> Poller<'a> {
         if expect_due {
             let keys = store.parked.due_aggregates(db, limit).await?;
             if !keys.is_empty() {
+                // No event is due during a pause.
+                status.set_paused(false);
                 return Ok(PollResult::Due(keys));
             }
         }
-        let remaining = store.parked.next_due(db).await?.unwrap_or(POLL_INTERVAL);
+        let schedule = store.parked.schedule(db).await?;
+        if status.set_paused(schedule.is_paused) {
+            return Ok(PollResult::Due(Vec::new()));
+        }
+        let remaining = schedule.next_due.unwrap_or(POLL_INTERVAL);
         if !remaining.is_zero() {
             return Ok(PollResult::Wait(remaining));
         }

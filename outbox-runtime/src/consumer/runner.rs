@@ -73,9 +73,10 @@ struct JobResult {
 /// Runs the startup checks, and describes the consumer to its source.
 fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<ConsumerInfo, Halt>> {
     Box::pin(async move {
-        let Instance { config, db, store, .. } = instance;
+        let Instance { config, db, store, status, .. } = instance;
         let inbox_id = inbox::initialize(instance, has_effects).await?;
         heartbeat::register(instance).await?;
+        status.set_paused(with_retry(instance, || store.parked.schedule(db)).await?.is_paused);
         let has_started = || store.processed.has_received_events(db).map_err(StoreError::from);
         // If the transport has lost the subscription, starting from now again would skip events.
         let is_resuming = config.start_from == StartFrom::Now && with_retry(instance, has_started).await?;
@@ -151,13 +152,18 @@ async fn work<S: Source>(
     let mut due = Some(poller.next_due(false, 0));
     let mut maintenance = Some(maintenance(instance, heartbeat.run(draining.clone()), draining.clone())?);
     let mut is_source_open = true;
+    let mut is_paused = status.is_paused();
     let mut fatal = None;
     let mut deadline = pin!(shutdown_deadline(instance));
     loop {
+        if mem::replace(&mut is_paused, status.is_paused()) && !is_paused {
+            monitor.restart();
+        }
         let batch_size = if throttle.allows_batches() { processor.batch_size() } else { 1 };
         // Collect the deliveries that have already arrived, so that they can share a transaction.
         while batch_size > 1
             && is_source_open
+            && !is_paused
             && fatal.is_none()
             && !instance.shutdown.is_cancelled()
             && has_capacity(instance, &scheduler, &permits)
@@ -174,7 +180,9 @@ async fn work<S: Source>(
             scheduler.discard_queued();
         }
         let now = Instant::now();
-        while scheduler.has_ready()
+        // A pause keeps the queued deliveries unacknowledged, like an outage of the database.
+        while !is_paused
+            && scheduler.has_ready()
             && let Some(permit) = permits.try_acquire()
             && throttle.try_start(now, jobs.len() > permits.suspended())
             && let Some(job) = scheduler.next_job(batch_size, parallelism)
@@ -182,8 +190,9 @@ async fn work<S: Source>(
             jobs.push(run_job(context, permit, job));
         }
         let next_start = throttle.next_start();
-        let is_throttled = scheduler.has_ready() && next_start > now;
-        status.set_backing_off(scheduler.has_ready() && throttle.is_probing());
+        let has_ready = !is_paused && scheduler.has_ready();
+        let is_throttled = has_ready && next_start > now;
+        status.set_backing_off(has_ready && throttle.is_probing());
         let is_reading = is_source_open && !is_stopping;
         if !is_reading {
             draining.cancel();
@@ -191,7 +200,7 @@ async fn work<S: Source>(
                 break;
             }
         }
-        let can_read = is_reading && has_capacity(instance, &scheduler, &permits);
+        let can_read = is_reading && !is_paused && has_capacity(instance, &scheduler, &permits);
         let wakeup = tokio::select! {
             Some(result) = jobs.next(), if !jobs.is_empty() => Wakeup::JobFinished(result),
             Some(keys) = async { OptionFuture::from(due.as_mut()).await }, if due.is_some() => Wakeup::RetriesDue(keys),
@@ -346,8 +355,11 @@ async fn run_task(
         if !mem::take(&mut is_admitted) && !context.throttle.try_start(Instant::now(), false) {
             break;
         }
-        // On shutdown, the remaining events stay due in the database for another instance.
-        if instance.shutdown.is_cancelled() || !process_until_committed(context, permit, &item).await?.has_more_due() {
+        // The remaining events stay due in the database, for another instance or for the end of the pause.
+        if instance.shutdown.is_cancelled()
+            || instance.status.is_paused()
+            || !process_until_committed(context, permit, &item).await?.has_more_due()
+        {
             return Ok(None);
         }
     }

@@ -39,10 +39,10 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of deadlines, and of deletions, per query.
 const BATCH: u16 = 256;
-/// After a start or an outage, deadlines wait until the consumer has been idle for this long, so that replies which
+/// After a start, outage or pause, deadlines wait until the consumer has been idle for this long, so that replies which
 /// are queued in the broker do not count as timeouts.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
-/// The limit of that wait, for a consumer that is never idle.
+/// The limit of that wait for a consumer that is never idle, once it has read as many events as it was behind.
 const MAX_CATCH_UP: Duration = Duration::from_secs(30);
 /// The number of parked events that a deadline examines. If there are more, the reply may be among them.
 const MAX_PARKED: usize = 100;
@@ -427,23 +427,31 @@ struct CatchUp {
     available_since: Instant,
     idle_since: Instant,
     received: u64,
+    /// The value of `received` at which the backlog has been read.
+    target: u64,
     is_complete: bool,
 }
 
 impl CatchUp {
     fn new(now: Instant) -> Self {
-        Self { available_since: now, idle_since: now, received: 0, is_complete: false }
+        Self { available_since: now, idle_since: now, received: 0, target: 0, is_complete: false }
     }
 
     fn is_complete(&mut self, status: &ConsumerStatus, now: Instant) -> bool {
-        if !status.health().ready || status.backing_off {
+        if !status.health().ready || status.backing_off || status.paused {
             *self = Self::new(now);
         }
         let received = status.applied + status.ignored + status.duplicates + status.parked;
         if std::mem::replace(&mut self.received, received) != received {
             self.idle_since = now;
         }
-        self.is_complete |= now - self.idle_since >= QUIET_PERIOD || now - self.available_since >= MAX_CATCH_UP;
+        let (lag, has_waited) = (status.lag.unwrap_or(0), now - self.available_since >= MAX_CATCH_UP);
+        if !has_waited {
+            self.target = received.saturating_add(lag);
+        }
+        // A source can be silent for a while despite a backlog, such as when it rejoins its group.
+        let is_idle = now - self.idle_since >= QUIET_PERIOD && (lag == 0 || has_waited);
+        self.is_complete |= is_idle || (has_waited && received >= self.target);
         self.is_complete
     }
 }
@@ -466,6 +474,20 @@ mod tests {
         assert!(!check(100, true, 20) && !check(200, true, 20));
         assert!((201..230).all(|second| !check(second, false, second)));
         assert!(check(230, false, 230));
+    }
+
+    #[test]
+    fn deadlines_wait_for_the_backlog_of_a_pause() {
+        let start = Instant::now();
+        let mut catch_up = CatchUp::new(start);
+        let mut check = |second, paused, applied, lag| {
+            let ready = ConsumerStatus { running: true, source_connected: true, ..ConsumerStatus::default() };
+            let status = ConsumerStatus { paused, applied, lag: Some(lag), ..ready };
+            catch_up.is_complete(&status, start + Duration::from_secs(second))
+        };
+        assert!(!check(5, true, 0, 100) && !check(10, true, 0, 100) && !check(20, false, 0, 100));
+        assert!((1..100).all(|read| !check(20 + read, false, read, 100 - read)));
+        assert!(check(120, false, 100, 7));
     }
 
     #[test]

@@ -45,6 +45,8 @@ pub struct ConsumerStatus {
     pub blocked_by_handler: bool,
     /// The source cannot reach its broker.
     pub source_unavailable: bool,
+    /// An operator has [paused](crate::admin::pause_consumer) the consumer. The instance stays ready.
+    pub paused: bool,
     /// Events wait because a dependency is [unavailable](crate::consumer::unavailable). Readiness is unaffected.
     pub backing_off: bool,
     /// The rebuild that causes events to be parked instead of applied. An interrupted rebuild blocks the consumer until
@@ -99,7 +101,8 @@ impl ConsumerStatus {
             Health::not_ready("the database is unreachable, read-only or full", None)
         } else if self.blocked_by_handler {
             Health::not_ready("a handler or its statement is blocking a database connection", None)
-        } else if self.source_unavailable {
+        } else if self.source_unavailable && !(self.paused && self.source_connected) {
+            // A paused instance does not read, so it would not notice a recovery.
             Health::not_ready("the source is unavailable", None)
         } else if !self.source_connected {
             Health::not_ready("the source has not connected yet", None)
@@ -228,6 +231,19 @@ impl StatusReporter {
 
     pub(super) fn set_source_unavailable(&self, unavailable: bool) {
         self.status.send_if_modified(|status| mem::replace(&mut status.source_unavailable, unavailable) != unavailable);
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.status.borrow().paused
+    }
+
+    /// Returns whether this changed the status.
+    pub(super) fn set_paused(&self, paused: bool) -> bool {
+        let is_changed = self.status.send_if_modified(|status| mem::replace(&mut status.paused, paused) != paused);
+        if is_changed {
+            tracing::info!(consumer = &*self.consumer, paused, "consumer was paused or resumed");
+        }
+        is_changed
     }
 
     pub(super) fn set_backing_off(&self, backing_off: bool) {

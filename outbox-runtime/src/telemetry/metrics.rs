@@ -174,6 +174,9 @@ define_metrics! {
     CONSUMER_STOPPED_SECONDS: Gauge("outbox_consumer_stopped_seconds", ["consumer"]),
         "Time since the last heartbeat of a stopped consumer.";
 
+    CONSUMER_PAUSED: Gauge("outbox_consumer_paused", ["consumer"]),
+        "1 if an operator has paused the consumer, otherwise 0.";
+
     CONSUMER_STALLED: Gauge("outbox_consumer_stalled", ["consumer"]),
         "1 if the consumer has had unread events for five minutes without progress, otherwise 0.";
 

@@ -179,6 +179,7 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     repair::apply(db, Target::Consumer("billing"), second.context.event_id, None, Change::Skip, AUDIT).await.unwrap();
     drop(broker);
     within(running).await.unwrap().unwrap();
+    assert!(admin::pause_consumer(db, "billing", AUDIT).await.unwrap());
     // The last heartbeat is not guaranteed.
     age(&fixture.db, "consumer_instances", "heartbeat_at", 1, "1 = 1").await;
     admin::retire_consumer(db, "billing", AUDIT).await.unwrap();

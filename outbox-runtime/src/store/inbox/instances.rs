@@ -1,4 +1,4 @@
-//! The heartbeats of consumer instances (`consumer_instances`).
+//! The heartbeats of consumer instances (`consumer_instances`), and the pauses of consumers (`consumer_pauses`).
 
 use std::{fmt, time::Duration};
 
@@ -27,6 +27,8 @@ pub enum ConsumerState {
     /// It is starting, or cannot use its database or source. See
     /// [`ConsumerStatus::health`](crate::consumer::ConsumerStatus::health).
     NotReady,
+    /// An operator has [paused](crate::admin::pause_consumer) it.
+    Paused,
     /// It has shut down, or has sent no heartbeat for 30 seconds.
     Stopped,
 }
@@ -38,13 +40,14 @@ impl ConsumerState {
             Self::BackingOff => "backing off",
             Self::Stalled => "stalled",
             Self::NotReady => "not ready",
+            Self::Paused => "paused",
             Self::Stopped => "stopped",
         }
     }
 
     /// Parses a stored state. One that a newer version has stored counts as not ready.
     pub(crate) fn parse(text: &str) -> Self {
-        let states = [Self::Running, Self::BackingOff, Self::Stalled, Self::Stopped];
+        let states = [Self::Running, Self::BackingOff, Self::Stalled, Self::Paused, Self::Stopped];
         states.into_iter().find(|state| state.as_str() == text).unwrap_or(Self::NotReady)
     }
 }
@@ -119,4 +122,18 @@ impl InstanceRow {
 /// Returns the statement that deletes all rows of a consumer.
 pub(crate) fn retire(dialect: Dialect, consumer: &str) -> Statement {
     dialect.statement("DELETE FROM consumer_instances WHERE consumer_name = $1", [consumer.into()])
+}
+
+/// Returns the statement that pauses a consumer. It changes no row if the consumer is already paused.
+pub(crate) fn pause(dialect: Dialect, consumer: &str) -> Statement {
+    let row = format!("INTO consumer_pauses (consumer_name, since) VALUES ($1, {})", dialect.now());
+    let sql = match dialect {
+        Dialect::MySql => format!("INSERT IGNORE {row}"),
+        Dialect::Postgres | Dialect::Sqlite => format!("INSERT {row} ON CONFLICT DO NOTHING"),
+    };
+    dialect.statement(sql, [consumer.into()])
+}
+
+pub(crate) fn resume(dialect: Dialect, consumer: &str) -> Statement {
+    dialect.statement("DELETE FROM consumer_pauses WHERE consumer_name = $1", [consumer.into()])
 }

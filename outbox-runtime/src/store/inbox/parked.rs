@@ -99,6 +99,14 @@ pub(crate) struct ParkedEntry {
     pub(crate) envelope: Result<Envelope, String>,
 }
 
+/// The result of [`ParkedEvents::schedule`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RetrySchedule {
+    /// The time until the next retry by the database clock, or `None` if no retry is scheduled.
+    pub(crate) next_due: Option<Duration>,
+    pub(crate) is_paused: bool,
+}
+
 /// The order in which the parked events of an aggregate are retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryOrder {
@@ -315,22 +323,28 @@ impl ParkedEvents {
         rows.iter().map(decode).collect()
     }
 
-    /// Returns the time until the next retry by the database clock, or `None` if no retry is scheduled.
-    pub(crate) async fn next_due(&self, db: &DatabaseConnection) -> Result<Option<Duration>, StoreError> {
+    /// Returns the next retry and whether the consumer is paused, so that an idle consumer needs only one query.
+    pub(crate) async fn schedule(&self, db: &DatabaseConnection) -> Result<RetrySchedule, StoreError> {
         let (remaining, eligible) = (self.scope.dialect().millis_until("min(retry_at)"), self.eligible_for_retry());
         let sql = format!(
-            "SELECT {remaining} AS wait FROM consumer_parked p
-             WHERE consumer_name = $1 AND retry_at IS NOT NULL AND {eligible}"
+            "SELECT {remaining} AS wait, (SELECT count(*) FROM consumer_pauses s WHERE s.consumer_name = $1) AS pauses
+             FROM consumer_parked p WHERE consumer_name = $1 AND retry_at IS NOT NULL AND {eligible}"
         );
-        let Some(row) = autocommit::query_one(db, &self.scope.statement(sql, [])).await? else { return Ok(None) };
+        let Some(row) = autocommit::query_one(db, &self.scope.statement(sql, [])).await? else {
+            return Ok(RetrySchedule::default());
+        };
         let wait: Option<i64> = row.try_get("", "wait")?;
-        Ok(wait.map(|millis| Duration::from_millis(u64::try_from(millis).unwrap_or(0))))
+        Ok(RetrySchedule {
+            next_due: wait.map(|millis| Duration::from_millis(u64::try_from(millis).unwrap_or(0))),
+            is_paused: row.try_get::<i64>("", "pauses")? > 0,
+        })
     }
 
-    /// Returns the condition that the parked event `p` is blocked by neither a rebuild nor the retry order.
+    /// Returns the condition that the parked event `p` is not blocked by a rebuild, a pause or the retry order.
     fn eligible_for_retry(&self) -> String {
         let parked = parked_for(self.scope.dialect(), "p.ordering_key");
-        let no_rebuild = "NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)";
+        let is_active = "NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)
+             AND NOT EXISTS (SELECT 1 FROM consumer_pauses u WHERE u.consumer_name = $1)";
         // PostgreSQL turns `NOT EXISTS` into a join. With the statistics of an empty table, that join reads all of the
         // consumer's parked events for each scheduled retry.
         let is_head = format!(
@@ -338,9 +352,9 @@ impl ParkedEvents {
                AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id) LIMIT 1) IS NULL"
         );
         match self.order {
-            RetryOrder::Sequence => format!("{no_rebuild} AND {is_head}"),
-            RetryOrder::Mixed => format!("{no_rebuild} AND (p.ordering_key LIKE '{FOREIGN_PRODUCER}/%' OR {is_head})"),
-            RetryOrder::DueTime => no_rebuild.to_owned(),
+            RetryOrder::Sequence => format!("{is_active} AND {is_head}"),
+            RetryOrder::Mixed => format!("{is_active} AND (p.ordering_key LIKE '{FOREIGN_PRODUCER}/%' OR {is_head})"),
+            RetryOrder::DueTime => is_active.to_owned(),
         }
     }
 

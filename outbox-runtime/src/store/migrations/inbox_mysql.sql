@@ -108,6 +108,14 @@ CREATE TABLE consumer_instances (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- Consumers that an operator has paused.
+CREATE TABLE consumer_pauses (
+  consumer_name varchar(255) NOT NULL,
+  since datetime(6) NOT NULL,
+  PRIMARY KEY (consumer_name)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
 CREATE TABLE consumer_rebuild_locks (
   consumer_name varchar(255) NOT NULL,

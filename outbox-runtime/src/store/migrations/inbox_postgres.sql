@@ -98,6 +98,13 @@ CREATE TABLE consumer_instances (
   PRIMARY KEY (consumer_name, instance_id)
 );
 
+-- Consumers that an operator has paused.
+CREATE TABLE consumer_pauses (
+  consumer_name text NOT NULL,
+  since timestamptz NOT NULL,
+  PRIMARY KEY (consumer_name)
+);
+
 -- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
 -- IDs are text here and in consumer_rebuilds so that all databases can share the same queries.
 CREATE TABLE consumer_rebuild_locks (

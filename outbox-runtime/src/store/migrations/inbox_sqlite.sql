@@ -96,6 +96,13 @@ CREATE TABLE consumer_instances (
   PRIMARY KEY (consumer_name, instance_id)
 );
 
+-- Consumers that an operator has paused.
+CREATE TABLE consumer_pauses (
+  consumer_name TEXT NOT NULL,
+  since INTEGER NOT NULL,
+  PRIMARY KEY (consumer_name)
+);
+
 -- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
 CREATE TABLE consumer_rebuild_locks (
   consumer_name TEXT PRIMARY KEY NOT NULL,

@@ -50,6 +50,7 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_cleanup_leases",
     "consumer_repairs",
     "consumer_instances",
+    "consumer_pauses",
     "consumer_rebuild_locks",
     "consumer_rebuilds",
     "consumer_former_positions",

@@ -88,7 +88,7 @@ pub enum AuditSubject {
         /// The name of the consumer.
         consumer: String,
     },
-    /// A consumer. The entry's kind is `retire`.
+    /// A consumer. The entry's kind is `pause`, `resume` or `retire`.
     #[non_exhaustive]
     Consumer {
         /// The name of the consumer.
@@ -133,7 +133,9 @@ pub(crate) async fn audit_log(
                 (kind, AuditSubject::Subscription { consumer: consumer.unwrap_or_default() })
             }
             None if kind == "retry_all" => (kind, AuditSubject::Quarantined { consumer }),
-            None if kind == "retire" => (kind, AuditSubject::Consumer { name: consumer.unwrap_or_default() }),
+            None if matches!(kind.as_str(), "pause" | "resume" | "retire") => {
+                (kind, AuditSubject::Consumer { name: consumer.unwrap_or_default() })
+            }
             None => (kind, AuditSubject::Event { consumer, event_id }),
         };
         Ok(AuditEntry {

@@ -19,12 +19,14 @@ use crate::{
 pub struct ConsumerHealth {
     /// The name of the consumer.
     pub name: String,
-    /// The state of its most active instance.
+    /// The state of its most active instance. After a pause, it becomes `Paused` once all instances have noticed it.
     pub state: ConsumerState,
     /// The instances that have not stopped, oldest first.
     pub instances: Vec<ConsumerInstance>,
     /// The time since the last heartbeat, if all instances have stopped.
     pub stopped_for: Option<Duration>,
+    /// The time since the consumer was paused, if it is. A stopped consumer can be paused too.
+    pub paused_for: Option<Duration>,
     /// The number of [events in the broker](crate::transport::Lag::events) that the consumer has yet to process. `None`
     /// if no running instance knows it.
     pub lag: Option<u64>,
@@ -63,9 +65,11 @@ pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>,
     let ages = ["started", "heartbeat", "progress", "error", "loss"]
         .map(|name| format!("{} AS {name}_ms", millis_since(dialect, &format!("{name}_at"))))
         .join(", ");
+    let paused = millis_since(dialect, "p.since");
     let sql = format!(
-        "SELECT consumer_name, instance_id, state, problem, last_error, lag_events, {ages}
-         FROM consumer_instances ORDER BY started_at, instance_id"
+        "SELECT i.consumer_name, instance_id, state, problem, last_error, lag_events, {ages}, {paused} AS paused_ms
+         FROM consumer_instances i LEFT JOIN consumer_pauses p ON p.consumer_name = i.consumer_name
+         ORDER BY started_at, instance_id"
     );
     let mut consumers = BTreeMap::new();
     for row in fetch(db, &sql, &[]).await? {
@@ -75,6 +79,7 @@ pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>,
             state: ConsumerState::Stopped,
             instances: Vec::new(),
             stopped_for: Some(Duration::MAX),
+            paused_for: None,
             lag: None,
             last_progress: None,
             last_error: None,
@@ -93,6 +98,7 @@ fn add_instance(consumer: &mut ConsumerHealth, dialect: Dialect, row: &QueryResu
     let error = age("error_ms")?.zip(row.try_get::<Option<String>>("", "last_error")?);
     consumer.last_error = consumer.last_error.take().into_iter().chain(error).min();
     consumer.last_progress = consumer.last_progress.into_iter().chain(age("progress_ms")?).min();
+    consumer.paused_for = age("paused_ms")?;
     consumer.has_lost_messages |= age("loss_ms")?.is_some_and(|loss| loss < INCIDENT_RETENTION);
 
     let silence = age("heartbeat_ms")?.unwrap_or_default();
