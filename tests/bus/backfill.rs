@@ -5,7 +5,9 @@ use std::time::Duration;
 use chrono::Utc;
 use outbox_runtime::{
     Envelope,
-    admin::{self, Cleanup},
+    admin::{self, Cleanup, Severity},
+    consumer::OrderPolicy,
+    replay::{Replay, Selection},
     transport::{ConsumerInfo, DatabaseBus, PublishError, Publisher, Routes, Source as _, StartFrom},
 };
 use tokio_util::sync::CancellationToken;
@@ -16,8 +18,8 @@ use super::fixture::{
 };
 use crate::{
     fixtures::tally::{Paid, Tally},
-    relay::fast_relay,
-    support::{TestDb, each_database, publisher::Recorder},
+    relay::{age, fast_relay},
+    support::{RETRY, TestDb, each_database, publisher::Recorder},
 };
 
 /// Creates a tally whose events were published before any subscription existed.
@@ -127,5 +129,80 @@ each_database! {
         let audit = consumer(&db.conn, "audit").join_mid_stream(true).start(bus(&db).source()).await.unwrap();
         until_applied(&db, "audit", 2, 0).await;
         audit.stop().await.unwrap();
+    }
+}
+
+each_database! {
+    async fn consumer_that_subscribes_again_ignores_history_that_it_has_passed(db: TestDb) {
+        const HOUR: Duration = Duration::from_hours(1);
+        let mut tally = history(&db, 2).await;
+        let expiring = |name: &str| consumer(&db.conn, name).redelivery_window(HOUR).inbox_retention(HOUR);
+        for live in [1, 2] {
+            let new = consumer(&db.conn, "new").start_from(StartFrom::Now);
+            let mut consumers = Vec::new();
+            for builder in [new, expiring("ordered"), expiring("unordered").order(OrderPolicy::Ignore)] {
+                consumers.push(builder.start(bus(&db).source()).await.unwrap());
+            }
+            db.until("SELECT count(*) FROM outbox_subscribers", 3).await;
+            raise(&db, &mut tally).await;
+            publish_all(&db, bus(&db)).await;
+            until_empty(&db, "outbox_deliveries").await;
+            assert_eq!(db.rows("consumer_parked").await, 0);
+            for (name, history) in [("new", 0), ("ordered", 2), ("unordered", 2)] {
+                until_applied(&db, name, history, live).await;
+            }
+            for running in consumers {
+                running.stop().await.unwrap();
+            }
+            until_empty(&db, "outbox_subscribers").await;
+            db.run("DELETE FROM outbox_subscriptions").await;
+            db.run("DELETE FROM processed_events WHERE consumer_name <> 'new'").await;
+            age(&db, "outbox_events", "occurred_at", 2, "1 = 1").await;
+        }
+    }
+}
+
+each_database! {
+    async fn unfinished_backfill_is_reported_until_it_resumes_or_is_removed(db: TestDb) {
+        let _ = history(&db, 2).await;
+        for name in ["crashed", "obsolete"] {
+            bus(&db).subscribe(name, StartFrom::Beginning).await.unwrap();
+        }
+        db.run("UPDATE outbox_subscriptions SET state = 'new' WHERE consumer_name = 'crashed'").await;
+        let reported = async || {
+            let findings = admin::examine_quickly(&db.conn).await.unwrap();
+            let warnings = findings.iter().filter(|finding| finding.severity == Severity::Warning);
+            warnings.filter(|finding| finding.found.contains("suspends retention")).count()
+        };
+        assert_eq!(reported().await, 2);
+
+        // This instance is running, but makes no progress.
+        let mut source = connect(&bus(&db), "crashed").await;
+        db.until("SELECT count(*) FROM outbox_subscribers", 1).await;
+        assert_eq!(reported().await, 2);
+
+        assert_eq!(receive(&mut source, 2).await, [(1, true), (2, true)]);
+        db.until("SELECT count(*) FROM outbox_subscriptions WHERE state = 'live'", 1).await;
+        admin::unsubscribe(&db.conn, "obsolete", RETRY).await.unwrap();
+        assert_eq!(reported().await, 0);
+        Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
+        assert_eq!(db.rows("outbox_events").await, 0);
+    }
+}
+
+each_database! {
+    async fn redelivery_runs_the_effects_that_a_late_consumer_missed(db: TestDb) {
+        let _ = history(&db, 2).await;
+        let calls = Calls::default();
+        let mail = || calls.attach(consumer(&db.conn, "mail"));
+        let running = mail().start(bus(&db).source()).await.unwrap();
+        until_applied(&db, "mail", 2, 0).await;
+        assert!(calls.sequences().is_empty());
+        for _ in 0..2 {
+            let _ = within(Replay::redeliver(db.conn.clone(), Selection::all(), mail()).run()).await.unwrap();
+            assert_eq!(calls.sequences(), [1, 2]);
+        }
+        until_applied(&db, "mail", 2, 0).await;
+        running.stop().await.unwrap();
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use chrono::Utc;
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
     admin::{
@@ -13,9 +14,12 @@ use outbox_runtime::{
     transport::StartFrom,
 };
 
-use super::fixture::{bus, consumer, create_tables, open, raise, start_relay};
+use super::fixture::{bus, consumer, create_tables, open, publish_all, raise, start_relay};
 use crate::{
-    fixtures::{order::OrderEvent, tally::TallyEvent},
+    fixtures::{
+        order::OrderEvent,
+        tally::{Paid, Tally, TallyEvent},
+    },
     support::{Kind, RETRY, TestDb, each_database},
 };
 
@@ -60,8 +64,31 @@ each_database! {
 
         repair::apply(&db.conn, Target::Consumer("strict"), second, None, Change::Skip, RETRY).await.unwrap();
         assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Skipped);
+        assert_eq!(wait("strict", third, LONG).await.unwrap(), Consumption::Applied);
         relay.stop().await.unwrap();
         for running in consumers {
+            running.stop().await.unwrap();
+        }
+    }
+}
+
+each_database! {
+    async fn cancelled_event_does_not_count_as_applied(db: TestDb) {
+        create_tables(&db).await;
+        let mut tally = Tally::open(1, 0);
+        tally.emit_at(Utc::now() + Duration::from_hours(1), Paid { total: 0 });
+        let saved = tally.save(&db.conn).await.unwrap();
+        let (opened, cancelled) = (saved.events[0].event_id, saved.events[1].event_id);
+        repair::apply(&db.conn, Target::Outbox, cancelled, None, Change::Cancel, RETRY).await.unwrap();
+        for name in ["single", "batched"] {
+            bus(&db).subscribe(name, StartFrom::Beginning).await.unwrap();
+        }
+        publish_all(&db, bus(&db)).await;
+
+        for (name, batch_size) in [("single", 1), ("batched", 10), ("history", 1)] {
+            let running = consumer(&db.conn, name).batch_size(batch_size).start(bus(&db).source()).await.unwrap();
+            assert_eq!(wait_for_consumer(&db.conn, name, opened, LONG).await.unwrap(), Consumption::Applied);
+            assert_eq!(wait_for_consumer(&db.conn, name, cancelled, LONG).await.unwrap(), Consumption::Skipped);
             running.stop().await.unwrap();
         }
     }
