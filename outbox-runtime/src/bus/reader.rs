@@ -25,7 +25,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     db::StoreError,
-    event::{Envelope, REPLAY_HEADER},
+    event::{BACKFILL, Envelope, REPLAY_HEADER},
     fault::{FaultPoint, reach},
     store::outbox::{
         deliveries::{self, Queued, Range, SCAN_ROWS},
@@ -239,11 +239,10 @@ impl Subscriber {
             self.backfill = self.page.take().and_then(|page| page.end);
         } else if let Some(after) = &self.backfill {
             let (rows, end) = run_query(history::read(db, id, after, LOW_BYTES).boxed()).await?;
-            let replay = Uuid::from_u64_pair(0, id.cast_unsigned()).to_string();
             for row in rows {
                 let place = format!("outbox_events/{}", row.event_id);
                 let mut event = row.event.unwrap_or_else(|error| unreadable(&place, &error.to_string(), ""));
-                event.context.headers.insert(REPLAY_HEADER.to_owned(), replay.clone());
+                event.context.headers.insert(REPLAY_HEADER.to_owned(), BACKFILL.to_owned());
                 self.history_count += 1;
                 self.outstanding.insert(Ticket::History(self.history_count));
                 self.feed.push(Ticket::History(self.history_count), event);

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     db::{HistoryScope, StoreError, Tx, default_options, is_outage},
-    event::{Envelope, EventContext, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, SPLIT_HEADER},
+    event::{BACKFILL, Envelope, EventContext, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, SPLIT_HEADER},
     fault::{Mutation, is_mutated},
     notify::signal,
     store::{
@@ -474,10 +474,19 @@ impl<'a> InboxTx<'a> {
             || (!is_ordered && failed.is_some());
         let standing = if may_be_processed { store.history.standing(tx, event_id).await? } else { Standing::default() };
         let mode = ordering::mode(is_history(event), standing);
-        let is_from_log = matches!(origin, DeliveryOrigin::Redelivery { .. });
+        let is_from_log = matches!(origin, DeliveryOrigin::Redelivery { .. }) || self.may_have_passed(event);
         let is_old_redelivery = event.context.headers.contains_key(REDELIVERY_HEADER)
             && self.instance.config.retention.may_have_expired(event.context.occurred_at);
         Ok(Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log, is_old_redelivery })
+    }
+
+    /// Returns whether the event comes from a backfill and may have no inbox row although the consumer is past it. A
+    /// consumer that subscribes again receives the whole log, including what it has forgotten or has joined after.
+    fn may_have_passed(self, event: &Envelope) -> bool {
+        let (config, context) = (&self.instance.config, &event.context);
+        context.headers.get(REPLAY_HEADER).is_some_and(|replay| replay == BACKFILL)
+            && (config.retention.may_have_expired(context.occurred_at)
+                || (config.is_ordered() && config.join_mid_stream))
     }
 
     /// Plans an event of a rebuild, which reads the log in sequence and is the only writer of positions.

@@ -49,8 +49,12 @@ pub const MAX_EVENT_TYPE: usize = 128;
 pub const MAX_AGGREGATE_ID: usize = 255;
 
 /// The header that marks an event as history, which runs no external effects and emits no events. Its value is the ID
-/// of the replay.
+/// of the replay, or `backfill` for the history that the database transport sends to a new subscription.
 pub const REPLAY_HEADER: &str = "outbox-replay";
+
+/// The value of [`REPLAY_HEADER`] in a backfill.
+#[cfg(feature = "_database")]
+pub(crate) const BACKFILL: &str = "backfill";
 
 /// The header with the replay ID on events that are published again to replace lost messages. They are not history.
 pub const REDELIVERY_HEADER: &str = "outbox-redelivery";
