@@ -195,6 +195,9 @@ fn check_subscription(subscription: &SubscriptionInfo) -> Finding {
         let backfill = if *is_backfilling { ". Its unfinished backfill suspends retention" } else { "" };
         let found = format!("consumer `{consumer}` is not running and has {backlog_text}{backfill}");
         finding("subscriptions", severity, found, "start the consumer, or remove its subscription if it is obsolete")
+    } else if *is_backfilling {
+        let found = format!("consumer `{consumer}` has {backlog_text}. Its unfinished backfill suspends retention");
+        finding("subscriptions", Severity::Warning, found, "wait for the backfill, or check the consumer's health")
     } else if age > STUCK_THRESHOLD {
         let found = format!("consumer `{consumer}` has {backlog_text}");
         finding("subscriptions", Severity::Warning, found, "check the consumer's health, or add instances")

@@ -39,6 +39,12 @@ pub(super) async fn subscribe(db: &DatabaseConnection, consumer: &ConsumerInfo) 
         Box::pin(lanes::revoke_busy(db)).await?;
         let cursor = history::exists(db).await?.then(LogPosition::default);
         subscriptions::save_backfill(db, name, subscription.id, cursor.as_ref()).await?;
+        if cursor.is_some() {
+            tracing::warn!(
+                consumer = name.as_str(),
+                "a new subscription receives earlier events as history; redeliver them if their effects must run"
+            );
+        }
     }
     Ok(subscription.id)
 }
