@@ -24,13 +24,14 @@ const MIN_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 #[non_exhaustive]
 #[must_use = "the consumer may not have applied the event"]
 pub enum Consumption {
-    /// The consumer has committed the event, or has passed it because no handler accepts its type.
+    /// The consumer has committed the event, or has passed it because no handler accepts its type. If the event
+    /// arrived as history, its external effects have not run.
     Applied,
-    /// An operator has told the consumer to skip the event.
+    /// The event was cancelled or discarded, or was skipped in the outbox or for this consumer.
     Skipped,
     /// The consumer has parked the event. Contains `None` if it is only blocked by an earlier event or a rebuild.
     Parked(Option<Reason>),
-    /// The consumer has no record of the event. It may be behind, be stopped or not exist.
+    /// The consumer has no record of the event. It may be behind, be stopped, have started after it or not exist.
     TimedOut,
 }
 
@@ -50,8 +51,7 @@ impl From<Recorded> for Consumption {
 /// consumer's database. Works with every transport.
 ///
 /// Returns early if the event needs a repair or a newer consumer. A zero timeout checks once. It polls the inbox at an
-/// interval that grows from 2 ms to 100 ms, so the event must be within the inbox's retention. The marker of an event
-/// that was skipped in the outbox counts as that event. Cancel safe.
+/// interval that grows from 2 ms to 100 ms, so the event must be within the inbox's retention. Cancel safe.
 ///
 /// # Errors
 /// Returns [`StoreError`] if a query fails, or outlasts both the timeout and five seconds.

@@ -183,15 +183,16 @@ impl<'a> InboxTx<'a> {
             }
             let Self { instance, store, tx } = self;
             let (key, event_id, sequence) = identify(&ready.event);
+            let is_marker = ready.event.event_type == SKIPPED_EVENT;
             let is_new = if ready.mode == Mode::Completion {
                 true
             } else if is_mutated(Mutation::SeparateInboxCommit) {
                 let separate = Tx::open(&instance.db, default_options(&instance.db)).await?;
-                let is_new = store.processed.insert(&separate, event_id).await?;
+                let is_new = store.processed.insert(&separate, event_id, is_marker).await?;
                 separate.finish().await?;
                 is_new
             } else {
-                self.retry_if_duplicate(store.processed.insert(tx, event_id).await)?
+                self.retry_if_duplicate(store.processed.insert(tx, event_id, is_marker).await)?
             };
             if matches!(ready.via, ReadyVia::Parked { .. }) {
                 store.parked.remove(tx, event_id).await?;
@@ -380,6 +381,7 @@ impl<'a> InboxTx<'a> {
             && is_ordered
             && failed.is_none()
             && !is_history(event)
+            && event.event_type != SKIPPED_EVENT
             && !is_mutated(Mutation::SeparateInboxCommit)
             && let Some(plan) = self.try_fast_path(event).await?
         {

@@ -418,13 +418,14 @@ impl Processor {
         Ok(outcomes)
     }
 
-    /// Returns the leading events that are consecutive, are not history and have no external effects.
+    /// Returns the leading events that are consecutive, are neither history nor markers and have no external effects.
     fn batchable_prefix(&self, events: &[Arc<Envelope>]) -> Vec<Arc<Envelope>> {
         let mut previous = None;
         let is_batchable = |event: &&Arc<Envelope>| {
             let sequence = event.context.aggregate_sequence;
             previous.replace(sequence).is_none_or(|previous| ordering::is_next(previous, sequence))
                 && !is_history(event)
+                && event.event_type != SKIPPED_EVENT
                 && matches!(self.handlers.effect_mode(&self.decoder, event), Ok(EffectMode::None))
         };
         events.iter().take_while(is_batchable).cloned().collect()

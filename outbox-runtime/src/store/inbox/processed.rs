@@ -18,19 +18,25 @@ impl ProcessedEvents {
     }
 
     /// Records an event as processed. Returns `false` if it already was. Requires the aggregate's position lock.
-    pub(crate) async fn insert(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {
+    pub(crate) async fn insert(
+        &self,
+        tx: &impl ConnectionTrait,
+        event_id: Uuid,
+        is_skipped: bool,
+    ) -> Result<bool, DbErr> {
         let sql = match self.scope.dialect() {
             Dialect::Postgres | Dialect::Sqlite => {
-                "INSERT INTO processed_events (consumer_name, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING"
+                "INSERT INTO processed_events (consumer_name, event_id, skipped) VALUES ($1, $2, $3)
+                 ON CONFLICT DO NOTHING"
             }
             // `INSERT IGNORE` hides unrelated errors, and the row count of `ON DUPLICATE KEY` depends on a connection
             // flag. A concurrent insert under another position lock causes a unique violation.
             Dialect::MySql => {
-                "INSERT INTO processed_events (consumer_name, event_id) SELECT $1, $2 FROM DUAL
+                "INSERT INTO processed_events (consumer_name, event_id, skipped) SELECT $1, $2, $3 FROM DUAL
                  WHERE NOT EXISTS (SELECT 1 FROM processed_events p WHERE p.consumer_name = $1 AND p.event_id = $2)"
             }
         };
-        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await?.rows_affected() == 1)
+        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, [is_skipped.into()])).await?.rows_affected() == 1)
     }
 
     /// Returns whether the consumer has received any event, including one that is parked or no longer deduplicated.

@@ -226,8 +226,8 @@ impl RebuildLock {
         self.execute(tx, "DELETE FROM processed_events WHERE consumer_name = $1").await?;
         // A discarded message is usually not in the log, so the rebuild would not record it again. Without a
         // replacement, only the live delivery of an applied event was discarded.
-        let sql = "INSERT INTO processed_events (consumer_name, event_id)
-                   SELECT DISTINCT consumer_name, event_id FROM consumer_repairs
+        let sql = "INSERT INTO processed_events (consumer_name, event_id, skipped)
+                   SELECT DISTINCT consumer_name, event_id, true FROM consumer_repairs
                    WHERE consumer_name = $1 AND kind = 'discard' AND replacement IS NOT NULL";
         self.execute(tx, sql).await?;
         let now = self.scope.dialect().now();

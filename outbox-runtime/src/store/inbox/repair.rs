@@ -264,7 +264,7 @@ impl ParkedRepair {
         reason: &str,
     ) -> Result<(), StoreError> {
         // Skipping the live delivery of an event that was applied as history must not remove it from a rebuild.
-        let is_new = ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id).await?;
+        let is_new = ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id, true).await?;
         self.record(kind, marker.filter(|_| is_new).map(envelope::encode).transpose()?, actor, reason).await?;
         History::new(self.scope.clone()).set(&self.tx, self.row.event_id, None).await?;
         let parked = self.parked();

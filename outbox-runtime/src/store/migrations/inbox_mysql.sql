@@ -19,6 +19,8 @@ CREATE TABLE processed_events (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   processed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- Whether the event was discarded or replaced by a skip marker.
+  skipped boolean NOT NULL DEFAULT false,
   PRIMARY KEY (consumer_name, event_id),
   -- InnoDB appends the primary key, so event_id breaks ties.
   KEY processed_events_age (consumer_name, processed_at)

@@ -12,6 +12,8 @@ CREATE TABLE processed_events (
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
   processed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- Whether the event was discarded or replaced by a skip marker.
+  skipped boolean NOT NULL DEFAULT false,
   PRIMARY KEY (consumer_name, event_id)
 );
 -- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it

@@ -14,6 +14,8 @@ CREATE TABLE processed_events (
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
   processed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- Whether the event was discarded or replaced by a skip marker.
+  skipped INTEGER NOT NULL DEFAULT 0,
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at);
