@@ -3,9 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
+    Envelope,
     admin::{self, AdminError, AuditSubject, Severity, debezium, repair::Audit},
     relay::RelayError,
-    transport::{DatabaseBusError, Incoming, Publisher as _, Router, Source as _, SourceError, StartFrom},
+    transport::{
+        DatabaseBus, DatabaseBusError, Incoming, PublishError, Publisher, Router, Routes, Source as _, SourceError,
+        StartFrom,
+    },
 };
 
 use super::fixture::{
@@ -92,6 +96,20 @@ each_database! {
     }
 }
 
+/// Queues events but reports a failure, so that they also stay in the outbox.
+struct Unconfirmed(DatabaseBus);
+
+impl Publisher for Unconfirmed {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        self.0.publish(event).await?;
+        Err(PublishError::unavailable("the response was lost"))
+    }
+
+    fn routes(&self) -> Routes {
+        self.0.routes()
+    }
+}
+
 each_database! {
     async fn move_to_a_broker_leaves_no_gap_and_repeats_no_effect(db: TestDb) {
         create_tables(&db).await;
@@ -100,14 +118,20 @@ each_database! {
         let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
         let mut tally = open(&db, 1, 2).await;
         publish_all(&db, bus(&db)).await;
+        // The third event takes both transports, and the fourth is saved while no relay is running.
+        raise(&db, &mut tally).await;
+        let relay = start_relay(&db, Unconfirmed(bus(&db))).await;
+        until_applied(&db, "mail", 0, 3).await;
+        relay.stop().await.unwrap();
         raise(&db, &mut tally).await;
         until_empty(&db, "outbox_deliveries").await;
         mail.stop().await.unwrap();
+        assert!(matches!(fast_relay(&db.conn, Recorder::new()).start().await, Err(RelayError::OtherTransport(_))));
         assert_eq!(admin::unsubscribe(&db.conn, "mail", AUDIT).await.unwrap(), 0);
 
         let broker = Recorder::new();
         let relay = start_relay(&db, broker.clone()).await;
-        within(broker.wait_for(1)).await;
+        within(broker.wait_for(2)).await;
         relay.stop().await.unwrap();
         let (sender, receiver) = tokio::sync::mpsc::channel(16);
         for event in broker.log() {
@@ -115,8 +139,8 @@ each_database! {
         }
         drop(sender);
         within(calls.attach(consumer(&db.conn, "mail")).run(receiver)).await.unwrap();
-        until_applied(&db, "mail", 0, 3).await;
-        assert_eq!(calls.sequences(), [1, 2, 3]);
+        until_applied(&db, "mail", 0, 4).await;
+        assert_eq!(calls.sequences(), [1, 2, 3, 4]);
     }
 }
 
