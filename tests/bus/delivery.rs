@@ -240,6 +240,25 @@ async fn service_runs_on_a_single_connection() {
 }
 
 #[tokio::test]
+async fn idle_consumers_share_the_poll_for_retries() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (pool, statements) = db.connect_recording().await;
+    let mut service = Service::builder(pool.clone(), DatabaseBus::new(pool)).without_relay();
+    for index in 0..10 {
+        service = service.consumer(&format!("consumer-{index}"), |consumer| consumer.on(record));
+    }
+    let service = service.start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_subscribers", 10).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let started = tokio::time::Instant::now();
+    statements.try_iter().for_each(drop);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let polls = statements.try_iter().filter(|statement| statement.sql.contains("consumer_parked")).count();
+    assert!(polls as u64 <= 2 * (started.elapsed().as_secs() + 1), "{polls} polls");
+    service.stop().await.unwrap();
+}
+
+#[tokio::test]
 async fn concurrent_publishes_and_idle_sources_share_their_statements() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (pool, statements) = db.connect_recording().await;
