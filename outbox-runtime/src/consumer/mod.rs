@@ -30,6 +30,7 @@ pub mod effects;
 mod error;
 mod handler;
 mod heartbeat;
+mod idle;
 mod inbox;
 mod instance;
 mod key;

@@ -1,6 +1,6 @@
 //! Finds aggregates whose parked events are due, and notices when the consumer is paused or resumed.
 
-use std::{mem, pin::pin, time::Duration};
+use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::{
@@ -9,7 +9,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{instance::Instance, retry::UNRESPONSIVE_AFTER, status::OutageGuard, types::AggregateKey};
+use super::{
+    idle::SharedPoll, instance::Instance, retry::UNRESPONSIVE_AFTER, status::OutageGuard, types::AggregateKey,
+};
 use crate::{
     db::StoreError,
     telemetry::{chain, quiet},
@@ -35,13 +37,14 @@ enum PollResult {
 
 pub(super) struct Poller<'a> {
     instance: &'a Instance,
+    shared: Arc<SharedPoll>,
     retry_wakeup: Notify,
     stop: CancellationToken,
 }
 
 impl<'a> Poller<'a> {
     pub(super) fn new(instance: &'a Instance, stop: CancellationToken) -> Self {
-        Self { instance, retry_wakeup: Notify::new(), stop }
+        Self { instance, shared: SharedPoll::of(&instance.db), retry_wakeup: Notify::new(), stop }
     }
 
     /// Polls early, because a new retry may be due before the next regular poll.
@@ -58,13 +61,13 @@ impl<'a> Poller<'a> {
 
     async fn poll_until_due(&self, mut delay: Duration, limit: u32) -> Vec<AggregateKey> {
         let (mut outage, mut starved) = (None, None);
-        let mut expect_due = true;
+        let (mut expect_due, mut is_idle) = (true, false);
         loop {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return Vec::new(),
                 () = sleep(delay) => {}
-                () = self.retry_wakeup.notified() => {}
+                () = self.retry_wakeup.notified() => is_idle = false,
             }
             let connection = tokio::select! {
                 permit = timeout(MAX_QUOTA_WAIT, self.instance.quota.acquire()) => permit,
@@ -72,7 +75,7 @@ impl<'a> Poller<'a> {
             };
             let is_starved = connection.is_err() && self.instance.quota.is_crowded_out();
             drop(mem::replace(&mut starved, is_starved.then(|| self.instance.status.stall_guard())));
-            let mut query = pin!(quiet(self.query(limit, mem::take(&mut expect_due))));
+            let mut query = pin!(quiet(self.poll(limit, mem::take(&mut expect_due), &mut is_idle)));
             let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
                 result
             } else {
@@ -97,6 +100,22 @@ impl<'a> Poller<'a> {
                 }
             };
         }
+    }
+
+    /// Uses the pool's shared poll if `is_idle`, and otherwise this consumer's own queries. Updates `is_idle`.
+    async fn poll(&self, limit: u32, expect_due: bool, is_idle: &mut bool) -> Result<PollResult, StoreError> {
+        let Instance { name, db, status, .. } = self.instance;
+        if mem::take(is_idle)
+            && !status.is_blocked_by_rebuild()
+            && let Some(remaining) = Box::pin(self.shared.idle_for(db, name, POLL_INTERVAL)).await?
+        {
+            *is_idle = true;
+            return Ok(PollResult::Wait(remaining));
+        }
+        let result = self.query(limit, expect_due).await?;
+        // After a whole interval, every shared result is newer than this one.
+        *is_idle = matches!(result, PollResult::Wait(remaining) if remaining >= POLL_INTERVAL);
+        Ok(result)
     }
 
     /// Reports the cause of a slow or failed poll.

@@ -29,7 +29,7 @@ use self::{
     positions::Positions, processed::ProcessedEvents, rebuild::RebuildLock, scope::ConsumerScope,
 };
 pub(crate) use self::{
-    parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
+    parked::{ParkReason, ParkState, ParkedEntry, RetryOrder, idle_consumers},
     positions::{FastPath, PositionLock},
     scope::{after_name, parse_key},
 };
