@@ -255,6 +255,12 @@ async fn idle_consumers_share_the_poll_for_retries() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let polls = statements.try_iter().filter(|statement| statement.sql.contains("consumer_parked")).count();
     assert!(polls as u64 <= 2 * (started.elapsed().as_secs() + 1), "{polls} polls");
+
+    let mut status = service.status().consumer("consumer-3").unwrap();
+    admin::pause_consumer(&db.conn, "consumer-3", crate::support::RETRY).await.unwrap();
+    within(status.wait_for(|status| status.paused)).await.map(drop).unwrap();
+    admin::resume_consumer(&db.conn, "consumer-3", crate::support::RETRY).await.unwrap();
+    within(status.wait_for(|status| !status.paused)).await.map(drop).unwrap();
     service.stop().await.unwrap();
 }
 

@@ -107,6 +107,7 @@ impl<'a> Poller<'a> {
         let Instance { name, db, status, .. } = self.instance;
         if mem::take(is_idle)
             && !status.is_blocked_by_rebuild()
+            && !status.is_paused()
             && let Some(remaining) = Box::pin(self.shared.idle_for(db, name, POLL_INTERVAL)).await?
         {
             *is_idle = true;

@@ -18,14 +18,16 @@ use crate::{
     event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, reply_to},
 };
 
-/// Returns the names of consumers that have no scheduled retry. On MySQL, omits those with any parked event.
+/// Returns the names of consumers that are not paused and have no scheduled retry. On MySQL, omits those with any
+/// parked event.
 pub(crate) async fn idle_consumers(db: &DatabaseConnection) -> Result<Vec<String>, StoreError> {
     let dialect = Dialect::of(db)?;
     // MySQL has no partial index, and would read all of a consumer's blocked events.
     let scheduled = if dialect == Dialect::MySql { "" } else { "AND p.retry_at IS NOT NULL ORDER BY p.retry_at" };
     let sql = format!(
         "SELECT l.consumer_name FROM consumer_rebuild_locks l
-         WHERE (SELECT 1 FROM consumer_parked p WHERE p.consumer_name = l.consumer_name {scheduled} LIMIT 1) IS NULL"
+         WHERE (SELECT 1 FROM consumer_parked p WHERE p.consumer_name = l.consumer_name {scheduled} LIMIT 1) IS NULL
+           AND NOT EXISTS (SELECT 1 FROM consumer_pauses u WHERE u.consumer_name = l.consumer_name)"
     );
     let statement = dialect.statement(sql, []);
     let rows = autocommit::query_all(db, || statement.clone()).await?;
