@@ -12,6 +12,7 @@ use outbox_runtime::{
     event::{REDELIVERY_HEADER, REPLAY_HEADER},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
+    transport::StartFrom,
 };
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
@@ -428,5 +429,69 @@ each_database! {
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, [format!("{} gap 0", i64::MAX)]);
         apply_repair(&db, &wild, repair::Change::Discard).await;
         assert_eq!((mail.sent(), db.count(PARKED).await), (vec![2], 0));
+    }
+}
+
+fn as_redelivery(event: &Envelope) -> Envelope {
+    let mut event = event.clone();
+    event.context.headers.insert(REDELIVERY_HEADER.into(), "7".into());
+    event
+}
+
+each_database! {
+    async fn consumer_that_starts_from_now_omits_earlier_events(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 5).await, Mail::default());
+        let consumer = || billing(&db, &mail).start_from(StartFrom::Now);
+        let mut broker = start(consumer());
+        for event in [&live[3], &as_history(&live[0]), &as_redelivery(&live[1]), &live[2], &live[4]] {
+            broker.settle(event).await;
+        }
+        assert_eq!((mail.sent(), db.count(PARKED).await), (vec![4, 5], 0));
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 4..=5));
+        // A rebuild applies the omitted events, but their effects are not owed.
+        rebuild(&db, consumer()).await;
+        broker.settle(&as_redelivery(&live[1])).await;
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await, db.count(PARKED).await), (vec![4, 5], 2, 0));
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=5));
+    }
+}
+
+each_database! {
+    async fn joined_consumer_omits_replays_but_reports_a_late_event(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 4).await, Mail::default());
+        let mut broker = start(billing(&db, &mail).join_mid_stream(true));
+        for event in [&live[3], &as_history(&live[0]), &as_redelivery(&live[1]), &live[2]] {
+            broker.settle(event).await;
+        }
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["3 sequence_conflict 0"]);
+        assert_eq!(mail.sent(), [4]);
+    }
+}
+
+each_database! {
+    async fn replay_is_omitted_while_the_first_event_is_parked(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 3).await, Mail::default());
+        let mut broker = start(billing(&db, &mail).start_from(StartFrom::Now));
+        let mut unreadable = live[2].clone();
+        unreadable.payload = serde_json::json!({ "by_cents": "x" });
+        for event in [&unreadable, &as_redelivery(&live[0]), &as_history(&live[1])] {
+            broker.settle(event).await;
+        }
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await.len(), 1);
+        assert_eq!((mail.sent().len(), db.rows("ledger").await), (0, 0));
+    }
+}
+
+each_database! {
+    async fn event_of_an_accepted_gap_is_a_conflict_unless_it_is_history(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 5).await, Mail::default());
+        let mut broker = start(billing(&db, &mail).start_from(StartFrom::Now));
+        broker.settle(&live[1]).await;
+        broker.settle(&live[4]).await;
+        apply_repair(&db, &live[4], repair::Change::AcceptGap).await;
+        db.until(PARKED, 0).await;
+        broker.settle(&as_history(&live[2])).await;
+        broker.settle(&as_redelivery(&live[3])).await;
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["4 sequence_conflict 0"]);
     }
 }
