@@ -18,7 +18,7 @@ use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as
 
 use crate::{
     consumer::{
-        fixture::{Broker, fast_retries, parked, within},
+        fixture::{Broker, fast_retries, parked, until, within},
         shop::{Change, book, booked, bookings, publish, shop, unbook},
     },
     fixtures::order::{Order, OrderPlaced},
@@ -459,12 +459,15 @@ each_database! {
 each_database! {
     async fn joined_consumer_omits_replays_but_reports_a_late_event(db: TestDb) {
         let ((ids, live), mail) = (shop(&db, 1, 4).await, Mail::default());
-        let mut broker = start(billing(&db, &mail).join_mid_stream(true));
+        let consumer = billing(&db, &mail).join_mid_stream(true);
+        let mut status = consumer.status();
+        let mut broker = start(consumer);
         for event in [&live[3], &as_history(&live[0]), &as_redelivery(&live[1]), &live[2]] {
             broker.settle(event).await;
         }
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["3 sequence_conflict 0"]);
         assert_eq!(mail.sent(), [4]);
+        assert_eq!(until(&mut status, |status| status.conflicts == 1).await.omitted, 2);
     }
 }
 

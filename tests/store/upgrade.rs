@@ -110,7 +110,7 @@ async fn write_inbox(db: &TestDb) {
         ))
         .await;
     }
-    db.run("INSERT INTO consumer_positions VALUES ('billing', '/order/parked', 0)").await;
+    db.run("INSERT INTO consumer_positions VALUES ('billing', '/order/parked', 0, 1)").await;
 }
 
 async fn drain_outbox(db: &TestDb) {

@@ -42,6 +42,7 @@ use crate::{
         stats::doctor,
     },
     telemetry::chain,
+    transport::StartFrom,
 };
 
 const CONTENDED_LOCK_DELAY: Duration = Duration::from_millis(100);
@@ -201,6 +202,9 @@ impl<'a> InboxTx<'a> {
             // must not set one, because that would prevent rebuilds.
             if sequence > ready.position && (is_new || !ready.event.context.is_foreign()) {
                 self.require_row(store.positions.advance(tx, &key, sequence).await?, "consumer_positions")?;
+            }
+            if instance.config.is_ordered() && ready.continuity(instance.config.join_mid_stream) == Continuity::Joined {
+                store.positions.join(tx, &key, sequence).await?;
             }
             let more_due = match ready.via {
                 // Without ordering, any other parked event may be due.
@@ -394,7 +398,17 @@ impl<'a> InboxTx<'a> {
         let Arrival { position, sequence, mode, head, .. } = arrival;
         let via = ReadyVia::Delivered { has_blocked_events: head.is_some() };
         let ready = ReadyEvent { event: Arc::clone(event), attempt: 1, mode, position, via };
-        let reason = match ordering::decide(&arrival) {
+        let decision = ordering::decide(&arrival);
+        // A direct redelivery lists such events as stale instead.
+        if is_ordered
+            && origin == DeliveryOrigin::Source
+            && mode != Mode::Completion
+            && matches!(decision, DeliveryDecision::Apply | DeliveryDecision::Gap | DeliveryDecision::Conflict)
+            && self.is_omitted(event, position, head.map(|(_, parked)| parked)).await?
+        {
+            return Ok(Plan::Commit(Outcome::Omitted { info: AttemptInfo::new(event, 0), more_due: false }));
+        }
+        let reason = match decision {
             DeliveryDecision::Apply => return self.first_attempt(ready, failed).await,
             DeliveryDecision::Duplicate => return Ok(Plan::Commit(Outcome::DUPLICATE)),
             DeliveryDecision::AlreadyParked => return Ok(Plan::Commit(self.merge_with_parked(event).await?)),
@@ -421,6 +435,23 @@ impl<'a> InboxTx<'a> {
             split_hint(reason, &event.context)
         };
         Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after, error }).await?))
+    }
+
+    /// Returns whether an ordered consumer has chosen to do without an event that is not in its inbox.
+    async fn is_omitted(self, event: &Envelope, position: i64, head: Option<i64>) -> Result<bool, DbErr> {
+        let (config, sequence) = (&self.instance.config, event.context.aggregate_sequence);
+        let is_replayed = is_history(event) || event.context.headers.contains_key(REDELIVERY_HEADER);
+        if sequence > position {
+            // A join is only recorded with its event, which may be parked.
+            let joins_at = |head| ordering::continuity(position, head, config.join_mid_stream) == Continuity::Joined;
+            return Ok(is_replayed && head.is_some_and(|head| sequence < head && joins_at(head)));
+        }
+        if is_history(event) {
+            return Ok(true);
+        }
+        // Any other copy is late, unless the subscription began after the relay had first published it.
+        let may_predate = is_replayed || config.start_from == StartFrom::Now;
+        Ok(may_predate && self.store.positions.has_joined_after(self.tx, &key_of(event), sequence).await?)
     }
 
     async fn try_fast_path(self, event: &Arc<Envelope>) -> Result<Option<Plan>, DbErr> {
@@ -466,6 +497,7 @@ impl<'a> InboxTx<'a> {
             // No parked event may end up at or below the position.
             position = head.map_or(sequence, |(_, parked)| parked.min(sequence)).max(1) - 1;
             store.positions.advance(tx, &key, position).await?;
+            store.positions.join(tx, &key, position + 1).await?;
             store.parked.unblock_head(tx, &key, position).await?;
         }
         // Recording an event detects any other duplicate. One that has failed here is parked instead of recorded, and
@@ -655,7 +687,7 @@ impl<'a> InboxTx<'a> {
         let outcome = match ordering::on_retry(follows, head.sequence, head.reason, head.is_due) {
             RetryDecision::Apply => return self.next_attempt(head, standing, position, failed).await,
             RetryDecision::NotDue => Outcome::Unchanged,
-            RetryDecision::Conflict => self.keep_parked(&head, ParkReason::SequenceConflict).await?,
+            RetryDecision::Conflict => self.resolve_conflict(key, &head, position).await?,
             RetryDecision::Gap => {
                 let info = AttemptInfo::parked(&head, head.attempts.saturating_add(1));
                 if let Some(failed) = failed
@@ -715,6 +747,19 @@ impl<'a> InboxTx<'a> {
             return Ok(Plan::Commit(Outcome::Unchanged));
         }
         Ok(Plan::Commit(self.record_failure(retry, &failed.failure).await?))
+    }
+
+    /// Handles a head at or below the position. An omitted event gets here if it was parked for a rebuild.
+    async fn resolve_conflict(self, key: &str, head: &ParkedEntry, position: i64) -> Result<Outcome, StoreError> {
+        if let Ok(event) = &head.envelope
+            && head.attempts == 0
+            && self.is_omitted(event, position, None).await?
+        {
+            self.store.parked.remove(self.tx, head.event_id).await?;
+            let more_due = self.store.parked.unblock_head(self.tx, key, position).await?;
+            return Ok(Outcome::Omitted { info: AttemptInfo::parked(head, 0), more_due });
+        }
+        Ok(self.keep_parked(head, ParkReason::SequenceConflict).await?)
     }
 
     /// Updates a due event that cannot be applied because of a gap or a conflict.

@@ -63,6 +63,8 @@ pub struct ConsumerStatus {
     /// Aggregates whose first events were skipped because of
     /// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream).
     pub joined_mid_stream: u64,
+    /// Deliveries that were dropped because they precede a join, or are history that the consumer has passed.
+    pub omitted: u64,
     /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
     /// Events that were skipped because no handler accepts their type or version, or because a saga does not need them.
@@ -294,6 +296,7 @@ impl StatusReporter {
                 status.ignored += 1;
                 status.joined_mid_stream += u64::from(*continuity == Continuity::Joined);
             }
+            Outcome::Omitted { .. } => status.omitted += 1,
             Outcome::Duplicate { .. } => status.duplicates += 1,
             Outcome::Parked { reason, is_new, is_failure, .. } => {
                 status.parked += u64::from(*is_new);
@@ -326,6 +329,14 @@ impl StatusReporter {
                     "no handler for event type or version; skipping event"
                 );
             }
+            // History has no timestamp here, and omitting it loses no effects.
+            Outcome::Omitted { info, .. } if info.occurred_at.is_some() => {
+                let AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. } = info;
+                tracing::warn!(
+                    consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
+                    "the consumer joined this aggregate at a later event; omitting event"
+                );
+            }
             Outcome::GapOverdue(AttemptInfo {
                 event_id, producer_id, aggregate_type, aggregate_id, sequence, ..
             }) => {
@@ -349,6 +360,7 @@ impl StatusReporter {
         match outcome {
             Outcome::Applied { .. } => count(metrics::CONSUMER_APPLIED),
             Outcome::Ignored { .. } => count(metrics::CONSUMER_IGNORED),
+            Outcome::Omitted { .. } => count(metrics::CONSUMER_OMITTED),
             Outcome::Duplicate { .. } => count(metrics::CONSUMER_DUPLICATES),
             Outcome::Parked { reason, is_failure, .. } => {
                 if *is_failure {

@@ -168,6 +168,11 @@ pub(super) enum Outcome {
     Duplicate {
         more_due: bool,
     },
+    /// The event precedes the consumer's join, or is history that it has passed. It is not recorded.
+    Omitted {
+        info: AttemptInfo,
+        more_due: bool,
+    },
     /// `is_new` is false if the event was already parked. `is_failure` means that an attempt was used up.
     Parked {
         info: AttemptInfo,
@@ -200,7 +205,10 @@ impl Outcome {
 
     pub(super) fn has_more_due(&self) -> bool {
         match self {
-            Self::Applied { more_due, .. } | Self::Ignored { more_due, .. } | Self::Duplicate { more_due } => *more_due,
+            Self::Applied { more_due, .. }
+            | Self::Ignored { more_due, .. }
+            | Self::Omitted { more_due, .. }
+            | Self::Duplicate { more_due } => *more_due,
             _ => false,
         }
     }

@@ -100,6 +100,9 @@ define_metrics! {
     CONSUMER_JOINED: Counter("outbox_consumer_mid_stream_joins_total", ["consumer"]),
         "Aggregates that the consumer joined after their first event.";
 
+    CONSUMER_OMITTED: Counter("outbox_consumer_omitted_events_total", ["consumer"]),
+        "Deliveries dropped because they precede a join, or are history that the consumer has passed.";
+
     CONSUMER_CONFLICTS: Counter("outbox_consumer_sequence_conflicts_total", ["consumer"]),
         "Events at or below the consumer's position that are not in its inbox.";
 

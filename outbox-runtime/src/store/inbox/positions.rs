@@ -83,6 +83,25 @@ impl Positions {
         Ok(tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await?.rows_affected() == 1)
     }
 
+    /// Records that the consumer has joined a [locked](Self::lock) aggregate at `sequence`.
+    pub(crate) async fn join(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_positions SET first_sequence = $3
+                   WHERE consumer_name = $1 AND ordering_key = $2";
+        tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
+    }
+
+    /// Returns whether the consumer has [joined](Self::join) an aggregate after `sequence`.
+    pub(crate) async fn has_joined_after(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+        sequence: i64,
+    ) -> Result<bool, DbErr> {
+        let sql = "SELECT first_sequence FROM consumer_positions
+                   WHERE consumer_name = $1 AND ordering_key = $2 AND first_sequence > $3";
+        Ok(tx.query_one_raw(self.scope.key_statement(sql, key, [sequence.into()])).await?.is_some())
+    }
+
     /// Returns whether the database supports [`try_fast_path`](Self::try_fast_path).
     pub(crate) fn has_fast_path(&self) -> bool {
         self.scope.dialect() == Dialect::Postgres
