@@ -4,6 +4,8 @@ mod chain;
 mod failover;
 mod headers;
 mod invariants;
+mod memory_broker;
+mod pipeline;
 mod pooler;
 mod reference;
 mod service;

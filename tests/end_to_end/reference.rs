@@ -1,9 +1,59 @@
-//! An in-memory reference model of the pipeline, for the state machine test.
+//! The operations of the state machine test, and an in-memory model of their results.
+//!
+//! The model's central rule is that an event causes its effects and emitted events once, when the consumer has both
+//! applied it and received it live. History applies an event, but is never live.
 
-use proptest::prelude::*;
-use proptest_state_machine::ReferenceStateMachine;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+};
+
+use proptest::{
+    sample::select,
+    strategy::{BoxedStrategy, Strategy as _, Union},
+};
 
 pub const ORDERS: usize = 3;
+
+/// The amount in a replaced payload.
+pub const REPLACED_CENTS: i64 = 1_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// A broker that retains messages for new consumers, and can lose them.
+    Broker,
+    Database,
+}
+
+/// A consumer. Each one has a read model of the events that it handles.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// Emits a bill for each event of an order. Only the first event has an effect, so the others can be batched.
+    Billing,
+    /// Has an effect for each event of an order.
+    Shipping,
+    /// Has an effect for each bill.
+    Mailing,
+}
+
+impl Role {
+    const ALL: [Self; 3] = [Self::Billing, Self::Shipping, Self::Mailing];
+
+    fn handles(self, key: Key) -> bool {
+        matches!(key, Key::Bill { .. }) == (self == Self::Mailing)
+    }
+}
+
+/// An aggregate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    Order(usize),
+    /// The bill for one event of an order. It must not get a second event.
+    Bill {
+        order: usize,
+        sequence: usize,
+    },
+}
 
 /// How a writer's transaction ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,169 +66,563 @@ pub enum TxOutcome {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScheduleChange {
+    /// The application moves the event further into the future.
+    Postpone,
+    /// The application moves the event into the past.
+    Advance,
+    /// The application cancels the event.
+    Cancel,
+    /// The application cancels the event, but its transaction fails.
+    CancelAndRollBack,
+    OperatorCancel,
+    OperatorRelease,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Repair {
+    Retry,
+    Replace,
+    Skip,
+}
+
+/// The kind of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A relay or a redelivery.
+    Live,
+    History,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Emits events in one transaction. An order's first event places it, and later events raise its total.
     Change {
         order: usize,
-        events: i64,
+        events: usize,
         outcome: TxOutcome,
     },
-    /// Sets whether the broker rejects this order's events.
+    /// Emits an event that is due in a year.
+    Schedule {
+        order: usize,
+    },
+    ChangeSchedule {
+        order: usize,
+        sequence: usize,
+        change: ScheduleChange,
+    },
+    /// Sets whether the transport rejects this order's events.
     SetRejecting {
         order: usize,
         rejects: bool,
     },
-    /// Runs a relay until it has caught up.
-    Relay,
-    /// Runs a relay until it detects that the broker is unavailable.
+    /// Runs a relay until it has published everything that it can, including the events that handlers emit meanwhile.
+    /// The broker acknowledges them, but loses them for `lost_for`.
+    Relay {
+        lost_for: Option<Role>,
+    },
+    /// Runs a relay until it detects that the transport is unavailable.
     Outage,
-    Retry {
+    /// Repairs the order's quarantined event in the outbox.
+    Repair {
         order: usize,
-    },
-    Replace {
-        order: usize,
-    },
-    Skip {
-        order: usize,
+        repair: Repair,
     },
     Cleanup,
-    Replay,
+    /// Publishes the log again, as a redelivery or as history.
+    Replay(Origin),
+    /// Deploys a new consumer.
+    Join {
+        role: Role,
+        from_now: bool,
+        batches: bool,
+    },
+    Stop(Role),
+    Start {
+        role: Role,
+        batches: bool,
+    },
+    /// Makes the consumer's handler fail permanently.
+    Break(Role),
+    /// Fixes the handler, and retries or skips the consumer's quarantined events.
+    Fix {
+        role: Role,
+        skips: bool,
+    },
+    /// Redelivers the log directly to one consumer.
+    Redeliver(Role),
+    Rebuild(Role),
 }
 
-/// The payload that the broker receives for an event.
+/// The payload that the transport receives for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
     Cents(i64),
-    /// Replaces a skipped event.
+    /// Replaces a skipped or cancelled event.
     SkipMarker,
 }
 
+/// Why a relay has stopped at an aggregate's next event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hold {
+    Scheduled,
+    Quarantined,
+}
+
+/// An aggregate in the outbox.
 #[derive(Clone, Debug, Default)]
-pub struct OrderState {
-    /// The committed events.
+pub struct Stream {
+    /// The committed events. The first has sequence 1.
     pub events: Vec<Payload>,
+    pub total_cents: usize,
     pub published: usize,
     /// The number of leading events that cleanup has deleted.
     pub cleaned: usize,
-    pub rejects: bool,
-    /// Whether the next event awaits a repair.
-    pub is_quarantined: bool,
+    pub hold: Option<Hold>,
+    /// The sequences of the events that are not due.
+    scheduled: BTreeSet<usize>,
 }
 
-impl OrderState {
-    pub fn total(&self) -> i64 {
-        i64::try_from(self.events.len()).unwrap()
+impl Stream {
+    fn needs_relay(&self) -> bool {
+        self.hold.is_none() && self.published < self.events.len()
     }
 
-    /// Returns whether a relay would try to publish an event of this order.
-    pub fn is_ready(&self) -> bool {
-        !self.is_quarantined && self.published < self.events.len()
+    fn is_next_scheduled(&self) -> bool {
+        self.scheduled.contains(&(self.published + 1))
     }
 
-    fn publish(&mut self) {
-        while self.is_ready() {
-            // The test broker never rejects skip markers.
-            if self.rejects && self.events[self.published] != Payload::SkipMarker {
-                self.is_quarantined = true;
-            } else {
-                self.published += 1;
-            }
+    /// Returns the sequence of the event that a relay publishes next, or holds the aggregate.
+    fn publish(&mut self, rejects: bool) -> Option<usize> {
+        if !self.needs_relay() {
+            return None;
         }
+        if self.is_next_scheduled() {
+            self.hold = Some(Hold::Scheduled);
+        } else if rejects && self.events[self.published] != Payload::SkipMarker {
+            self.hold = Some(Hold::Quarantined);
+        } else {
+            self.published += 1;
+            return Some(self.published);
+        }
+        None
+    }
+
+    fn change_schedule(&mut self, sequence: usize, change: ScheduleChange) {
+        match change {
+            ScheduleChange::Postpone | ScheduleChange::CancelAndRollBack => return,
+            ScheduleChange::Advance | ScheduleChange::OperatorRelease => {}
+            ScheduleChange::Cancel | ScheduleChange::OperatorCancel => self.events[sequence - 1] = Payload::SkipMarker,
+        }
+        self.scheduled.remove(&sequence);
+        if sequence == self.published + 1 {
+            self.hold = None;
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Message {
+    key: Key,
+    sequence: usize,
+    origin: Origin,
+}
+
+/// A consumer's state for one aggregate. The sets contain sequences.
+#[derive(Clone, Debug, Default)]
+pub struct Inbox {
+    pub position: usize,
+    /// The sequence and amount of each row in the read model.
+    pub rows: Vec<(usize, i64)>,
+    pub parked: BTreeSet<usize>,
+    /// Whether the event after the position awaits a repair.
+    pub is_quarantined: bool,
+    /// The events whose effect has run.
+    pub effects: BTreeSet<usize>,
+    received_live: BTreeSet<usize>,
+    skipped: BTreeSet<usize>,
+}
+
+impl Inbox {
+    fn receive(&mut self, sequence: usize, origin: Origin) {
+        if origin == Origin::Live {
+            self.received_live.insert(sequence);
+        }
+        if sequence > self.position {
+            self.parked.insert(sequence);
+        }
+    }
+
+    /// Applies parked events until one is missing or fails.
+    fn advance(&mut self, role: Role, key: Key, events: &[Payload], is_broken: bool) {
+        while !self.is_quarantined && self.parked.contains(&(self.position + 1)) {
+            let sequence = self.position + 1;
+            if let Payload::Cents(cents) = events[sequence - 1]
+                && role.handles(key)
+                && !self.skipped.contains(&sequence)
+            {
+                // Effects precede the handler, so they also run if it fails.
+                self.run_effect(role, sequence);
+                if is_broken {
+                    self.is_quarantined = true;
+                    break;
+                }
+                self.rows.push((sequence, cents));
+            }
+            self.parked.remove(&sequence);
+            self.position = sequence;
+        }
+    }
+
+    fn run_effect(&mut self, role: Role, sequence: usize) {
+        if self.received_live.contains(&sequence) && (role != Role::Billing || sequence == 1) {
+            self.effects.insert(sequence);
+        }
+    }
+
+    /// Returns the events that have been both applied and received live.
+    fn completed(&self) -> Vec<usize> {
+        self.rows.iter().map(|row| row.0).filter(|sequence| self.received_live.contains(sequence)).collect()
     }
 }
 
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub struct Subscriber {
+    pub is_running: bool,
+    pub from_now: bool,
+    /// The messages that wait in the transport.
+    pub queue: Vec<Message>,
+    pub inboxes: BTreeMap<Key, Inbox>,
+    is_broken: bool,
+    /// Whether the broker has lost messages that were not redelivered since.
+    has_lost: bool,
+    /// Whether starting from now has omitted published events.
+    has_omitted: bool,
+}
+
+impl Subscriber {
+    /// Processes the parked events and then the queue.
+    fn consume(&mut self, role: Role, streams: &BTreeMap<Key, Stream>) {
+        for (key, inbox) in &mut self.inboxes {
+            inbox.advance(role, *key, &streams[key].events, self.is_broken);
+        }
+        for Message { key, sequence, origin } in mem::take(&mut self.queue) {
+            let inbox = self.inboxes.entry(key).or_default();
+            if self.from_now && inbox.position == 0 && inbox.parked.is_empty() {
+                inbox.position = sequence - 1;
+            }
+            inbox.receive(sequence, origin);
+            inbox.advance(role, key, &streams[&key].events, self.is_broken);
+        }
+        for inbox in self.inboxes.values_mut() {
+            inbox.completed().into_iter().for_each(|sequence| inbox.run_effect(role, sequence));
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 pub struct Reference {
-    pub orders: [OrderState; ORDERS],
-    /// The number of events delivered again by replays.
-    pub duplicates: usize,
+    pub transport: Transport,
+    pub streams: BTreeMap<Key, Stream>,
+    pub subscribers: BTreeMap<Role, Subscriber>,
     /// The number of events that the last step published.
     pub sent: usize,
-    /// The number of events that the last step quarantined.
+    /// The number of events that the last step quarantined in the outbox.
     pub quarantined: usize,
+    rejects: [bool; ORDERS],
+    /// Every message that was published.
+    retained: Vec<Message>,
+}
+
+/// Returns every combination of two arguments.
+fn pairs<A: Copy, B: Copy>(first: &[A], second: &[B]) -> Vec<(A, B)> {
+    first.iter().flat_map(|&a| second.iter().map(move |&b| (a, b))).collect()
+}
+
+/// Returns an operation's weight and its step for each of the arguments.
+fn operation<A: Copy>(weight: u32, arguments: &[A], step: impl Fn(A) -> Step) -> (u32, Vec<Step>) {
+    (weight, arguments.iter().copied().map(step).collect())
 }
 
 impl Reference {
-    fn published(&self) -> usize {
-        self.orders.iter().map(|expected| expected.published).sum()
-    }
-
-    fn held(&self) -> usize {
-        self.orders.iter().filter(|expected| expected.is_quarantined).count()
-    }
-}
-
-/// The amount in a replaced payload.
-pub const REPLACED_CENTS: i64 = 1_000;
-
-impl ReferenceStateMachine for Reference {
-    type State = Self;
-    type Transition = Step;
-
-    fn init_state() -> BoxedStrategy<Self> {
-        Just(Self::default()).boxed()
-    }
-
-    fn transitions(_: &Self) -> BoxedStrategy<Step> {
-        let order = 0..ORDERS;
-        let outcome =
-            prop_oneof![4 => Just(TxOutcome::Commit), 1 => Just(TxOutcome::Rollback), 1 => Just(TxOutcome::Cancel)];
-        prop_oneof![
-            8 => (order.clone(), 1..4_i64, outcome)
-                .prop_map(|(order, events, outcome)| Step::Change { order, events, outcome }),
-            2 => (order.clone(), any::<bool>()).prop_map(|(order, rejects)| Step::SetRejecting { order, rejects }),
-            6 => Just(Step::Relay),
-            1 => Just(Step::Outage),
-            2 => order.clone().prop_map(|order| Step::Retry { order }),
-            2 => order.clone().prop_map(|order| Step::Replace { order }),
-            2 => order.prop_map(|order| Step::Skip { order }),
-            1 => Just(Step::Cleanup),
-            1 => Just(Step::Replay),
-        ]
-        .boxed()
-    }
-
-    fn preconditions(state: &Self, step: &Step) -> bool {
-        match *step {
-            Step::Retry { order } | Step::Replace { order } | Step::Skip { order } => {
-                state.orders[order].is_quarantined
-            }
-            Step::Outage => state.orders.iter().any(OrderState::is_ready),
-            // The replay would wait for a relay to publish the pending events.
-            Step::Replay => !state.orders.iter().any(OrderState::is_ready),
-            Step::Change { .. } | Step::SetRejecting { .. } | Step::Relay | Step::Cleanup => true,
+    pub fn new(transport: Transport) -> Self {
+        Self {
+            transport,
+            streams: (0..ORDERS).map(|order| (Key::Order(order), Stream::default())).collect(),
+            subscribers: BTreeMap::new(),
+            sent: 0,
+            quarantined: 0,
+            rejects: [false; ORDERS],
+            retained: Vec::new(),
         }
     }
 
-    fn apply(mut state: Self, step: &Step) -> Self {
-        let (published, held) = (state.published(), state.held());
-        match *step {
+    /// Returns a strategy that picks an operation by weight, and then one of its allowed steps.
+    pub fn next_step(&self) -> BoxedStrategy<Step> {
+        let (orders, roles, flags): (Vec<usize>, _, _) = ((0..ORDERS).collect(), Role::ALL, [false, true]);
+        let changes = pairs(&orders, &[1, 2, 3]);
+        let scheduled: Vec<(usize, usize)> =
+            (0..ORDERS).flat_map(|order| self.order(order).scheduled.iter().map(move |nth| (order, *nth))).collect();
+        let schedule_changes = [
+            ScheduleChange::Postpone,
+            ScheduleChange::Advance,
+            ScheduleChange::Cancel,
+            ScheduleChange::CancelAndRollBack,
+            ScheduleChange::OperatorCancel,
+            ScheduleChange::OperatorRelease,
+        ];
+        let repairs = pairs(&orders, &[Repair::Retry, Repair::Replace, Repair::Skip]);
+        let aborted = pairs(&changes, &[TxOutcome::Rollback, TxOutcome::Cancel]);
+        let with_flag = pairs(&roles, &flags);
+        let operations =
+            [
+                operation(12, &changes, |(order, events)| Step::Change { order, events, outcome: TxOutcome::Commit }),
+                operation(2, &aborted, |((order, events), outcome)| Step::Change { order, events, outcome }),
+                operation(3, &orders, |order| Step::Schedule { order }),
+                operation(8, &pairs(&scheduled, &schedule_changes), |((order, sequence), change)| {
+                    Step::ChangeSchedule { order, sequence, change }
+                }),
+                operation(3, &pairs(&orders, &flags), |(order, rejects)| Step::SetRejecting { order, rejects }),
+                operation(30, &[None], |lost_for| Step::Relay { lost_for }),
+                operation(12, &roles, |role| Step::Relay { lost_for: Some(role) }),
+                operation(3, &[Step::Outage], |step| step),
+                operation(8, &repairs, |(order, repair)| Step::Repair { order, repair }),
+                operation(1, &[Step::Cleanup], |step| step),
+                operation(6, &[Origin::Live, Origin::History], Step::Replay),
+                operation(10, &with_flag, |(role, batches)| Step::Join { role, from_now: false, batches }),
+                operation(2, &with_flag, |(role, batches)| Step::Join { role, from_now: true, batches }),
+                operation(4, &roles, Step::Stop),
+                operation(4, &with_flag, |(role, batches)| Step::Start { role, batches }),
+                operation(2, &roles, Step::Break),
+                operation(4, &with_flag, |(role, skips)| Step::Fix { role, skips }),
+                operation(3, &roles, Step::Redeliver),
+                operation(8, &roles, Step::Rebuild),
+            ];
+        let allowed = operations.into_iter().filter_map(|(weight, mut steps)| {
+            steps.retain(|step| self.allows(*step));
+            (!steps.is_empty()).then(|| (weight, select(steps)))
+        });
+        Union::new_weighted(allowed.collect()).boxed()
+    }
+
+    pub fn allows(&self, step: Step) -> bool {
+        let is = |role: Role, test: fn(&Subscriber) -> bool| self.subscribers.get(&role).is_some_and(test);
+        let can_publish = self.transport == Transport::Broker || !self.subscribers.is_empty();
+        let is_log_complete = self.streams.values().all(|stream| stream.cleaned == 0);
+        // A replay would wait for a relay to publish or hold the pending events.
+        let can_replay = self.published() > 0 && !self.needs_relay();
+        match step {
+            Step::Change { .. } | Step::Schedule { .. } | Step::SetRejecting { .. } => true,
+            Step::ChangeSchedule { order, sequence, .. } => self.order(order).scheduled.contains(&sequence),
+            Step::Relay { lost_for: None } => can_publish && self.needs_relay(),
+            // A consumer that joins mid-stream cannot detect that an aggregate's first events were lost.
+            Step::Relay { lost_for: Some(role) } => {
+                self.transport == Transport::Broker && self.needs_relay() && is(role, |one| !one.from_now)
+            }
+            Step::Outage => self.streams.values().any(|stream| stream.needs_relay() && !stream.is_next_scheduled()),
+            Step::Repair { order, .. } => self.order(order).hold == Some(Hold::Quarantined),
+            // Lost events could no longer be restored.
+            Step::Cleanup => self.published() > 0 && self.subscribers.values().all(|one| !one.has_lost),
+            // Events below the position at which a consumer has joined would be sequence conflicts.
+            Step::Replay(_) => can_replay && self.subscribers.values().all(|one| !one.has_omitted),
+            Step::Join { role, from_now, .. } => {
+                !self.subscribers.contains_key(&role)
+                    && (from_now || is_log_complete || self.transport == Transport::Broker)
+            }
+            Step::Stop(role) => is(role, |one| one.is_running),
+            Step::Start { role, .. } => is(role, |one| !one.is_running),
+            Step::Break(role) => is(role, |one| one.is_running && !one.is_broken),
+            Step::Fix { role, .. } => is(role, |one| one.is_running && one.is_broken),
+            Step::Redeliver(role) => can_replay && is(role, |one| one.is_running && !one.is_broken && !one.has_omitted),
+            Step::Rebuild(role) => can_replay && is_log_complete && is(role, |one| !one.is_broken),
+        }
+    }
+
+    pub fn apply(&mut self, step: Step) {
+        let (published, quarantined) = (self.published(), self.quarantines());
+        match step {
             Step::Change { order, events, outcome: TxOutcome::Commit } => {
-                let expected = &mut state.orders[order];
-                expected.events.extend((0..events).map(|_| Payload::Cents(1)));
+                let stream = self.order_mut(order);
+                stream.events.extend(vec![Payload::Cents(1); events]);
+                stream.total_cents += events;
             }
             Step::Change { .. } | Step::Outage => {}
-            Step::SetRejecting { order, rejects } => state.orders[order].rejects = rejects,
-            Step::Relay => state.orders.iter_mut().for_each(OrderState::publish),
-            Step::Retry { order } => state.orders[order].is_quarantined = false,
-            Step::Replace { order } => state.repair(order, Payload::Cents(REPLACED_CENTS)),
-            Step::Skip { order } => state.repair(order, Payload::SkipMarker),
-            Step::Cleanup => state.orders.iter_mut().for_each(|expected| expected.cleaned = expected.published),
-            Step::Replay => {
-                state.duplicates +=
-                    state.orders.iter().map(|expected| expected.published - expected.cleaned).sum::<usize>();
+            Step::Schedule { order } => {
+                let stream = self.order_mut(order);
+                stream.events.push(Payload::Cents(1));
+                stream.scheduled.insert(stream.events.len());
+            }
+            Step::ChangeSchedule { order, sequence, change } => self.order_mut(order).change_schedule(sequence, change),
+            Step::SetRejecting { order, rejects } => self.rejects[order] = rejects,
+            Step::Relay { lost_for } => self.relay(lost_for),
+            Step::Repair { order, repair } => {
+                let stream = self.order_mut(order);
+                match repair {
+                    Repair::Retry => {}
+                    Repair::Replace => stream.events[stream.published] = Payload::Cents(REPLACED_CENTS),
+                    Repair::Skip => stream.events[stream.published] = Payload::SkipMarker,
+                }
+                stream.hold = None;
+            }
+            Step::Cleanup => self.streams.values_mut().for_each(|stream| stream.cleaned = stream.published),
+            Step::Replay(origin) => {
+                self.log(origin).into_iter().for_each(|message| self.send(message, None));
+                if origin == Origin::Live {
+                    self.subscribers.values_mut().for_each(|one| one.has_lost = false);
+                }
+            }
+            Step::Join { role, from_now, .. } => {
+                let queue = match self.transport {
+                    _ if from_now => Vec::new(),
+                    Transport::Broker => self.retained.clone(),
+                    Transport::Database => self.log(Origin::History),
+                };
+                let has_omitted = from_now && published > 0;
+                let subscriber = Subscriber { is_running: true, from_now, queue, has_omitted, ..Subscriber::default() };
+                self.subscribers.insert(role, subscriber);
+            }
+            Step::Stop(role) => self.subscriber(role).is_running = false,
+            Step::Start { role, .. } => self.subscriber(role).is_running = true,
+            Step::Break(role) => self.subscriber(role).is_broken = true,
+            Step::Fix { role, skips } => {
+                let subscriber = self.subscriber(role);
+                subscriber.is_broken = false;
+                for inbox in subscriber.inboxes.values_mut() {
+                    if mem::take(&mut inbox.is_quarantined) && skips {
+                        inbox.skipped.insert(inbox.position + 1);
+                    }
+                }
+            }
+            Step::Redeliver(role) => {
+                let log = self.log(Origin::Live);
+                let subscriber = self.subscriber(role);
+                subscriber.queue.extend(log);
+                subscriber.has_lost = false;
+            }
+            Step::Rebuild(role) => {
+                let log = self.log(Origin::History);
+                let inboxes = &mut self.subscriber(role).inboxes;
+                for inbox in inboxes.values_mut() {
+                    inbox.position = 0;
+                    inbox.rows.clear();
+                }
+                for Message { key, sequence, origin } in log {
+                    inboxes.entry(key).or_default().receive(sequence, origin);
+                }
             }
         }
-        state.sent = state.published() - published;
-        state.quarantined = state.held().saturating_sub(held);
-        state
+        self.consume();
+        self.sent = self.published() - published;
+        self.quarantined = self.quarantines().saturating_sub(quarantined);
     }
-}
 
-impl Reference {
-    fn repair(&mut self, order: usize, payload: Payload) {
-        let expected = &mut self.orders[order];
-        expected.events[expected.published] = payload;
-        expected.is_quarantined = false;
+    /// Returns the next step of the documented repairs, or `None` once nothing is left to repair.
+    pub fn next_repair(&self) -> Option<Step> {
+        let mut steps = Vec::new();
+        for order in 0..ORDERS {
+            steps.extend(self.rejects[order].then_some(Step::SetRejecting { order, rejects: false }));
+            steps.push(Step::Repair { order, repair: Repair::Retry });
+            let change = ScheduleChange::OperatorRelease;
+            let release = |sequence: &usize| Step::ChangeSchedule { order, sequence: *sequence, change };
+            steps.extend(self.order(order).scheduled.first().map(release));
+        }
+        if self.subscribers.is_empty() {
+            steps.push(Step::Join { role: Role::Billing, from_now: true, batches: true });
+        }
+        for role in Role::ALL {
+            steps.extend([Step::Start { role, batches: true }, Step::Fix { role, skips: false }]);
+        }
+        steps.push(Step::Relay { lost_for: None });
+        steps.extend(self.subscribers.values().any(|one| one.has_lost).then_some(Step::Replay(Origin::Live)));
+        steps.extend(self.subscribers.iter().filter(|(_, one)| one.has_lost).map(|(role, _)| Step::Redeliver(*role)));
+        steps.into_iter().find(|step| self.allows(*step))
+    }
+
+    /// Returns whether every event is published, and every consumer has processed those that concern it.
+    pub fn is_drained(&self) -> bool {
+        self.streams.iter().all(|(key, stream)| {
+            let is_current = |subscriber: &Subscriber| {
+                let position = subscriber.inboxes.get(key).map_or(0, |inbox| inbox.position);
+                subscriber.queue.is_empty() && (position == stream.published || position == 0 && subscriber.has_omitted)
+            };
+            stream.published == stream.events.len() && self.subscribers.values().all(is_current)
+        })
+    }
+
+    pub fn order(&self, order: usize) -> &Stream {
+        &self.streams[&Key::Order(order)]
+    }
+
+    fn order_mut(&mut self, order: usize) -> &mut Stream {
+        self.streams.get_mut(&Key::Order(order)).unwrap()
+    }
+
+    fn subscriber(&mut self, role: Role) -> &mut Subscriber {
+        self.subscribers.get_mut(&role).unwrap()
+    }
+
+    fn published(&self) -> usize {
+        self.streams.values().map(|stream| stream.published).sum()
+    }
+
+    fn quarantines(&self) -> usize {
+        self.streams.values().filter(|stream| stream.hold == Some(Hold::Quarantined)).count()
+    }
+
+    fn needs_relay(&self) -> bool {
+        self.streams.values().any(Stream::needs_relay)
+    }
+
+    /// Returns a message for each published event in the log.
+    fn log(&self, origin: Origin) -> Vec<Message> {
+        let mut log = Vec::new();
+        for (&key, stream) in &self.streams {
+            log.extend((stream.cleaned + 1..=stream.published).map(|sequence| Message { key, sequence, origin }));
+        }
+        log
+    }
+
+    fn relay(&mut self, lost_for: Option<Role>) {
+        while self.needs_relay() {
+            let mut messages = Vec::new();
+            for (&key, stream) in &mut self.streams {
+                let rejects = matches!(key, Key::Order(order) if self.rejects[order]);
+                messages.extend(stream.publish(rejects).map(|sequence| Message {
+                    key,
+                    sequence,
+                    origin: Origin::Live,
+                }));
+            }
+            messages.into_iter().for_each(|message| self.send(message, lost_for));
+            self.consume();
+        }
+    }
+
+    fn send(&mut self, message: Message, lost_for: Option<Role>) {
+        self.retained.push(message);
+        for (role, subscriber) in &mut self.subscribers {
+            if lost_for == Some(*role) {
+                subscriber.has_lost = true;
+            } else {
+                subscriber.queue.push(message);
+            }
+        }
+    }
+
+    /// Lets the running consumers process everything that they can.
+    fn consume(&mut self) {
+        for (role, subscriber) in &mut self.subscribers {
+            if subscriber.is_running {
+                subscriber.consume(*role, &self.streams);
+            }
+        }
+        let Some(billing) = self.subscribers.get(&Role::Billing) else { return };
+        for order in 0..ORDERS {
+            for sequence in billing.inboxes.get(&Key::Order(order)).map(Inbox::completed).unwrap_or_default() {
+                let bill = || Stream { events: vec![Payload::Cents(1)], ..Stream::default() };
+                self.streams.entry(Key::Bill { order, sequence }).or_insert_with(bill);
+            }
+        }
     }
 }

@@ -1,0 +1,556 @@
+//! The system under test of the state machine: runs a [`Step`], and compares the result with the [`Reference`].
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use chrono::{TimeDelta, Utc};
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, EventSet, HandlerError, Tx,
+    admin::{
+        Cleanup,
+        repair::{self, Audit, Change, Reason, Target},
+    },
+    aggregate::{Append as _, Schedule as _, ScheduleOutcome, TxPolicy},
+    consumer::{ConsumerBuilder, effects::Effects, permanent},
+    event::SKIPPED_EVENT,
+    replay::{Gaps, Replay, Selection},
+    transact,
+    transport::{DatabaseBus, PublishError, Publisher, Routes, StartFrom},
+};
+use sea_orm::{ConnectionTrait as _, EntityTrait as _};
+use serde_json::json;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
+use uuid::Uuid;
+
+use super::{
+    memory_broker::MemoryBroker,
+    reference::{
+        Hold, Key, ORDERS, Origin, REPLACED_CENTS, Reference, Repair, Role, ScheduleChange, Step, Transport, TxOutcome,
+    },
+};
+use crate::{
+    fixtures::{
+        account::{Account, AccountEvent, Credited},
+        order,
+        order::{Order, OrderEvent, OrderPlaced, OrderRaised},
+    },
+    relay::long_lease_relay,
+    support::{Failed, Kind, TestDb, publisher::Recorder, replace_json},
+};
+
+/// The message of a failure in which an effect ran too often.
+pub const EXCESS_EFFECT: &str = "unexpected effect";
+/// The message of a failure in which an event was stored too often.
+pub const EXCESS_EVENT: &str = "unexpected event";
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const AUDIT: Audit<'_> = Audit::new("ada", "test repair");
+
+fn order_id(order: usize) -> Uuid {
+    Uuid::from_u128(1 + order as u128)
+}
+
+fn order_index(aggregate_id: &str) -> Option<usize> {
+    (0..ORDERS).find(|order| order_id(*order).to_string() == aggregate_id)
+}
+
+/// Returns the key of the account that stands for a bill.
+fn bill_id(order: usize, sequence: usize) -> i64 {
+    i64::try_from(1_000 * (1 + order) + sequence).unwrap()
+}
+
+fn aggregate_id(key: Key) -> String {
+    match key {
+        Key::Order(order) => order_id(order).to_string(),
+        Key::Bill { order, sequence } => bill_id(order, sequence).to_string(),
+    }
+}
+
+fn name(role: Role) -> &'static str {
+    match role {
+        Role::Billing => "billing",
+        Role::Shipping => "shipping",
+        Role::Mailing => "mailing",
+    }
+}
+
+#[derive(Clone)]
+enum Bus {
+    Broker(MemoryBroker),
+    Database(DatabaseBus),
+}
+
+impl Publisher for Bus {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        match self {
+            Self::Broker(broker) => broker.publish(event).await,
+            Self::Database(bus) => bus.publish(event).await,
+        }
+    }
+
+    fn routes(&self) -> Routes {
+        match self {
+            Self::Broker(broker) => broker.routes(),
+            Self::Database(bus) => bus.routes(),
+        }
+    }
+}
+
+/// The relays' publisher, which can be unavailable or reject the events of selected orders.
+#[derive(Clone)]
+struct FaultyPublisher {
+    bus: Bus,
+    recorder: Recorder,
+    rejects: Arc<[AtomicBool; ORDERS]>,
+    is_down: Arc<AtomicBool>,
+}
+
+impl Publisher for FaultyPublisher {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        if self.is_down.load(Ordering::SeqCst) {
+            return Err(PublishError::unavailable("broker is down"));
+        }
+        let order = order_index(&event.context.aggregate_id);
+        if order.is_some_and(|order| self.rejects[order].load(Ordering::SeqCst)) && event.event_type != SKIPPED_EVENT {
+            return Err(PublishError::rejected("order is rejected"));
+        }
+        self.bus.publish(event).await?;
+        self.recorder.record(event);
+        Ok(())
+    }
+
+    fn routes(&self) -> Routes {
+        self.bus.routes()
+    }
+}
+
+/// The application code of the consumers.
+#[derive(Clone, Default)]
+struct Application {
+    /// One entry for each call of an external service.
+    calls: Arc<Mutex<Vec<String>>>,
+    /// The consumers whose handlers fail.
+    broken: Arc<Mutex<BTreeSet<&'static str>>>,
+}
+
+impl Application {
+    async fn project(&self, cents: i64, delivery: &Delivery, tx: &Tx) -> Result<(), HandlerError> {
+        let (consumer, id, sequence) = (delivery.consumer(), delivery.aggregate_id(), delivery.aggregate_sequence());
+        let sql = format!(
+            "INSERT INTO read_models (consumer, aggregate_id, sequence, cents) \
+             VALUES ('{consumer}', '{id}', {sequence}, {cents})"
+        );
+        tx.execute_unprepared(&sql).await?;
+        if consumer == name(Role::Billing) {
+            let bill = bill_id(order_index(id).unwrap(), usize::try_from(sequence).unwrap());
+            Account::append(tx, bill, Credited { cents: 1 }).await?;
+        }
+        let is_broken = self.broken.lock().unwrap().contains(consumer);
+        if is_broken { Err(permanent(anyhow::anyhow!("the handler is broken"))) } else { Ok(()) }
+    }
+
+    async fn call(self, delivery: Delivery, effects: Effects) -> Result<(), HandlerError> {
+        let call = format!("{} {} {}", delivery.consumer(), delivery.aggregate_id(), delivery.aggregate_sequence());
+        let email = effects.idempotent("email", async move |_| {
+            self.calls.lock().unwrap().push(call);
+            Ok(())
+        });
+        Ok(email.await?)
+    }
+
+    fn add_effects<E: EventSet + Send + 'static>(&self, consumer: ConsumerBuilder) -> ConsumerBuilder {
+        let application = self.clone();
+        consumer.effects(move |_: E, delivery: Delivery, effects: Effects| application.call(delivery, effects))
+    }
+
+    fn configure(&self, role: Role, consumer: ConsumerBuilder) -> ConsumerBuilder {
+        let application = self.clone();
+        let consumer = match role {
+            Role::Billing => self.add_effects::<OrderPlaced>(consumer),
+            Role::Shipping => self.add_effects::<OrderEvent>(consumer),
+            Role::Mailing => self.add_effects::<AccountEvent>(consumer),
+        };
+        if role == Role::Mailing {
+            return consumer.on(async move |event: AccountEvent, delivery: Delivery, tx: &Tx| {
+                let AccountEvent::Credited(credited) = event;
+                application.project(credited.cents, &delivery, tx).await
+            });
+        }
+        consumer.on(async move |event: OrderEvent, delivery: Delivery, tx: &Tx| {
+            let cents = match event {
+                OrderEvent::OrderPlaced(placed) => placed.total_cents,
+                OrderEvent::OrderRaised(raised) => raised.by_cents,
+                OrderEvent::OrderPaid(_) => 0,
+            };
+            application.project(cents, &delivery, tx).await
+        })
+    }
+}
+
+/// The observable state, as one line per row, event or call.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Snapshot {
+    /// The consumer of each unacknowledged message and each unfinished backfill.
+    queued: Vec<String>,
+    parked: Vec<String>,
+    read_models: Vec<String>,
+    effects: Vec<String>,
+    log: Vec<String>,
+    pending: Vec<String>,
+    published: Vec<String>,
+    totals: Vec<String>,
+}
+
+impl Snapshot {
+    fn expected(reference: &Reference) -> Self {
+        let mut all = Self::default();
+        for (key, stream) in &reference.streams {
+            let id = aggregate_id(*key);
+            let event = |sequence: usize| format!("{id} {sequence}");
+            all.log.extend((stream.cleaned + 1..=stream.events.len()).map(event));
+            all.pending.extend((stream.published + 1..=stream.events.len()).map(event));
+            all.published.extend((1..=stream.published).map(event));
+            if matches!(key, Key::Order(_)) && !stream.events.is_empty() {
+                all.totals.push(format!("{id} {}", stream.total_cents));
+            }
+        }
+        for (role, subscriber) in &reference.subscribers {
+            all.queued.extend(vec![name(*role).to_owned(); subscriber.queue.len()]);
+            for (key, inbox) in &subscriber.inboxes {
+                let prefix = format!("{} {}", name(*role), aggregate_id(*key));
+                all.effects.extend(inbox.effects.iter().map(|sequence| format!("{prefix} {sequence}")));
+                all.read_models
+                    .extend(inbox.rows.iter().map(|(sequence, cents)| format!("{prefix} {sequence} {cents}")));
+                for sequence in &inbox.parked {
+                    let is_quarantined = inbox.is_quarantined && *sequence == inbox.position + 1;
+                    let state = if is_quarantined { "quarantined" } else { "waiting" };
+                    all.parked.push(format!("{prefix} {sequence} {state}"));
+                }
+            }
+        }
+        all.normalized(reference)
+    }
+
+    /// Removes the differences that do not matter.
+    fn normalized(mut self, reference: &Reference) -> Self {
+        // A rebuild may leave events to the consumer, so its tables are only defined while it runs.
+        for (role, _) in reference.subscribers.iter().filter(|(_, subscriber)| !subscriber.is_running) {
+            self.parked.retain(|line| !line.starts_with(name(*role)));
+            self.read_models.retain(|line| !line.starts_with(name(*role)));
+        }
+        for lines in
+            [&mut self.queued, &mut self.parked, &mut self.effects, &mut self.log, &mut self.pending, &mut self.totals]
+        {
+            lines.sort();
+        }
+        // These sorts are stable, and keep the order within an aggregate.
+        self.published.sort_by_cached_key(|line| line.split(' ').take(1).collect::<String>());
+        self.read_models.sort_by_cached_key(|line| line.split(' ').take(2).collect::<String>());
+        self
+    }
+}
+
+/// Returns a line that occurs more often in `actual` than in `expected`.
+fn excess<'a>(actual: &'a [String], expected: &[String]) -> Option<&'a String> {
+    let count = |lines: &[String], line: &str| lines.iter().filter(|other| other.as_str() == line).count();
+    actual.iter().find(|line| count(actual, line.as_str()) > count(expected, line.as_str()))
+}
+
+pub struct Pipeline {
+    /// The running consumers, and whether they batch.
+    consumers: BTreeMap<Role, (Consumer, bool)>,
+    application: Application,
+    publisher: FaultyPublisher,
+    db: TestDb,
+}
+
+impl Pipeline {
+    pub async fn new(kind: Kind, transport: Transport) -> Self {
+        let db = TestDb::new(kind).await;
+        db.create_table(order::Entity).await;
+        let nth = db.by_kind("INTEGER PRIMARY KEY", "bigserial PRIMARY KEY", "bigint PRIMARY KEY AUTO_INCREMENT");
+        let columns = "consumer text, aggregate_id text, sequence bigint, cents bigint";
+        db.run(&format!("CREATE TABLE read_models (nth {nth}, {columns})")).await;
+        let bus = match transport {
+            Transport::Broker => Bus::Broker(MemoryBroker::default()),
+            Transport::Database => Bus::Database(DatabaseBus::new(db.conn.clone())),
+        };
+        let publisher =
+            FaultyPublisher { bus, recorder: Recorder::new(), rejects: Arc::default(), is_down: Arc::default() };
+        Self { consumers: BTreeMap::new(), application: Application::default(), publisher, db }
+    }
+
+    /// Runs `step`, which has already been applied to `reference`, and waits until both have the same state.
+    pub async fn run(&mut self, reference: &Reference, step: Step) {
+        timeout(TIMEOUT, Box::pin(self.execute(reference, step))).await.expect("the step did not finish");
+        self.converge(reference).await;
+    }
+
+    async fn execute(&mut self, reference: &Reference, step: Step) {
+        let db = self.db.conn.clone();
+        match step {
+            Step::Change { order, events, outcome } => Box::pin(self.change(order_id(order), events, outcome)).await,
+            Step::Schedule { order } => Box::pin(self.schedule(order_id(order))).await,
+            Step::ChangeSchedule { order, sequence, change } => {
+                Box::pin(self.change_schedule(order, sequence, change)).await;
+            }
+            Step::SetRejecting { order, rejects } => self.publisher.rejects[order].store(rejects, Ordering::SeqCst),
+            Step::Relay { lost_for } => {
+                self.lose_for(lost_for);
+                Box::pin(self.relay(reference)).await;
+                self.lose_for(None);
+            }
+            Step::Outage => {
+                self.publisher.is_down.store(true, Ordering::SeqCst);
+                let relay = Box::pin(long_lease_relay(&db, self.publisher.clone()).start()).await.unwrap();
+                relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
+                relay.stop().await.unwrap();
+                self.publisher.is_down.store(false, Ordering::SeqCst);
+            }
+            Step::Repair { order, repair } => {
+                let sequence = reference.order(order).published + 1;
+                let change = match repair {
+                    Repair::Retry => Change::Retry,
+                    Repair::Replace if sequence == 1 => {
+                        replace_json("order.placed", 1, &json!({ "total_cents": REPLACED_CENTS }))
+                    }
+                    Repair::Replace => replace_json("order.raised", 1, &json!({ "by_cents": REPLACED_CENTS })),
+                    Repair::Skip => Change::Skip,
+                };
+                self.repair(Target::Outbox, self.event_id(order, sequence).await, change).await;
+            }
+            Step::Cleanup => {
+                Box::pin(Cleanup::older_than(Duration::ZERO).run(&db)).await.unwrap();
+            }
+            Step::Replay(origin) => {
+                let bus = self.publisher.bus.clone();
+                let replay = match origin {
+                    Origin::Live => Replay::publish_redelivery(db, Selection::all(), bus),
+                    Origin::History => Replay::publish_history(db, Selection::all(), bus),
+                };
+                Box::pin(replay.gaps(Gaps::Accept).run()).await.unwrap();
+            }
+            Step::Join { role, batches, .. } | Step::Start { role, batches } => {
+                Box::pin(self.start(reference, role, batches)).await;
+            }
+            Step::Stop(role) => {
+                self.stop(role).await;
+            }
+            Step::Break(role) => {
+                self.application.broken.lock().unwrap().insert(name(role));
+            }
+            Step::Fix { role, skips } => {
+                // Deploys the fix. A new instance also finds the repairs without waiting for its next poll.
+                let batches = self.stop(role).await;
+                self.application.broken.lock().unwrap().remove(name(role));
+                let target = Target::Consumer(name(role));
+                for event in repair::list(&db, target, None, 1_000).await.unwrap() {
+                    if event.reason == Reason::Quarantined {
+                        self.repair(target, event.event_id, if skips { Change::Skip } else { Change::Retry }).await;
+                    }
+                }
+                Box::pin(self.start(reference, role, batches)).await;
+            }
+            Step::Redeliver(role) => {
+                let replay = Replay::redeliver(db, Selection::all(), self.consumer(reference, role));
+                Box::pin(replay.gaps(Gaps::Accept).run()).await.unwrap();
+            }
+            Step::Rebuild(role) => {
+                let reset = async move |tx: &Tx| -> Result<(), HandlerError> {
+                    let sql = format!("DELETE FROM read_models WHERE consumer = '{}'", name(role));
+                    tx.execute_unprepared(&sql).await?;
+                    Ok(())
+                };
+                let replay = Replay::rebuild(db, Selection::all(), self.consumer(reference, role), reset);
+                Box::pin(replay.run()).await.unwrap();
+            }
+        }
+    }
+
+    async fn change(&self, id: Uuid, events: usize, outcome: TxOutcome) {
+        let saved = Notify::new();
+        let change = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
+            let (mut order, rest) = match Order::find(tx, id).await? {
+                Some(order) => (order, events),
+                None => (Order::place_as(id, 1), events - 1),
+            };
+            for _ in 0..rest {
+                order.raise(1);
+            }
+            order.save(tx).await?;
+            match outcome {
+                TxOutcome::Commit => Ok(()),
+                TxOutcome::Rollback => Err(Failed::OnPurpose),
+                TxOutcome::Cancel => {
+                    saved.notify_one();
+                    pending().await
+                }
+            }
+        });
+        tokio::select! {
+            changed = change => assert_eq!(changed.is_ok(), outcome == TxOutcome::Commit, "{changed:?}"),
+            () = saved.notified() => {}
+        }
+    }
+
+    async fn schedule(&self, id: Uuid) {
+        let due = Utc::now() + TimeDelta::days(365);
+        let saved = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
+            let mut order = if let Some(mut order) = Order::find(tx, id).await? {
+                order.emit_at(due, OrderRaised { by_cents: 1 });
+                order
+            } else {
+                let mut order = Order::draft(id, 0);
+                order.emit_at(due, OrderPlaced { total_cents: 1 });
+                order
+            };
+            order.save(tx).await?;
+            Ok::<(), Failed>(())
+        });
+        saved.await.unwrap();
+    }
+
+    async fn change_schedule(&self, order: usize, sequence: usize, change: ScheduleChange) {
+        let event_id = self.event_id(order, sequence).await;
+        let due = match change {
+            ScheduleChange::OperatorCancel => return self.repair(Target::Outbox, event_id, Change::Cancel).await,
+            ScheduleChange::OperatorRelease => return self.repair(Target::Outbox, event_id, Change::Release).await,
+            ScheduleChange::Postpone => Some(Utc::now() + TimeDelta::days(730)),
+            ScheduleChange::Advance => Some(Utc::now() - TimeDelta::days(1)),
+            ScheduleChange::Cancel | ScheduleChange::CancelAndRollBack => None,
+        };
+        let commits = change != ScheduleChange::CancelAndRollBack;
+        let changed = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
+            let outcome = match due {
+                Some(due) => Order::reschedule(tx, event_id, due).await?,
+                None => Order::cancel_scheduled(tx, event_id).await?,
+            };
+            assert_eq!(outcome, ScheduleOutcome::Changed);
+            if commits { Ok(()) } else { Err(Failed::OnPurpose) }
+        });
+        let changed = changed.await;
+        assert_eq!(changed.is_ok(), commits, "{changed:?}");
+    }
+
+    async fn event_id(&self, order: usize, sequence: usize) -> Uuid {
+        let id = order_id(order);
+        let sql = format!(
+            "SELECT CAST(event_id AS text) FROM outbox_events \
+             WHERE aggregate_id = '{id}' AND aggregate_sequence = {sequence}"
+        );
+        self.db.texts(&sql).await[0].parse().unwrap()
+    }
+
+    async fn repair(&self, target: Target<'_>, event_id: Uuid, change: Change) {
+        Box::pin(repair::apply(&self.db.conn, target, event_id, None, change, AUDIT)).await.unwrap();
+    }
+
+    fn lose_for(&self, role: Option<Role>) {
+        if let Bus::Broker(broker) = &self.publisher.bus {
+            broker.lose_for(role.map(name));
+        }
+    }
+
+    async fn relay(&self, reference: &Reference) {
+        let relay = Box::pin(long_lease_relay(&self.db.conn, self.publisher.clone()).start()).await.unwrap();
+        self.converge(reference).await;
+        let mut expected = Vec::new();
+        for (key, stream) in &reference.streams {
+            let state = match stream.hold {
+                None => continue,
+                Some(Hold::Scheduled) => "scheduled",
+                Some(Hold::Quarantined) => "quarantined",
+            };
+            expected.push(format!("{} {} {state}", aggregate_id(*key), stream.published + 1));
+        }
+        let holds = "SELECT sequence_id || ' ' || CAST(aggregate_sequence AS text) || ' ' || state FROM outbox_holds \
+                     WHERE state IN ('scheduled', 'quarantined') ORDER BY sequence_id";
+        while self.db.texts(holds).await != expected {
+            sleep(POLL_INTERVAL).await;
+        }
+        let counts = (reference.sent as u64, reference.quarantined as u64);
+        let mut status = relay.status();
+        status.wait_for(|status| status.caught_up && (status.published, status.quarantined) == counts).await.unwrap();
+        relay.stop().await.unwrap();
+    }
+
+    fn consumer(&self, reference: &Reference, role: Role) -> ConsumerBuilder {
+        let start = if reference.subscribers[&role].from_now { StartFrom::Now } else { StartFrom::Beginning };
+        self.application.configure(role, Consumer::builder(self.db.conn.clone(), name(role)).start_from(start))
+    }
+
+    async fn start(&mut self, reference: &Reference, role: Role, batches: bool) {
+        let builder = self.consumer(reference, role).batch_size(if batches { 16 } else { 1 });
+        let consumer = match &self.publisher.bus {
+            Bus::Broker(broker) => builder.start(broker.source()).await.unwrap(),
+            Bus::Database(bus) => builder.start(bus.source()).await.unwrap(),
+        };
+        consumer.status().wait_for(|status| status.source_connected).await.unwrap();
+        self.consumers.insert(role, (consumer, batches));
+    }
+
+    /// Stops a consumer, and returns whether it was batching.
+    async fn stop(&mut self, role: Role) -> bool {
+        let (consumer, batches) = self.consumers.remove(&role).unwrap();
+        consumer.stop().await.unwrap();
+        batches
+    }
+
+    /// Waits until the state is the expected one. Fails at once if an effect or event has happened that should not.
+    async fn converge(&self, reference: &Reference) {
+        // Ends before the timeout of a step that contains this wait, which could not show the difference.
+        let deadline = Instant::now() + TIMEOUT * 5 / 6;
+        let expected = Snapshot::expected(reference);
+        loop {
+            let actual = Box::pin(self.snapshot()).await.normalized(reference);
+            assert_eq!(excess(&actual.effects, &expected.effects), None, "{EXCESS_EFFECT}");
+            assert_eq!(excess(&actual.log, &expected.log), None, "{EXCESS_EVENT}");
+            if actual == expected {
+                return;
+            }
+            assert!(Instant::now() < deadline, "expected {expected:#?}, got {actual:#?}");
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Reads the outstanding work first, so that the other fields include the results of any that has finished.
+    async fn snapshot(&self) -> Snapshot {
+        let queued = "SELECT consumer_name FROM outbox_subscriptions WHERE state <> 'live' UNION ALL \
+                      SELECT s.consumer_name FROM outbox_deliveries d \
+                      JOIN outbox_subscriptions s ON s.subscription_id = d.subscription_id";
+        let parked = "SELECT consumer_name || ' ' || aggregate_id || ' ' || CAST(aggregate_sequence AS text) || \
+                      CASE WHEN reason = 'quarantined' THEN ' quarantined' ELSE ' waiting' END FROM consumer_parked";
+        let rows = "SELECT consumer || ' ' || aggregate_id || ' ' || CAST(sequence AS text) || ' ' || \
+                    CAST(cents AS text) FROM read_models ORDER BY nth";
+        let queued = match &self.publisher.bus {
+            Bus::Broker(broker) => broker.queued(),
+            Bus::Database(_) => self.db.texts(queued).await,
+        };
+        let (parked, read_models) = (self.db.texts(parked).await, self.db.texts(rows).await);
+        let mut all = Snapshot { queued, parked, read_models, ..Snapshot::default() };
+        for event in self.db.log().await {
+            let line = format!("{} {}", event.aggregate_id, event.sequence);
+            all.pending.extend(event.lane.map(|_| line.clone()));
+            all.log.push(line);
+        }
+        for row in order::Entity::find().all(&self.db.conn).await.unwrap() {
+            all.totals.push(format!("{} {}", row.id, row.total_cents));
+        }
+        for Envelope { context, .. } in self.publisher.recorder.log() {
+            all.published.push(format!("{} {}", context.aggregate_id, context.aggregate_sequence));
+        }
+        all.effects.extend(self.application.calls.lock().unwrap().iter().cloned());
+        all
+    }
+}
