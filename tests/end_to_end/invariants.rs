@@ -17,7 +17,7 @@ use outbox_runtime::{
     consumer::{ConsumerStatus, OrderPolicy},
     testing::LocalBus,
     transact,
-    transport::{PublishError, Publisher},
+    transport::{DatabaseBus, PublishError, Publisher, Routes, StartFrom, Transport},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement, Value};
@@ -25,6 +25,7 @@ use tokio::{sync::watch, task::JoinHandle};
 use uuid::Uuid;
 
 use crate::{
+    drill::report,
     fixtures,
     fixtures::order::{Order, OrderEvent},
     relay::{fast_relay, pending, save_orders},
@@ -35,14 +36,15 @@ const AGGREGATES: usize = 10;
 const WRITERS: usize = 32;
 /// Relays and consumers restart between phases.
 const PHASES: usize = 4;
+const CONSUMERS: [&str; 2] = ["billing", "loyalty"];
 
 /// Duplicates every third publish, and reports every fifth as failed after delivering it.
-struct DuplicatingPublisher {
-    bus: LocalBus,
+struct DuplicatingPublisher<P> {
+    bus: P,
     count: AtomicU64,
 }
 
-impl Publisher for DuplicatingPublisher {
+impl<P: Publisher> Publisher for DuplicatingPublisher<P> {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         self.bus.publish(event).await?;
         let nth = self.count.fetch_add(1, Ordering::SeqCst);
@@ -50,6 +52,10 @@ impl Publisher for DuplicatingPublisher {
             self.bus.publish(event).await?;
         }
         if nth % 5 == 4 { Err(PublishError::unavailable("acknowledgement lost")) } else { Ok(()) }
+    }
+
+    fn routes(&self) -> Routes {
+        self.bus.routes()
     }
 }
 
@@ -70,8 +76,8 @@ struct RunningConsumer {
     status: watch::Receiver<ConsumerStatus>,
 }
 
-fn start_consumers(db: &DatabaseConnection, bus: &LocalBus) -> [RunningConsumer; 2] {
-    ["billing", "loyalty"].map(|name| {
+fn start_consumers(db: &DatabaseConnection, bus: &impl Transport) -> [RunningConsumer; 2] {
+    CONSUMERS.map(|name| {
         let consumer = Consumer::builder(db.clone(), name)
             .retries(
                 RetryPolicy::default().max_attempts(50).backoff(Duration::from_millis(5), Duration::from_millis(50)),
@@ -104,8 +110,8 @@ async fn drop_consumers(consumers: [RunningConsumer; 2]) {
     }
 }
 
-async fn start_relays(pool: &DatabaseConnection, bus: &LocalBus) -> [Relay; 2] {
-    let publisher = || DuplicatingPublisher { bus: bus.clone(), count: AtomicU64::new(0) };
+async fn start_relays(pool: &DatabaseConnection, bus: &impl Transport) -> [Relay; 2] {
+    let publisher = || DuplicatingPublisher { bus: bus.publisher().unwrap(), count: AtomicU64::new(0) };
     [fast_relay(pool, publisher()).start().await.unwrap(), fast_relay(pool, publisher()).start().await.unwrap()]
 }
 
@@ -215,17 +221,27 @@ async fn create_effects_table(db: &TestDb) {
 
 each_database! {
     async fn invariants_hold_under_cancellation_restarts_and_duplicates(db: TestDb) {
-        let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-        #[allow(clippy::print_stderr, reason = "the seed is needed to reproduce a failure")]
-        {
-            eprintln!("OUTBOX_TEST_SEED={seed}");
+        // Relays and consumers use a separate pool.
+        let pool = db.connect().await;
+        run_scenario(&db, &pool, &LocalBus::new(CONSUMERS).unwrap()).await;
+    }
+}
+
+each_database! {
+    async fn invariants_hold_with_the_database_transport(db: TestDb) {
+        let pool = db.connect().await;
+        let bus = DatabaseBus::new(pool.clone());
+        for consumer in CONSUMERS {
+            bus.subscribe(consumer, StartFrom::Beginning).await.unwrap();
         }
-        run_scenario(&db, seed).await;
+        run_scenario(&db, &pool, &bus).await;
     }
 }
 
 /// Runs the scenario. The seed determines the workload, but not the task interleaving.
-async fn run_scenario(db: &TestDb, seed: u64) {
+async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transport) {
+    let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
+    report(&format!("OUTBOX_TEST_SEED={seed}"));
     let mut rng = StdRng::seed_from_u64(seed);
     fixtures::create_tables(db).await;
     create_effects_table(db).await;
@@ -234,11 +250,8 @@ async fn run_scenario(db: &TestDb, seed: u64) {
     let progress = Progress { phase: watch::Sender::new(0), done: watch::Sender::new(0) };
     let writers = progress.writers(&db.connect_with(24).await, &ids, rounds, &mut rng);
 
-    let bus = LocalBus::new(["billing", "loyalty"]).unwrap();
-    // Relays and consumers use a separate pool.
-    let pool = db.connect().await;
-    let mut consumers = start_consumers(&pool, &bus);
-    let mut relays = start_relays(&pool, &bus).await;
+    let mut consumers = start_consumers(pool, bus);
+    let mut relays = start_relays(pool, bus).await;
     for phase in 1..PHASES {
         // Restart halfway through the writes of the current phase.
         let middle = WRITERS * rounds * (2 * phase - 1) / (2 * PHASES);
@@ -256,8 +269,8 @@ async fn run_scenario(db: &TestDb, seed: u64) {
             drop(relays);
             drop_consumers(consumers).await;
         }
-        consumers = start_consumers(&pool, &bus);
-        relays = start_relays(&pool, &bus).await;
+        consumers = start_consumers(pool, bus);
+        relays = start_relays(pool, bus).await;
         progress.phase.send_replace(phase);
     }
     let mut all = Ledger::default();
