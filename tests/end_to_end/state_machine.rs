@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use outbox_runtime::__private::test_hooks::{Mutation, enable_mutation};
 use proptest::{
     strategy::Just,
     test_runner::{Config, RngSeed, TestError, TestRunner},
@@ -21,7 +22,7 @@ use proptest::{
 use proptest_state_machine::Sequential;
 
 use super::{
-    pipeline::Pipeline,
+    pipeline::{EXCESS_EFFECT, EXCESS_EVENT, Pipeline},
     reference::{Reference, Step, Transport},
 };
 use crate::{
@@ -124,3 +125,23 @@ macro_rules! matches_reference_model {
 
 matches_reference_model!(pipeline_with_broker_matches_reference_model, Transport::Broker);
 matches_reference_model!(pipeline_with_database_transport_matches_reference_model, Transport::Database);
+
+/// Checks that a deliberate bug makes one of the first seeds fail with `message`.
+fn assert_detects(mutation: Mutation, message: &str) {
+    enable_mutation(mutation);
+    let failure = (0..40).find_map(|seed| run_seed(Kind::Sqlite, Transport::Broker, seed, false).err());
+    let failure = failure.expect("no sequence detected the bug");
+    assert!(failure.contains(message), "{failure}");
+}
+
+#[test]
+#[ignore = "enables a process-wide mutation; requires nextest"]
+fn detects_effects_of_history() {
+    assert_detects(Mutation::HistoryRunsEffects, EXCESS_EFFECT);
+}
+
+#[test]
+#[ignore = "enables a process-wide mutation; requires nextest"]
+fn detects_events_emitted_for_history() {
+    assert_detects(Mutation::HistoryEmitsEvents, EXCESS_EVENT);
+}

@@ -19,6 +19,7 @@ use super::{
 use crate::{
     db::{Scope, StoreError, Tx},
     event::{DecodeError, Envelope, EventSet, ExternalStep, LocalUpcasters, UNREADABLE_EVENT},
+    fault::{Mutation, is_mutated},
     telemetry::{propagation::caused_by, span},
 };
 
@@ -194,7 +195,8 @@ impl Handlers {
             let mut mode = EffectMode::None;
             for prepare in &self.effects {
                 if !prepare(decoder, event)?.1.is_empty() {
-                    mode = if is_history(event) { EffectMode::LoadResponses } else { EffectMode::Run };
+                    let is_live = !is_history(event) || is_mutated(Mutation::HistoryRunsEffects);
+                    mode = if is_live { EffectMode::Run } else { EffectMode::LoadResponses };
                 }
             }
             Ok(mode)

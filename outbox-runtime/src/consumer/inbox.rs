@@ -228,7 +228,10 @@ impl<'a> InboxTx<'a> {
         Box::pin(async move {
             let Self { instance, store, tx } = self;
             let event_id = ready.event.context.event_id;
-            if is_history(&ready.event) && !instance.config.emit_during_replay {
+            if is_history(&ready.event)
+                && !instance.config.emit_during_replay
+                && !is_mutated(Mutation::HistoryEmitsEvents)
+            {
                 tx.enter_history(self.history_scope(ready));
             }
             match ready.mode {

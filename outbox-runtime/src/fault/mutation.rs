@@ -31,6 +31,10 @@ pub enum Mutation {
     NoScanInvalidation,
     /// Admits rows from a read that predates the eviction or loss of their lane.
     AcceptStaleScan,
+    /// Runs the external effects of history.
+    HistoryRunsEffects,
+    /// Stores the events that handlers emit for history.
+    HistoryEmitsEvents,
 }
 
 #[cfg(test)]
