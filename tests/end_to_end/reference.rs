@@ -239,13 +239,15 @@ pub struct Inbox {
     pub is_quarantined: bool,
     /// The events whose effect has run.
     pub effects: BTreeSet<usize>,
+    /// The events up to this sequence precede the join. They have no effects, even after a rebuild.
+    joined_after: usize,
     received_live: BTreeSet<usize>,
     skipped: BTreeSet<usize>,
 }
 
 impl Inbox {
     fn receive(&mut self, sequence: usize, origin: Origin) {
-        if origin == Origin::Live {
+        if origin == Origin::Live && sequence > self.joined_after {
             self.received_live.insert(sequence);
         }
         if sequence > self.position {
@@ -297,8 +299,6 @@ pub struct Subscriber {
     is_broken: bool,
     /// Whether the broker has lost messages that were not redelivered since.
     has_lost: bool,
-    /// Whether starting from now has omitted published events.
-    has_omitted: bool,
 }
 
 impl Subscriber {
@@ -311,6 +311,7 @@ impl Subscriber {
             let inbox = self.inboxes.entry(key).or_default();
             if self.from_now && inbox.position == 0 && inbox.parked.is_empty() {
                 inbox.position = sequence - 1;
+                inbox.joined_after = inbox.position;
             }
             inbox.receive(sequence, origin);
             inbox.advance(role, key, &streams[&key].events, self.is_broken);
@@ -424,8 +425,7 @@ impl Reference {
             Step::Repair { order, .. } => self.order(order).hold == Some(Hold::Quarantined),
             // Lost events could no longer be restored.
             Step::Cleanup => self.published() > 0 && self.subscribers.values().all(|one| !one.has_lost),
-            // Events below the position at which a consumer has joined would be sequence conflicts.
-            Step::Replay(_) => can_replay && self.subscribers.values().all(|one| !one.has_omitted),
+            Step::Replay(_) => can_replay,
             Step::Join { role, from_now, .. } => {
                 !self.subscribers.contains_key(&role)
                     && (from_now || is_log_complete || self.transport == Transport::Broker)
@@ -434,7 +434,7 @@ impl Reference {
             Step::Start { role, .. } => is(role, |one| !one.is_running),
             Step::Break(role) => is(role, |one| one.is_running && !one.is_broken),
             Step::Fix { role, .. } => is(role, |one| one.is_running && one.is_broken),
-            Step::Redeliver(role) => can_replay && is(role, |one| one.is_running && !one.is_broken && !one.has_omitted),
+            Step::Redeliver(role) => can_replay && is(role, |one| one.is_running && !one.is_broken),
             Step::Rebuild(role) => can_replay && is_log_complete && is(role, |one| !one.is_broken),
         }
     }
@@ -478,8 +478,7 @@ impl Reference {
                     Transport::Broker => self.retained.clone(),
                     Transport::Database => self.log(Origin::History),
                 };
-                let has_omitted = from_now && published > 0;
-                let subscriber = Subscriber { is_running: true, from_now, queue, has_omitted, ..Subscriber::default() };
+                let subscriber = Subscriber { is_running: true, from_now, queue, ..Subscriber::default() };
                 self.subscribers.insert(role, subscriber);
             }
             Step::Stop(role) => self.subscriber(role).is_running = false,
@@ -544,7 +543,7 @@ impl Reference {
         self.streams.iter().all(|(key, stream)| {
             let is_current = |subscriber: &Subscriber| {
                 let position = subscriber.inboxes.get(key).map_or(0, |inbox| inbox.position);
-                subscriber.queue.is_empty() && (position == stream.published || position == 0 && subscriber.has_omitted)
+                subscriber.queue.is_empty() && (position == stream.published || position == 0 && subscriber.from_now)
             };
             stream.published == stream.events.len() && self.subscribers.values().all(is_current)
         })
