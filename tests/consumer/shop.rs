@@ -1,17 +1,22 @@
 //! Published order events and a handler that books them in the ledger.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use outbox_runtime::{Delivery, Envelope, EventSet, HandlerError, Tx, aggregate::TxPolicy, transact};
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, EventSet, HandlerError, Tx, aggregate::TxPolicy, retention::CleanupConfig, transact,
+};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
-use super::fixture::{make_ledger, within};
+use super::fixture::{Broker, make_ledger, within};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderPlaced, OrderRaised},
-    relay::{long_lease_relay, pending, save_orders},
+    relay::{age, long_lease_relay, pending, save_orders},
     support::{Failed, TestDb, publisher::Recorder},
 };
 
@@ -133,4 +138,19 @@ impl Gate {
     pub async fn wait_for_arrivals(&self, count: usize) {
         within(self.arrived.subscribe().wait_for(|arrived| *arrived >= count)).await.unwrap();
     }
+}
+
+/// Lets the consumer `billing` delete all of its inbox rows, with a retention of less than two hours.
+pub async fn expire_inbox(db: &TestDb, retention: Duration) {
+    age(db, "processed_events", "processed_at", 2, "1 = 1").await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .redelivery_window(retention)
+        .inbox_retention(retention)
+        .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0))
+        .on(book);
+    let (broker, source) = Broker::new();
+    let running = tokio::spawn(consumer.run(source));
+    db.until("SELECT count(*) FROM processed_events", 0).await;
+    drop(broker);
+    within(running).await.unwrap().unwrap();
 }

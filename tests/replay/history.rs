@@ -12,14 +12,14 @@ use outbox_runtime::{
     event::{REDELIVERY_HEADER, REPLAY_HEADER},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
-    transport::StartFrom,
+    transport::{ConsumerInfo, Incoming, Source, SourceError, StartFrom},
 };
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
 use crate::{
     consumer::{
         fixture::{Broker, fast_retries, parked, until, within},
-        shop::{Change, book, booked, bookings, publish, shop, unbook},
+        shop::{Change, book, booked, bookings, expire_inbox, publish, shop, unbook},
     },
     fixtures::order::{Order, OrderPlaced},
     relay::save_orders,
@@ -496,5 +496,164 @@ each_database! {
         broker.settle(&as_history(&live[2])).await;
         broker.settle(&as_redelivery(&live[3])).await;
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["4 sequence_conflict 0"]);
+    }
+}
+
+each_database! {
+    async fn reused_sequence_in_the_broker_during_a_rebuild_has_its_effects(db: TestDb) {
+        let ((_, live), mail) = (shop(&db, 1, 1).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        broker.settle(&live[0]).await;
+        let (mut reissued, id) = (live[0].clone(), uuid::Uuid::now_v7());
+        reissued.context.event_id = id;
+        db.run(&format!("UPDATE outbox_events SET event_id = '{id}' WHERE aggregate_type = 'order'")).await;
+        rebuild(&db, billing(&db, &mail)).await;
+        for _ in 0..2 {
+            broker.settle(&reissued).await;
+            assert_eq!((mail.sent(), db.count(RECEIPTS).await, db.rows("ledger").await), (vec![1, 1], 2, 1));
+        }
+    }
+}
+
+each_database! {
+    async fn rebuilds_leave_a_delivery_that_may_have_expired_to_the_operator(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 2).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        for event in &live {
+            broker.settle(event).await;
+        }
+        expire_inbox(&db, Duration::from_millis(1)).await;
+        broker.settle(&live[0]).await;
+        for _ in 0..2 {
+            rebuild(&db, billing(&db, &mail)).await;
+            assert_eq!((mail.sent(), db.count(QUARANTINED).await), (vec![1, 2], 1));
+        }
+        apply_repair(&db, &live[0], repair::Change::Retry).await;
+        db.until(PARKED, 0).await;
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1, 2, 1], 3));
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=2));
+    }
+}
+
+each_database! {
+    async fn unordered_rebuild_repeats_no_effects_of_an_expired_redelivery(db: TestDb) {
+        let ((ids, mut live), mail) = (shop(&db, 1, 3).await, Mail::default());
+        let consumer = || billing(&db, &mail).order(OrderPolicy::Ignore);
+        let (mut broker, source) = Broker::new();
+        let running = tokio::spawn(consumer().run(source));
+        for event in &mut live {
+            broker.settle(event).await;
+            event.context.occurred_at -= chrono::TimeDelta::days(2);
+            event.context.headers.insert(REDELIVERY_HEADER.into(), "7".into());
+        }
+        drop(broker);
+        within(running).await.unwrap().unwrap();
+        expire_inbox(&db, Duration::from_millis(1)).await;
+        let day = Duration::from_hours(24);
+        let mut broker = start(consumer().redelivery_window(day).inbox_retention(day));
+        // One redelivery is quarantined before the rebuild, and one arrives after the rebuild has applied its event.
+        broker.settle(&live[0]).await;
+        let failing = consumer().on(async |_: Change, delivery: Delivery, _: &Tx| {
+            if delivery.aggregate_sequence() == 3 { Err(HandlerError::msg("no good")) } else { Ok(()) }
+        });
+        let replay = Replay::rebuild(db.conn.clone(), Selection::of("order"), failing, unbook);
+        let id = replay.id();
+        within(replay.run()).await.unwrap_err();
+        broker.settle(&live[1]).await;
+        within(Replay::resume_rebuild(db.conn.clone(), id, consumer(), unbook).run()).await.unwrap();
+        db.until(QUARANTINED, 2).await;
+        for event in &live[..2] {
+            apply_repair(&db, event, repair::Change::Skip).await;
+        }
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await, db.count(PARKED).await), (vec![1, 2, 3], 3, 0));
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
+    }
+}
+
+each_database! {
+    async fn rebuild_tolerates_a_foreign_key_to_a_parked_live_event(db: TestDb) {
+        db.run("CREATE TABLE visitors (id varchar(8) PRIMARY KEY)").await;
+        db.run("CREATE TABLE trolleys (id varchar(8) NOT NULL, FOREIGN KEY (id) REFERENCES visitors (id))").await;
+        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            Visitor::append(tx, "a", EntryMade {}).await?;
+            Trolley::append(tx, "a", EntryMade {}).await?;
+            Ok::<_, Failed>(())
+        });
+        saved.await.unwrap();
+        let (live, mail) = (publish(&db).await, Mail::default());
+        let consumer = |is_broken: bool| {
+            let mail = mail.clone();
+            Consumer::builder(db.conn.clone(), "store")
+                .retries(fast_retries())
+                .effects(async move |_: Entry, delivery: Delivery, _: Effects| {
+                    anyhow::ensure!(!is_broken, "no good");
+                    mail.0.lock().unwrap().push(delivery.aggregate_sequence());
+                    Ok(())
+                })
+                .on(async |_: Entry, delivery: Delivery, tx: &Tx| {
+                    tx.execute_unprepared(&format!("INSERT INTO {}s VALUES ('a')", delivery.aggregate_type())).await?;
+                    Ok(())
+                })
+        };
+        let (mut broker, source) = Broker::new();
+        let running = tokio::spawn(consumer(true).run(source));
+        broker.settle(live.iter().find(|event| event.context.aggregate_type == "visitor").unwrap()).await;
+        drop(broker);
+        within(running).await.unwrap().unwrap();
+
+        let reset = async |tx: &Tx| {
+            tx.execute_unprepared("DELETE FROM visitors").await?;
+            Ok(())
+        };
+        within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer(false), reset).run()).await.unwrap();
+        assert_eq!((db.rows("trolleys").await, mail.sent().len()), (1, 0));
+        let _broker = start(consumer(false));
+        db.until(PARKED, 0).await;
+        assert_eq!((db.rows("visitors").await, mail.sent()), (1, vec![1]));
+    }
+}
+
+each_database! {
+    async fn reconciler_emits_only_with_the_live_delivery(db: TestDb) {
+        let ((_, live), mail) = (shop(&db, 1, 2).await, Mail::default());
+        let order = OrderPolicy::reconcile(|gap, tx| {
+            Box::pin(async move {
+                Receipt::append(tx, gap.aggregate_id, EntryMade {}).await?;
+                Ok(GapAction::Apply)
+            })
+        });
+        let mut broker = start(billing(&db, &mail).order(order));
+        broker.settle(&as_history(&live[1])).await;
+        assert_eq!((db.rows("ledger").await, db.count(RECEIPTS).await), (1, 0));
+        broker.settle(&live[1]).await;
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![2], 2));
+    }
+}
+
+/// Records where it is asked to start, and then closes.
+#[derive(Clone, Default)]
+struct Starts(Arc<Mutex<Vec<StartFrom>>>);
+
+impl Source for Starts {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.0.lock().unwrap().push(consumer.start_from);
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        Ok(None)
+    }
+}
+
+each_database! {
+    async fn only_the_first_subscription_starts_from_now_even_after_a_rebuild(db: TestDb) {
+        shop(&db, 1, 1).await;
+        let (mail, starts) = (Mail::default(), Starts::default());
+        let consumer = || billing(&db, &mail).start_from(StartFrom::Now);
+        rebuild(&db, consumer()).await;
+        for _ in 0..2 {
+            within(consumer().run(starts.clone())).await.unwrap();
+        }
+        assert_eq!(*starts.0.lock().unwrap(), [StartFrom::Now, StartFrom::Beginning]);
     }
 }

@@ -1,11 +1,10 @@
 //! Rebuilds of a running consumer, with deliveries before, during and after the reset.
 
-use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
     admin::repair::{self, Audit, Target},
-    consumer::effects::Effects,
     replay::{Replay, ReplayError, Selection},
 };
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
@@ -14,7 +13,7 @@ use crate::{
     consumer::{
         fixture::{Broker, fast_retries, last_sequence, parked, until, within},
         shop,
-        shop::{book, booked, bookings, publish, raise, shop, unbook},
+        shop::{book, booked, bookings, expire_inbox, publish, raise, shop, unbook},
     },
     support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
 };
@@ -183,7 +182,7 @@ each_database! {
         for event in &live {
             broker.settle(event).await;
         }
-        db.run(&format!("DELETE FROM processed_events WHERE event_id = '{}'", live[0].context.event_id)).await;
+        expire_inbox(&db, Duration::from_millis(1)).await;
         broker.settle(&live[0]).await;
         until(&mut status, |status| status.conflicts == 1).await;
         // The event's external effects, such as sending an email, have already happened.
@@ -193,7 +192,7 @@ each_database! {
 }
 
 /// Simulates a producer that was restored from a backup and reused sequence 3, which the consumer has already applied.
-async fn assert_reused_sequence_can_be_redelivered(db: TestDb, clean_inbox: bool) {
+async fn assert_reused_sequence_is_live(db: TestDb, clean_inbox: bool) {
     let (ids, live) = shop(&db, 1, 3).await;
     let consumer = billing!(db);
     let mut status = consumer.status();
@@ -201,6 +200,9 @@ async fn assert_reused_sequence_can_be_redelivered(db: TestDb, clean_inbox: bool
     tokio::spawn(consumer.run(source));
     for event in &live {
         broker.settle(event).await;
+    }
+    if clean_inbox {
+        expire_inbox(&db, Duration::from_hours(1)).await;
     }
     let mut reissued = live[2].clone();
     reissued.context.event_id = uuid::Uuid::now_v7();
@@ -211,34 +213,22 @@ async fn assert_reused_sequence_can_be_redelivered(db: TestDb, clean_inbox: bool
     .await;
     broker.settle(&reissued).await;
     until(&mut status, |status| status.conflicts == 1).await;
-    if clean_inbox {
-        db.run("DELETE FROM processed_events").await;
-    }
+    within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
+    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    assert_eq!(booked(&db, ids[0]).await, ["replay 1", "replay 2", "live 3"]);
+    // The new event has now been applied once, so a second rebuild flags it as replayed.
     within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
     assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
-    assert_eq!(db.rows("consumer_parked").await, 0);
-    // The consumer cannot tell this event from a late duplicate, so its effects need a redelivery.
-    let sent = Arc::new(Mutex::new(Vec::new()));
-    for _ in 0..2 {
-        let sent = Arc::clone(&sent);
-        let consumer = billing!(db).effects(async move |_: shop::Change, delivery: Delivery, _: Effects| {
-            sent.lock().unwrap().push(delivery.event_id());
-            Ok(())
-        });
-        within(Replay::redeliver(db.conn.clone(), Selection::all(), consumer).run()).await.unwrap();
-    }
-    assert_eq!(*sent.lock().unwrap(), [reissued.context.event_id]);
-    assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
 }
 
 each_database! {
-    async fn reused_sequence_can_be_redelivered(db: TestDb) {
-        assert_reused_sequence_can_be_redelivered(db, false).await;
+    async fn reused_sequence_is_not_flagged_as_replayed(db: TestDb) {
+        assert_reused_sequence_is_live(db, false).await;
     }
 }
 
 each_database! {
-    async fn reused_sequence_can_be_redelivered_after_inbox_cleanup(db: TestDb) {
-        assert_reused_sequence_can_be_redelivered(db, true).await;
+    async fn reused_sequence_is_not_flagged_as_replayed_after_inbox_cleanup(db: TestDb) {
+        assert_reused_sequence_is_live(db, true).await;
     }
 }

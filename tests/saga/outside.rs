@@ -8,7 +8,7 @@ use outbox_runtime::{
         sagas,
     },
     event::REPLAY_HEADER,
-    saga::{Phase, Repair, Saga},
+    saga::{HistoryChange, Phase, Repair, Saga},
     testing::{SagaTest, advance_clock},
 };
 
@@ -65,6 +65,23 @@ each_database! {
         shop.send(placed(1)).await;
         shop.send(StockReserved { order: 1 }).await;
         assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE]);
+    }
+}
+
+each_database! {
+    async fn history_records_an_early_event_whose_step_never_runs(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        shop.send(placed(1)).await;
+        let payment = envelope(&charged(1));
+        shop.broker.settle(&payment).await;
+        shop.send(OutOfStock { order: 1 }).await;
+        let progress = find(&db.conn, 1).await.progress;
+        assert_eq!(progress.phase(), Phase::Compensated);
+        let ignored = progress.history().iter().find_map(|entry| match &entry.change {
+            HistoryChange::Ignored { event_id, reason, .. } => Some((*event_id, reason.as_str())),
+            _ => None,
+        });
+        assert_eq!(ignored, Some((payment.context.event_id, "step_not_reached")));
     }
 }
 
