@@ -227,6 +227,12 @@ impl SagaRunner {
             let (consumer, saga) = (&*self.consumer, self.saga.name());
             tracing::error!(consumer, saga, key, reason, "saga is stuck; inspect it with `outbox saga show`");
         }
+        if progress.phase().is_finished() {
+            let saga = self.saga.name();
+            for event_id in progress.dropped_events() {
+                tracing::warn!(saga, key, %event_id, "saga finished without applying an early event");
+            }
+        }
         self.send(tx, key, messages, headers).await
     }
 

@@ -11,6 +11,9 @@ use crate::event::Envelope;
 
 pub(super) const CORRUPT: &str = "the instance's `record` cannot be decoded; end it with `outbox saga abandon`";
 
+/// The reason for ignoring an early event that an instance still has when it finishes.
+const STEP_NOT_REACHED: &str = "step_not_reached";
+
 /// The direction or outcome of a saga instance. A stuck instance keeps its phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -130,12 +133,12 @@ pub enum HistoryChange {
     Failed(Uuid),
     /// The outside event with this ID arrived before its step, and was kept.
     Kept(Uuid),
-    /// A reply was ignored. Only the first 16 are recorded.
+    /// A reply was ignored. Late and unrelated replies are recorded only up to 16 such entries.
     #[non_exhaustive]
     Ignored {
         /// The ID of the reply.
         event_id: Uuid,
-        /// `late_reply` or `unrelated_reply`.
+        /// `late_reply`, `unrelated_reply`, or `step_not_reached` for a kept event that was never applied.
         reason: String,
     },
     /// No reply arrived in time.
@@ -351,8 +354,19 @@ impl Progress {
     pub(super) fn finish(&mut self, phase: Phase, at: DateTime<Utc>) {
         (self.phase, self.state, self.requested, self.stuck_reason) = (phase, None, None, None);
         self.commands.clear();
-        self.early.clear();
+        for event in std::mem::take(&mut self.early) {
+            let event_id = event.context.event_id;
+            self.record(at, HistoryChange::Ignored { event_id, reason: STEP_NOT_REACHED.to_owned() });
+        }
         self.record(at, HistoryChange::Finished);
+    }
+
+    /// Returns the IDs of the early events that the instance dropped when it finished.
+    pub(crate) fn dropped_events(&self) -> impl Iterator<Item = Uuid> {
+        self.history.iter().filter_map(|entry| match &entry.change {
+            HistoryChange::Ignored { event_id, reason } if reason == STEP_NOT_REACHED => Some(*event_id),
+            _ => None,
+        })
     }
 
     /// Makes the instance wait for a late reply or a repair.
