@@ -8,7 +8,7 @@ use std::{
 use outbox_runtime::{
     admin::repair::{self, Audit, Target},
     aggregate::{Schedule as _, ScheduleOutcome},
-    consumer::OrderPolicy,
+    consumer::{GapAction, OrderPolicy},
     event::{REDELIVERY_HEADER, REPLAY_HEADER},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
@@ -45,6 +45,7 @@ enum Entry {
 }
 
 const RECEIPTS: &str = "SELECT count(*) FROM outbox_events WHERE aggregate_type = 'receipt'";
+const QUARANTINED: &str = "SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'";
 const PARKED: &str = "SELECT count(*) FROM consumer_parked";
 
 /// The sequences of the events whose effects have run. The closure bypasses the journal, which would hide a repetition.
@@ -140,7 +141,7 @@ each_database! {
             broker.settle(event).await;
         }
         // The positions outlast the inbox rows.
-        db.run("DELETE FROM processed_events").await;
+        expire_inbox(&db, Duration::from_millis(1)).await;
         rebuild(&db, billing(&db, &mail)).await;
         broker.settle(&live[0]).await;
         assert_eq!((mail.sent().len(), db.count(RECEIPTS).await, db.rows("ledger").await), (5, 5, 5));

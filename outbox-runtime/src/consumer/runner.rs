@@ -7,8 +7,8 @@ use std::{
 };
 
 use futures_util::{
-    FutureExt as _, TryFutureExt as _,
-    future::{BoxFuture, OptionFuture, join_all, join3},
+    FutureExt as _,
+    future::{BoxFuture, OptionFuture, join_all, join4},
     stream::{FuturesUnordered, StreamExt as _},
 };
 use sea_orm::DbBackend;
@@ -32,7 +32,6 @@ use super::{
     types::{AggregateKey, DeliveryOrigin, Halt, Outcome, PriorAttempt, WorkItem},
 };
 use crate::{
-    db::StoreError,
     fault::{FaultPoint, reach},
     store::inbox::ParkReason,
     telemetry::chain,
@@ -77,7 +76,7 @@ fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<Co
         let inbox_id = inbox::initialize(instance, has_effects).await?;
         heartbeat::register(instance).await?;
         status.set_paused(with_retry(instance, || store.parked.schedule(db)).await?.is_paused);
-        let has_started = || store.processed.has_received_events(db).map_err(StoreError::from);
+        let has_started = || store.start.is_recorded(db);
         // If the transport has lost the subscription, starting from now again would skip events.
         let is_resuming = config.start_from == StartFrom::Now && with_retry(instance, has_started).await?;
         let start_from = if is_resuming { StartFrom::Beginning } else { config.start_from };
@@ -243,8 +242,25 @@ fn maintenance<'a>(
     let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
     Ok(Box::pin(async move {
         let timers = join_all(sagas.iter().map(|saga| saga.run_timers(db, quota, status, &stop)));
-        join3(heartbeats, OptionFuture::from(cleanup), timers).await;
+        join4(heartbeats, OptionFuture::from(cleanup), timers, record_start(instance, &stop)).await;
     }))
+}
+
+/// Records that a consumer with [`StartFrom::Now`] has subscribed, as soon as its source has connected.
+///
+/// Until then, a restart asks for `Now` again, which does not affect an existing subscription.
+async fn record_start(instance: &Instance, stop: &CancellationToken) {
+    let Instance { name, config, db, store, status, .. } = instance;
+    if config.start_from != StartFrom::Now {
+        return;
+    }
+    let mut status = status.subscribe();
+    stop.run_until_cancelled(async { status.wait_for(|status| status.source_connected).await.is_ok() }).await;
+    let is_connected = status.borrow().source_connected;
+    if is_connected && let Err(Halt::Fatal(error)) = with_retry(instance, || store.start.record(db)).await {
+        let (consumer, error) = (&**name, chain(&error));
+        tracing::error!(consumer, error, "cannot record the subscription; losing it would skip events");
+    }
 }
 
 /// Completes when the shutdown timeout has elapsed since the first poll.

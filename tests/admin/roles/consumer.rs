@@ -13,6 +13,7 @@ use outbox_runtime::{
     event::REPLAY_HEADER,
     retention::CleanupConfig,
     testing::advance_clock,
+    transport::StartFrom,
 };
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
@@ -72,9 +73,10 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     Sampler::new(db.clone()).sample().await.unwrap();
 }
 
-/// Exercises the effect journal and inbox cleanup.
+/// Exercises the effect journal, inbox cleanup and starting from now.
 async fn run_effects_and_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let consumer = Consumer::builder(db.clone(), "mail")
+        .start_from(StartFrom::Now)
         .redelivery_window(HOUR)
         .inbox_retention(HOUR)
         .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0))

@@ -18,6 +18,7 @@ pub(crate) mod rebuild;
 pub(crate) mod repair;
 pub(crate) mod sagas;
 mod scope;
+mod start;
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use uuid::Uuid;
 
 use self::{
     batch::Batches, effects::EffectJournal, history::History, instances::InstanceRow, parked::ParkedEvents,
-    positions::Positions, processed::ProcessedEvents, rebuild::RebuildLock, scope::ConsumerScope,
+    positions::Positions, processed::ProcessedEvents, rebuild::RebuildLock, scope::ConsumerScope, start::Start,
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder, idle_consumers},
@@ -45,6 +46,7 @@ pub(crate) struct Inbox {
     pub(crate) batches: Batches,
     pub(crate) rebuild_lock: RebuildLock,
     pub(crate) heartbeat: InstanceRow,
+    pub(crate) start: Start,
     scope: ConsumerScope,
 }
 
@@ -64,6 +66,7 @@ impl Inbox {
             batches: Batches::new(scope.clone()),
             rebuild_lock: RebuildLock::new(scope.clone()),
             heartbeat: InstanceRow::new(scope.clone()),
+            start: Start::new(scope.clone()),
             scope,
         })
     }

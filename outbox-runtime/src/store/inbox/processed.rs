@@ -39,17 +39,6 @@ impl ProcessedEvents {
         Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, [is_skipped.into()])).await?.rows_affected() == 1)
     }
 
-    /// Returns whether the consumer has received any event, including one that is parked or no longer deduplicated.
-    pub(crate) async fn has_received_events(&self, db: &impl ConnectionTrait) -> Result<bool, DbErr> {
-        for table in ["consumer_positions", "processed_events", "consumer_parked"] {
-            let sql = format!("SELECT consumer_name FROM {table} WHERE consumer_name = $1 LIMIT 1");
-            if db.query_one_raw(self.scope.statement(sql, [])).await?.is_some() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     pub(crate) async fn contains(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {
         let sql = "SELECT event_id FROM processed_events WHERE consumer_name = $1 AND event_id = $2";
         Ok(tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?.is_some())

@@ -76,7 +76,7 @@ impl RebuildLock {
     pub(crate) async fn ensure_exists(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let sql = "SELECT consumer_name FROM consumer_rebuild_locks WHERE consumer_name = $1";
         if autocommit::query_one(db, &self.scope.statement(sql, [])).await?.is_none() {
-            let sql = self.insert_if_absent("consumer_rebuild_locks (consumer_name) VALUES ($1)");
+            let sql = self.scope.insert_if_absent("consumer_rebuild_locks (consumer_name) VALUES ($1)");
             autocommit::execute(db, &self.scope.statement(sql, [])).await?;
         }
         Ok(())
@@ -153,7 +153,7 @@ impl RebuildLock {
     /// Requests the lock, so that new deliveries park their events. If another rebuild was first, returns its ID.
     pub(crate) async fn request(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<Option<Uuid>, StoreError> {
         if self.requested_by(db).await?.is_none() {
-            let sql = self.insert_if_absent("consumer_rebuilds (consumer_name, replay_id) VALUES ($1, $2)");
+            let sql = self.scope.insert_if_absent("consumer_rebuilds (consumer_name, replay_id) VALUES ($1, $2)");
             autocommit::execute(db, &self.scope.statement(sql, [rebuild.to_string().into()])).await?;
         }
         Ok(self.requested_by(db).await?.filter(|other| *other != rebuild))
@@ -288,13 +288,6 @@ impl RebuildLock {
             Dialect::MySql => format!("SELECT {columns} {from} WHERE {filter} LOCK IN SHARE MODE"),
             // SQLite allows one writer at a time.
             Dialect::Sqlite => format!("SELECT {columns} {from} WHERE {filter}"),
-        }
-    }
-
-    fn insert_if_absent(&self, table_and_values: &str) -> String {
-        match self.scope.dialect() {
-            Dialect::Postgres | Dialect::Sqlite => format!("INSERT INTO {table_and_values} ON CONFLICT DO NOTHING"),
-            Dialect::MySql => format!("INSERT IGNORE INTO {table_and_values}"),
         }
     }
 }

@@ -48,6 +48,14 @@ impl ConsumerScope {
         &self.consumer
     }
 
+    /// Returns an `INSERT` that does nothing if the row exists.
+    pub(super) fn insert_if_absent(&self, table_and_values: &str) -> String {
+        match self.dialect {
+            Dialect::Postgres | Dialect::Sqlite => format!("INSERT INTO {table_and_values} ON CONFLICT DO NOTHING"),
+            Dialect::MySql => format!("INSERT IGNORE INTO {table_and_values}"),
+        }
+    }
+
     /// Binds `values` from `$2` onwards.
     pub(super) fn statement(&self, sql: impl Into<String>, values: impl IntoIterator<Item = Value>) -> Statement {
         self.dialect.statement(sql, [Value::from(self.consumer())].into_iter().chain(values))

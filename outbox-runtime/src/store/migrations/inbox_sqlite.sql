@@ -139,6 +139,11 @@ CREATE TABLE consumer_history (
   PRIMARY KEY (consumer_name, event_id)
 );
 
+-- The consumers that have subscribed with `StartFrom::Now`, which must not apply a second time.
+CREATE TABLE consumer_starts (
+  consumer_name TEXT PRIMARY KEY NOT NULL
+);
+
 -- Journal of external calls, with one row per step of an event.
 CREATE TABLE consumer_effects (
   consumer_name TEXT NOT NULL,

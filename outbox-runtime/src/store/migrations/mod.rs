@@ -55,6 +55,7 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_rebuilds",
     "consumer_former_positions",
     "consumer_history",
+    "consumer_starts",
     "consumer_effects",
     "consumer_sagas",
 ];
