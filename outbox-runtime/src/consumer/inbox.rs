@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{
-    config::{Gap, GapAction, OrderPolicy},
+    config::{Config, Gap, GapAction, OrderPolicy},
     delivery::Delivery,
     error::{ConsumerError, permanent},
     instance::Instance,
@@ -85,6 +85,11 @@ impl ReadyEvent {
             return Continuity::Next;
         }
         ordering::continuity(self.position, self.event.context.aggregate_sequence, join_mid_stream)
+    }
+
+    /// With ordering, only a reconciler can admit an event that is out of order.
+    fn is_reconciled(&self, config: &Config) -> bool {
+        config.is_ordered() && self.continuity(config.join_mid_stream) == Continuity::OutOfOrder
     }
 }
 
@@ -232,12 +237,15 @@ impl<'a> InboxTx<'a> {
                 && !instance.config.emit_during_replay
                 && !is_mutated(Mutation::HistoryEmitsEvents)
             {
-                tx.enter_history(self.history_scope(ready));
+                tx.enter_history(self.history_scope(event_id));
             }
             match ready.mode {
                 Mode::History => {
                     let mark = (ready.event.event_type != SKIPPED_EVENT).then_some(Mark::Owed);
-                    store.history.set(tx, event_id, mark).await?;
+                    // A reconciled event is already marked, together with what the reconciler emitted.
+                    if mark.is_none() || !ready.is_reconciled(&instance.config) {
+                        store.history.set(tx, event_id, mark).await?;
+                    }
                 }
                 Mode::Live if ready.via == (ReadyVia::Parked { is_marked: true }) => {
                     store.history.set(tx, event_id, None).await?;
@@ -264,15 +272,15 @@ impl<'a> InboxTx<'a> {
             let missed = if ready.mode == Mode::History { delivery.take_missed_responses() } else { Vec::new() };
             // The commit reports a transaction that is already known to have failed.
             if !missed.is_empty() && self.tx.check_committable().await.is_ok() {
-                let scope = self.history_scope(ready);
+                let scope = self.history_scope(ready.event.context.event_id);
                 withhold(self.tx, &scope, &missed).await?;
             }
             Ok(())
         })
     }
 
-    fn history_scope(self, ready: &ReadyEvent) -> HistoryScope {
-        HistoryScope { consumer: Arc::clone(&self.instance.name), event_id: ready.event.context.event_id }
+    fn history_scope(self, event_id: Uuid) -> HistoryScope {
+        HistoryScope { consumer: Arc::clone(&self.instance.name), event_id }
     }
 
     /// Appends the events that the handlers emitted for history. An error counts as theirs, like one from a save.
@@ -419,16 +427,22 @@ impl<'a> InboxTx<'a> {
             DeliveryDecision::MayHaveExpired => ParkReason::Quarantined,
             DeliveryDecision::Conflict => ParkReason::SequenceConflict,
             DeliveryDecision::Blocked => ParkReason::BehindParked,
-            DeliveryDecision::Gap => match self.resolve_gap(AttemptInfo::new(event, 1), position, failed).await? {
-                GapAction::Wait => ParkReason::Gap,
-                GapAction::Apply => return self.first_attempt(ready, failed).await,
-                GapAction::Quarantine => {
-                    return Ok(Plan::Commit(match self.park(event, gap_quarantine(position, sequence, 0)).await? {
-                        Outcome::Parked { info, is_new, error, .. } => Outcome::GapQuarantined { info, is_new, error },
-                        duplicate => duplicate,
-                    }));
+            DeliveryDecision::Gap => {
+                match self.resolve_gap(AttemptInfo::new(event, 1), mode, position, failed).await? {
+                    GapAction::Wait => ParkReason::Gap,
+                    GapAction::Apply => return self.first_attempt(ready, failed).await,
+                    GapAction::Quarantine => {
+                        return Ok(Plan::Commit(
+                            match self.park(event, gap_quarantine(position, sequence, 0)).await? {
+                                Outcome::Parked { info, is_new, error, .. } => {
+                                    Outcome::GapQuarantined { info, is_new, error }
+                                }
+                                duplicate => duplicate,
+                            },
+                        ));
+                    }
                 }
-            },
+            }
         };
         // This retry exists to report the gap. Applying the missing event unblocks this one immediately.
         let retry_after = (reason == ParkReason::Gap).then_some(self.instance.config.gap_alert_after);
@@ -699,7 +713,7 @@ impl<'a> InboxTx<'a> {
                     // Another instance or a repair has made the failure obsolete.
                     return Ok(Plan::Commit(Outcome::Unchanged));
                 }
-                match self.resolve_gap(info, position, failed).await? {
+                match self.resolve_gap(info, mode, position, failed).await? {
                     GapAction::Apply => return self.next_attempt(head, standing, position, failed).await,
                     GapAction::Wait => self.keep_parked(&head, ParkReason::Gap).await?,
                     GapAction::Quarantine => {
@@ -735,11 +749,10 @@ impl<'a> InboxTx<'a> {
         }
         let via = ReadyVia::Parked { is_marked: standing.mark.is_some() };
         let ready = ReadyEvent { event: Arc::new(envelope), attempt, mode, position, via };
-        let continuity = ready.continuity(self.instance.config.join_mid_stream);
+        let is_reconciled = ready.is_reconciled(&self.instance.config);
         let retry = ParkedRetry {
             ready,
-            // With ordering, only a reconciler can admit an event that is out of order.
-            is_reconciled: self.instance.config.is_ordered() && continuity == Continuity::OutOfOrder,
+            is_reconciled,
             info,
             previous_reason: entry.reason,
             age: entry.age,
@@ -796,6 +809,7 @@ impl<'a> InboxTx<'a> {
     async fn resolve_gap(
         self,
         info: AttemptInfo,
+        mode: Mode,
         position: i64,
         failed: Option<&FailedAttempt>,
     ) -> Result<GapAction, AttemptError> {
@@ -819,6 +833,12 @@ impl<'a> InboxTx<'a> {
             found: info.sequence,
         };
         let savepoint = self.tx.savepoint().await?;
+        if mode == Mode::History {
+            self.store.history.set(&savepoint, info.event_id, Some(Mark::Owed)).await?;
+        }
+        if matches!(mode, Mode::History | Mode::Repeat) && !self.instance.config.emit_during_replay {
+            savepoint.enter_history(self.history_scope(info.event_id));
+        }
         // The async block also catches a panic that occurs before the callback returns its future.
         let call = async {
             let interrupted = savepoint.discard_on_interrupt();
