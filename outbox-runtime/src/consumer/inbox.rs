@@ -22,7 +22,7 @@ use super::{
     timeout::{timed_out, with_pool_hint},
     types::{
         AggregateKey, AttemptError, AttemptInfo, Continuity, DeliveryOrigin, FailedAttempt, Failure, Halt, Mode,
-        Outcome, PriorAttempt, WorkItem, is_history, key_of,
+        Outcome, PriorAttempt, RebuildPass, WorkItem, is_history, key_of,
     },
 };
 use crate::{
@@ -55,8 +55,8 @@ const INCOMPLETE_HISTORY: &str = "a handler applied this event as history, witho
                                   scheduled events; rebuild the consumer, or skip the event to keep that result and \
                                   emit nothing";
 
-const MAY_HAVE_EXPIRED: &str = "this redelivery is older than `inbox_retention`, so it may be a duplicate; retry the \
-                                event if it was never applied, and skip it otherwise";
+const MAY_HAVE_EXPIRED: &str = "this event is older than `inbox_retention`, so it may be a duplicate; retry it if it \
+                                was never delivered before, and skip it otherwise";
 
 /// Makes an event due as soon as the rebuild ends. No event is eligible for a retry before then.
 const BLOCKED_BY_REBUILD: ParkState =
@@ -77,6 +77,8 @@ pub(super) struct ReadyEvent {
     /// The aggregate's position before this event.
     position: i64,
     via: ReadyVia,
+    /// The live delivery of an event that a rebuild applies as history, to be parked again once that is recorded.
+    live_copy: Option<Box<(Envelope, ParkState)>>,
 }
 
 impl ReadyEvent {
@@ -170,8 +172,8 @@ impl<'a> InboxTx<'a> {
     pub(super) fn plan(self, item: &'a WorkItem, prior: &'a PriorAttempt) -> BoxFuture<'a, Result<Plan, AttemptError>> {
         let failed = prior.failed();
         match item {
-            WorkItem::Delivery(event, DeliveryOrigin::Rebuild { id, accept_gaps, is_retry }) => {
-                Box::pin(self.plan_rebuild(event, *id, *accept_gaps, *is_retry, failed))
+            WorkItem::Delivery(event, DeliveryOrigin::Rebuild { id, accept_gaps, pass }) => {
+                Box::pin(self.plan_rebuild(event, *id, *accept_gaps, *pass, failed))
             }
             WorkItem::Delivery(event, origin) => Box::pin(self.plan_delivery(event, *origin, failed)),
             WorkItem::Parked(key) => Box::pin(self.plan_parked(key, failed)),
@@ -202,6 +204,9 @@ impl<'a> InboxTx<'a> {
             };
             if matches!(ready.via, ReadyVia::Parked { .. }) {
                 store.parked.remove(tx, event_id).await?;
+            }
+            if let Some((copy, state)) = ready.live_copy.as_deref() {
+                self.retry_if_duplicate(store.parked.insert(tx, copy, state).await)?;
             }
             // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
             // must not set one, because that would prevent rebuilds.
@@ -408,7 +413,7 @@ impl<'a> InboxTx<'a> {
         let arrival = self.lock_arrival(event, origin, is_ordered, failed).await?;
         let Arrival { position, sequence, mode, head, .. } = arrival;
         let via = ReadyVia::Delivered { has_blocked_events: head.is_some() };
-        let ready = ReadyEvent { event: Arc::clone(event), attempt: 1, mode, position, via };
+        let ready = ReadyEvent { event: Arc::clone(event), attempt: 1, mode, position, via, live_copy: None };
         let decision = ordering::decide(&arrival);
         // A direct redelivery lists such events as stale instead.
         if is_ordered
@@ -484,6 +489,7 @@ impl<'a> InboxTx<'a> {
                     mode: Mode::Live,
                     position,
                     via: ReadyVia::FastPath,
+                    live_copy: None,
                 })
             }
         };
@@ -526,9 +532,13 @@ impl<'a> InboxTx<'a> {
         let standing = if may_be_processed { store.history.standing(tx, event_id).await? } else { Standing::default() };
         let mode = ordering::mode(is_history(event), standing);
         let is_from_log = matches!(origin, DeliveryOrigin::Redelivery { .. }) || self.may_have_passed(event);
-        let is_old_redelivery = event.context.headers.contains_key(REDELIVERY_HEADER)
-            && self.instance.config.retention.may_have_expired(event.context.occurred_at);
+        let is_old_redelivery = self.is_old_redelivery(event);
         Ok(Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log, is_old_redelivery })
+    }
+
+    fn is_old_redelivery(self, event: &Envelope) -> bool {
+        event.context.headers.contains_key(REDELIVERY_HEADER)
+            && self.instance.config.retention.may_have_expired(event.context.occurred_at)
     }
 
     /// Returns whether the event comes from a backfill and may have no inbox row although the consumer is past it. A
@@ -542,13 +552,15 @@ impl<'a> InboxTx<'a> {
 
     /// Plans an event of a rebuild, which reads the log in sequence and is the only writer of positions.
     ///
-    /// A rebuild only applies history. It leaves an event to the running consumer if its live delivery is parked.
+    /// A rebuild only applies history. It leaves an event to the running consumer if its live delivery is parked,
+    /// unless other events may depend on it or the delivery may be a duplicate. The delivery then remains parked, for
+    /// its effects.
     async fn plan_rebuild(
         self,
         event: &Arc<Envelope>,
         rebuild: Uuid,
         accept_gaps: bool,
-        is_retry: bool,
+        pass: RebuildPass,
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         let Self { instance, store, tx } = self;
@@ -561,33 +573,46 @@ impl<'a> InboxTx<'a> {
             return Ok(Plan::Commit(Outcome::DUPLICATE));
         }
         let parked = store.parked.get(tx, event_id).await?;
+        let is_from_log = pass == RebuildPass::Log;
         // Clearing reset all reasons, so any other reason comes from an attempt by this rebuild.
-        if !is_retry && parked.as_ref().is_some_and(|entry| entry.reason != Some(ParkReason::BehindParked)) {
+        if is_from_log && parked.as_ref().is_some_and(|entry| entry.reason != Some(ParkReason::BehindParked)) {
             return Ok(Plan::Commit(Outcome::DUPLICATE));
         }
-        let has_live_copy =
-            parked.as_ref().is_some_and(|entry| entry.envelope.as_ref().is_ok_and(|copy| !is_history(copy)));
-        let mut standing = store.history.standing(tx, event_id).await?;
-        // An ordered consumer would not have applied a live delivery below its position, whatever became of the event.
-        let was_passed =
-            !is_retry && standing.mark.is_none() && instance.config.is_ordered() && sequence <= former.position;
-        if was_passed && has_live_copy {
-            // This is a duplicate whose inbox row has expired, or the producer has reused the sequence.
-            let consumer = &*instance.name;
-            tracing::warn!(consumer, %event_id, "applying a conflicting event as history; redeliver it if it is new");
-        } else if was_passed {
-            standing.mark = Some(Mark::Delivered);
-            store.history.set(tx, event_id, standing.mark).await?;
-        } else if has_live_copy && standing.mark != Some(Mark::Delivered) {
-            if let Some(mut replacement) = former.replacement {
-                replacement.context.headers.remove(REPLAY_HEADER);
-                store.parked.set_envelope(tx, &replacement).await?;
-            }
-            return Ok(Plan::Commit(Outcome::DUPLICATE));
-        }
-        let event = Arc::new(as_history(former.replacement.unwrap_or_else(|| Envelope::clone(event)), rebuild));
         let head = store.parked.first_unprocessed(tx, &key).await?.map(|head| head.sequence);
         let is_blocked = head.is_some_and(|head| head < sequence);
+        let mut standing = store.history.standing(tx, event_id).await?;
+        let may_have_expired = former.may_have_expired(event);
+        let parked_copy = parked.as_ref().and_then(|entry| entry.envelope.as_ref().ok());
+        let mut live_copy = None;
+        if let Some(copy) = parked_copy.filter(|copy| !is_history(copy) && standing.mark != Some(Mark::Delivered)) {
+            let mut copy = former.replacement.as_ref().unwrap_or(copy).clone();
+            copy.context.headers.remove(REPLAY_HEADER);
+            let state = if may_have_expired {
+                // If the history has to be parked, it replaces the copy, and this warning is the only record.
+                let consumer = &*instance.name;
+                tracing::warn!(consumer, %event_id, "parked event may be an expired duplicate; applying it as history");
+                let error = Some(MAY_HAVE_EXPIRED.to_owned());
+                ParkState { reason: ParkReason::Quarantined, attempts: 0, retry_after: None, error }
+            } else if pass == RebuildPass::AllParked
+                && ordering::is_next(position, sequence)
+                && !is_blocked
+                && failed.is_none()
+                && !event.context.is_foreign()
+            {
+                BLOCKED_BY_REBUILD
+            } else {
+                if former.replacement.is_some() {
+                    store.parked.set_envelope(tx, &copy).await?;
+                }
+                return Ok(Plan::Commit(Outcome::DUPLICATE));
+            };
+            live_copy = Some(Box::new((copy, state)));
+        } else if may_have_expired && is_from_log && standing.mark.is_none() && instance.config.is_ordered() {
+            // The event is older than the redelivery window, so its first delivery cannot still be in the broker.
+            standing.mark = Some(Mark::Delivered);
+            store.history.set(tx, event_id, standing.mark).await?;
+        }
+        let event = Arc::new(as_history(former.replacement.unwrap_or_else(|| Envelope::clone(event)), rebuild));
         let predecessor = sequence.saturating_sub(1);
         if !is_blocked && !ordering::is_next(position, sequence) {
             if !accept_gaps {
@@ -602,7 +627,7 @@ impl<'a> InboxTx<'a> {
             return Ok(Plan::Commit(self.park(&event, BLOCKED_BY_REBUILD).await?));
         }
         let (mode, via) = (ordering::mode(true, standing), ReadyVia::Delivered { has_blocked_events: head.is_some() });
-        self.first_attempt(ReadyEvent { event, attempt: 1, mode, position: predecessor, via }, failed).await
+        self.first_attempt(ReadyEvent { event, attempt: 1, mode, position: predecessor, via, live_copy }, failed).await
     }
 
     /// Plans the first attempt of a delivered event, or parks the event if that attempt has already failed.
@@ -668,10 +693,18 @@ impl<'a> InboxTx<'a> {
         };
         let standing = self.store.history.standing(self.tx, entry.event_id).await?;
         if self.instance.config.is_key_ordered(key) {
-            self.plan_head(key, entry, standing, position, failed).await
-        } else {
-            self.next_attempt(entry, standing, position, failed).await
+            return self.plan_head(key, entry, standing, position, failed).await;
         }
+        // A delivery that a rebuild has blocked has not passed `ordering::decide`.
+        if entry.reason == Some(ParkReason::BehindParked)
+            && entry.sequence <= position
+            && matches!(ordering::mode(false, standing), Mode::Live | Mode::Completion)
+            && entry.envelope.as_ref().is_ok_and(|event| !is_history(event) && self.is_old_redelivery(event))
+        {
+            let info = AttemptInfo::parked(&entry, entry.attempts.saturating_add(1));
+            return Ok(Plan::Commit(self.quarantine(info, MAY_HAVE_EXPIRED.to_owned()).await?));
+        }
+        self.next_attempt(entry, standing, position, failed).await
     }
 
     async fn next_parked(self, key: &str, failed: Option<&FailedAttempt>) -> Result<Option<ParkedEntry>, StoreError> {
@@ -740,7 +773,10 @@ impl<'a> InboxTx<'a> {
         let info = AttemptInfo::parked(&entry, attempt);
         let mut envelope = match entry.envelope {
             Ok(envelope) => envelope,
-            Err(found) => return Ok(Plan::Commit(self.quarantine_corrupt(info, found).await?)),
+            Err(found) => {
+                let error = chain(&StoreError::Corrupt { table: "consumer_parked", found });
+                return Ok(Plan::Commit(self.quarantine(info, error).await?));
+            }
         };
         let (size, mode) = (envelope.memory_size(), ordering::mode(is_history(&envelope), standing));
         if mode == Mode::Repeat && !is_history(&envelope) {
@@ -748,7 +784,7 @@ impl<'a> InboxTx<'a> {
             envelope = as_history(envelope, Uuid::nil());
         }
         let via = ReadyVia::Parked { is_marked: standing.mark.is_some() };
-        let ready = ReadyEvent { event: Arc::new(envelope), attempt, mode, position, via };
+        let ready = ReadyEvent { event: Arc::new(envelope), attempt, mode, position, via, live_copy: None };
         let is_reconciled = ready.is_reconciled(&self.instance.config);
         let retry = ParkedRetry {
             ready,
@@ -796,10 +832,9 @@ impl<'a> InboxTx<'a> {
         })
     }
 
-    /// Quarantines a parked event whose stored envelope cannot be decoded. Uses no attempt and keeps the envelope.
-    async fn quarantine_corrupt(self, info: AttemptInfo, found: String) -> Result<Outcome, DbErr> {
-        let error = Some(chain(&StoreError::Corrupt { table: "consumer_parked", found }));
-        let reason = ParkReason::Quarantined;
+    /// Quarantines a parked event that must not be attempted. Uses no attempt and keeps the envelope.
+    async fn quarantine(self, info: AttemptInfo, error: String) -> Result<Outcome, DbErr> {
+        let (reason, error) = (ParkReason::Quarantined, Some(error));
         let state = ParkState { reason, attempts: info.attempt.saturating_sub(1), retry_after: None, error };
         self.store.parked.update(self.tx, info.event_id, &state).await?;
         Ok(Outcome::Parked { info, reason, is_new: false, is_failure: false, error: state.error })

@@ -64,4 +64,4 @@ pub use key::{FromAggregateId, KeyError};
 pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};
 pub use settings::ConsumerSettings;
 pub use status::ConsumerStatus;
-pub(crate) use types::{DeliveryOrigin, Halt};
+pub(crate) use types::{DeliveryOrigin, Halt, RebuildPass};

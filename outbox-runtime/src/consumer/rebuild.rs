@@ -11,7 +11,7 @@ use super::{
     instance::Instance,
     processor::Processor,
     retry::{MAX_DISCONNECTS, ProcessError, Retry, park_state_after, with_retry},
-    types::{DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem},
+    types::{DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, RebuildPass, WorkItem},
 };
 use crate::{
     db::{ConnectionRef, StoreError, Tx, TxError, is_outage, read_committed},
@@ -132,7 +132,7 @@ impl ReplayConsumer {
         let instance = self.processor.instance();
         let item = WorkItem::Delivery(Arc::new(event), origin);
         // A rebuild does not apply aggregates in their original order, so an event may need one that comes later.
-        let defers = matches!(origin, DeliveryOrigin::Rebuild { is_retry: false, .. });
+        let defers = matches!(origin, DeliveryOrigin::Rebuild { pass: RebuildPass::Log, .. });
         let (mut prior, mut retry) = (PriorAttempt::None, Retry::new(instance));
         let outcome = loop {
             let result = self.processor.process(&item, &mut prior, &mut retry).await;
@@ -178,40 +178,56 @@ impl ReplayConsumer {
     /// Retries the history that a rebuild has parked, for as long as any of it succeeds. Returns the events that still
     /// fail, without their payloads. A failure here does not count as an attempt.
     pub(crate) async fn retry_parked(&self, id: Uuid, accept_gaps: bool) -> Result<Vec<(Envelope, BoxError)>, Halt> {
-        let instance = self.processor.instance();
-        let (parked, pool) = (&instance.store.parked, &ConnectionRef::pool(&instance.db));
-        let origin = DeliveryOrigin::Rebuild { id, accept_gaps, is_retry: true };
+        let origin = |pass| DeliveryOrigin::Rebuild { id, accept_gaps, pass };
+        let (mut fewest, mut is_exhausted) = (usize::MAX, false);
         loop {
-            let (mut failures, mut has_progress, mut key) = (Vec::new(), false, String::new());
-            while let Some(next) = with_retry(instance, || parked.next_key(&instance.db, &key)).await? {
-                key = next;
-                while let Some(head) = with_retry(instance, || parked.first_unprocessed(pool, &key)).await? {
-                    let (Some(ParkReason::Failing | ParkReason::BehindParked), Ok(mut event)) =
-                        (head.reason, head.envelope)
-                    else {
-                        break;
-                    };
-                    let stop_on = StopOn { undecodable: true, failed: true };
-                    let error: BoxError = match Box::pin(self.deliver(event.clone(), origin, stop_on)).await? {
-                        ReplayOutcome::Failed(error) => error,
-                        ReplayOutcome::Undecodable(error) => error.into(),
-                        // Releasing the lock reports the takeover.
-                        ReplayOutcome::Superseded => return Ok(Vec::new()),
-                        ReplayOutcome::Applied => {
-                            has_progress = true;
-                            continue;
-                        }
-                        _ => break,
-                    };
-                    event.payload = serde_json::Value::Null;
-                    failures.push((event, error));
-                    break;
-                }
-            }
-            if failures.is_empty() || !has_progress {
+            let (failures, has_progress) = self.retry_pass(origin(RebuildPass::ParkedHistory)).await?;
+            if failures.is_empty() || (!has_progress && is_exhausted) {
                 return Ok(failures);
             }
+            if !has_progress {
+                let (remaining, has_progress) = self.retry_pass(origin(RebuildPass::AllParked)).await?;
+                if !has_progress {
+                    return Ok(failures);
+                }
+                // Live events may keep arriving, so applying some does not by itself justify another such pass.
+                is_exhausted = remaining.len() >= fewest;
+                fewest = remaining.len();
+            }
         }
+    }
+
+    /// Applies each aggregate's parked events until one fails. Returns the failures, and whether any event was applied.
+    async fn retry_pass(&self, origin: DeliveryOrigin) -> Result<(Vec<(Envelope, BoxError)>, bool), Halt> {
+        let instance = self.processor.instance();
+        let (parked, pool) = (&instance.store.parked, &ConnectionRef::pool(&instance.db));
+        let (mut failures, mut has_progress, mut key) = (Vec::new(), false, String::new());
+        while let Some(next) = with_retry(instance, || parked.next_key(&instance.db, &key)).await? {
+            key = next;
+            while let Some(head) = with_retry(instance, || parked.first_unprocessed(pool, &key)).await? {
+                let (Some(ParkReason::Failing | ParkReason::BehindParked), Ok(mut event)) =
+                    (head.reason, head.envelope)
+                else {
+                    break;
+                };
+                let stop_on = StopOn { undecodable: true, failed: true };
+                let error: BoxError = match Box::pin(self.deliver(event.clone(), origin, stop_on)).await? {
+                    ReplayOutcome::Failed(error) => error,
+                    ReplayOutcome::Undecodable(error) => error.into(),
+                    // Releasing the lock reports the takeover.
+                    ReplayOutcome::Superseded => return Ok((Vec::new(), false)),
+                    ReplayOutcome::Applied => {
+                        has_progress = true;
+                        continue;
+                    }
+                    _ => break,
+                };
+                event.payload = serde_json::Value::Null;
+                failures.push((event, error));
+                break;
+            }
+        }
+        Ok((failures, has_progress))
     }
 
     /// Applies one event as if it came from a source, but returns a failure instead of recording it.

@@ -66,13 +66,21 @@ pub(crate) enum DeliveryOrigin {
     Redelivery {
         accept_gaps: bool,
     },
-    /// A rebuild. With `accept_gaps`, events that are missing from the log are skipped. With `is_retry`, the event
-    /// comes from the parked events instead of the log.
+    /// A rebuild. With `accept_gaps`, events that are missing from the log are skipped.
     Rebuild {
         id: Uuid,
         accept_gaps: bool,
-        is_retry: bool,
+        pass: RebuildPass,
     },
+}
+
+/// Which events a rebuild is applying.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RebuildPass {
+    Log,
+    ParkedHistory,
+    /// Parked live events too, because failing history may depend on them.
+    AllParked,
 }
 
 /// Identifies an event and an attempt to apply it.

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     consumer::{
-        ClearError, Cleared, ConsumerBuilder, ConsumerError, Coverage, DeliveryOrigin, Halt, HandlerError,
+        ClearError, Cleared, ConsumerBuilder, ConsumerError, Coverage, DeliveryOrigin, Halt, HandlerError, RebuildPass,
         ReplayConsumer, ReplayOutcome, StopOn, into_boxed,
     },
     db::Tx,
@@ -121,7 +121,8 @@ where
     }
 
     async fn receive(&self, event: &Envelope, options: ReceiveOptions) -> Result<Receipt, Interrupt> {
-        let origin = DeliveryOrigin::Rebuild { id: options.id, accept_gaps: options.accept_gaps, is_retry: false };
+        let origin =
+            DeliveryOrigin::Rebuild { id: options.id, accept_gaps: options.accept_gaps, pass: RebuildPass::Log };
         receive(&self.consumer, event, origin, options).await
     }
 

@@ -68,6 +68,7 @@ pub(crate) async fn scan(
 /// Deletes nothing if the lease has been lost.
 pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
     let (db, dialect) = (lease.db(), lease.dialect());
+    record_expiry(lease, retention_ms).await?;
     if dialect == Dialect::MySql {
         return delete_mysql(lease, retention_ms, ids).await;
     }
@@ -88,6 +89,17 @@ pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[U
     }
     let sql = format!("DELETE FROM processed_events AS e WHERE {deletable}");
     autocommit::execute(db, &dialect.statement(sql, values)).await
+}
+
+/// Records how far the inbox is about to become incomplete, so that a rebuild knows when a missing row is significant.
+async fn record_expiry(lease: &CleanupLease<'_>, retention_ms: i64) -> Result<(), StoreError> {
+    let cutoff = cutoff(lease.dialect());
+    let sql = format!(
+        "UPDATE consumer_cleanup_leases SET expired_before = {cutoff}
+         WHERE task = $1 AND (expired_before IS NULL OR expired_before < {cutoff})"
+    );
+    let values: [Value; 2] = [lease.task_name().into(), retention_ms.into()];
+    autocommit::execute(lease.db(), &lease.dialect().statement(sql, values)).await.map(drop)
 }
 
 async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {

@@ -11,6 +11,7 @@
 //!
 //! A rebuild is identified by its replay ID, which these tables store as text on all databases.
 
+use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 use uuid::Uuid;
 
@@ -28,6 +29,9 @@ const SELECT_REQUEST: &str = "SELECT replay_id FROM consumer_rebuilds WHERE cons
 /// The condition that no rebuild owns the lock.
 const IS_UNLOCKED: &str =
     "EXISTS (SELECT 1 FROM consumer_rebuild_locks l WHERE l.consumer_name = $1 AND l.locked_by IS NULL)";
+
+/// How far a producer's clock may be ahead of the consumer's database.
+const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(5);
 
 /// How far a rebuild has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +60,21 @@ pub(crate) enum SharedLock {
 #[derive(Clone, Debug)]
 pub(crate) struct FormerState {
     /// The position of the event's aggregate.
-    pub(crate) position: i64,
+    position: i64,
+    /// The time before which cleanup has deleted inbox rows, if it has deleted any.
+    expired_before: Option<DateTime<Utc>>,
     /// The envelope that the latest repair substituted for the event.
     pub(crate) replacement: Option<Envelope>,
+}
+
+impl FormerState {
+    /// Returns whether the consumer may have processed an event and deleted its inbox row, which cannot be older than
+    /// the event. Otherwise, an event without a row has not been processed.
+    pub(crate) fn may_have_expired(&self, event: &Envelope) -> bool {
+        let context = &event.context;
+        context.aggregate_sequence <= self.position
+            && self.expired_before.is_some_and(|cutoff| context.occurred_at - cutoff < MAX_CLOCK_SKEW)
+    }
 }
 
 /// The rebuild lock of one consumer.
@@ -115,6 +131,9 @@ impl RebuildLock {
             "locked_by,
              (SELECT f.last_sequence FROM consumer_former_positions f
               WHERE f.consumer_name = $1 AND f.ordering_key = $2) AS former_position,
+             (SELECT c.expired_before FROM consumer_cleanup_leases c WHERE c.task = $1) AS expired_before,
+             EXISTS (SELECT 1 FROM consumer_cleanup_leases c
+                     WHERE c.task = $1 AND c.expired_before IS NOT NULL) AS has_expired,
              (SELECT r.replacement FROM consumer_repairs r
               WHERE r.consumer_name = $1 AND r.event_id = $3 AND r.replacement IS NOT NULL
               ORDER BY r.repair_id DESC LIMIT 1) AS replacement",
@@ -126,8 +145,11 @@ impl RebuildLock {
             return Ok(None);
         }
         let replacement = row.try_get::<Option<serde_json::Value>>("", "replacement")?.map(envelope::decode);
+        let has_expired: bool = row.try_get("", "has_expired")?;
+        let expired_before = has_expired.then(|| self.scope.dialect().get_timestamp(&row, "expired_before"));
         Ok(Some(FormerState {
             position: row.try_get::<Option<i64>>("", "former_position")?.unwrap_or(0),
+            expired_before: expired_before.transpose()?,
             replacement: replacement
                 .transpose()
                 .map_err(|found| StoreError::Corrupt { table: "consumer_repairs", found })?,

@@ -64,7 +64,9 @@ CREATE TABLE consumer_cleanup_leases (
   owner text,
   lease_until timestamptz,
   next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
-  fence bigint NOT NULL DEFAULT 0
+  fence bigint NOT NULL DEFAULT 0,
+  -- Cleanup has deleted only inbox rows that are older than this. NULL if it has deleted none.
+  expired_before timestamptz
 );
 
 -- History of repairs to parked events.

@@ -62,7 +62,9 @@ CREATE TABLE consumer_cleanup_leases (
   owner TEXT,
   lease_until INTEGER,
   next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  fence INTEGER NOT NULL DEFAULT 0
+  fence INTEGER NOT NULL DEFAULT 0,
+  -- Cleanup has deleted only inbox rows that are older than this. NULL if it has deleted none.
+  expired_before INTEGER
 );
 
 -- History of repairs to parked events.
