@@ -89,7 +89,8 @@ each_database! {
         let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
         let [event] = &listed[..] else { panic!("{listed:?}") };
         assert_eq!((event.event_id, &event.reason, event.attempts), (first, &Reason::Quarantined, 1));
-        assert_eq!((event.event_type.as_str(), &event.payload), ("ledger.added", &json!({ "amount": 1 })));
+        let stored = repair::envelope(&db.conn, BILLING, first).await.unwrap().unwrap();
+        assert_eq!((event.event_type.as_str(), &stored.payload), ("ledger.added", &json!({ "amount": 1 })));
         assert_eq!(event.error.as_deref(), Some("no good"));
         assert!(repair::list(&db.conn, BILLING, Some(first), 10).await.unwrap().is_empty());
         assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
@@ -111,9 +112,8 @@ each_database! {
         let Fixture { is_fixed, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
         is_fixed.store(true, Ordering::SeqCst);
         let mut by_event_type = RepairFilter::default();
-        by_event_type.event_type = Some("ledger.added");
-        let rejected = repair::retry_all(&db.conn, BILLING, &by_event_type, crate::support::RETRY).await;
-        assert!(matches!(rejected, Err(AdminError::UnsupportedFilter)), "{rejected:?}");
+        by_event_type.event_type = Some("ledger.removed");
+        assert_eq!(repair::retry_all(&db.conn, BILLING, &by_event_type, crate::support::RETRY).await.unwrap(), 0);
         let of_type = |name| { let mut filter = RepairFilter::default(); filter.aggregate_type = Some(name); filter };
         assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order"), crate::support::RETRY).await.unwrap(), 0);
         let all = RepairFilter::default();
@@ -206,7 +206,8 @@ each_database! {
         let result = repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
         assert!(matches!(result, Err(AdminError::Corrupt(_))), "{result:?}");
         let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
-        assert_eq!(listed[0].event_type, "");
+        assert_eq!(listed[0].event_id, first);
+        assert!(repair::envelope(&db.conn, BILLING, first).await.unwrap().is_none());
         repair::apply(&db.conn, BILLING, first, None, Change::Skip, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 1).await;
 

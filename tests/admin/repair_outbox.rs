@@ -45,7 +45,8 @@ each_database! {
         let held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
         let [event] = &*held else { panic!("{held:?}") };
         assert_eq!((event.event_type.as_str(), event.aggregate_sequence, event.attempts), ("order.raised", 14, 1));
-        assert_eq!(event.payload, json!({ "by_cents": 13 }));
+        let stored = repair::envelope(&db.conn, Target::Outbox, event.event_id).await.unwrap().unwrap();
+        assert_eq!(stored.payload, json!({ "by_cents": 13 }));
         assert!(event.error.as_deref().unwrap().contains("unlucky"));
 
         let event_id = event.event_id;
@@ -194,6 +195,11 @@ each_database! {
         let page = repair::list(&db.conn, Target::Outbox, None, 15).await.unwrap();
         let next = repair::list(&db.conn, Target::Outbox, page.last().map(|event| event.event_id), 100).await.unwrap();
         assert_eq!((page.len(), next.len()), (15, 25));
+        let groups = repair::groups(&db.conn, Target::Outbox, &RepairFilter::default(), 10).await.unwrap();
+        let [group] = &groups[..] else { panic!("{groups:?}") };
+        assert_eq!((group.count.events, &*group.event_type, group.error_group.len()), (40, "order.raised", 16));
+        let filter = group.narrow(&RepairFilter::default());
+        assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap(), group.count);
         let mut none = RepairFilter::default();
         none.event_type = Some("order.placed");
         assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none, crate::support::RETRY).await.unwrap(), 0);

@@ -87,7 +87,8 @@ async fn assert_consumed(source: impl Source) {
     let stuck = repair::list(&db.conn, Target::Consumer("readings"), None, 10).await.unwrap();
     assert_eq!(stuck.len(), 1);
     assert_eq!(stuck[0].event_type, UNREADABLE_EVENT);
-    assert_eq!(stuck[0].payload["body"], json!({ "bytes": [b'{', 0xff] }));
+    let stored = repair::envelope(&db.conn, Target::Consumer("readings"), stuck[0].event_id).await.unwrap().unwrap();
+    assert_eq!(stored.payload["body"], json!({ "bytes": [b'{', 0xff] }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -61,7 +61,10 @@ each_database! {
         tokio::spawn(consumer.run(redis.source("ledger").await.unwrap()));
         crate::consumer::fixture::until(&mut status, |status| status.applied == 1 && status.quarantined == 4).await;
 
-        let events = repair::list(&db.conn, Target::Consumer("ledger"), None, 10).await.unwrap();
+        let (target, mut events) = (Target::Consumer("ledger"), Vec::new());
+        for listed in repair::list(&db.conn, target, None, 10).await.unwrap() {
+            events.push(repair::envelope(&db.conn, target, listed.event_id).await.unwrap().unwrap());
+        }
         assert_eq!(events.iter().filter(|event| event.payload["size"] == 4_500_000).count(), 2);
         for event in events {
             assert!(event.payload.to_string().len() < 1 << 20);

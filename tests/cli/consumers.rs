@@ -82,7 +82,7 @@ each_database! {
         let early = event("a", 3);
         broker.settle(&early).await;
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.stdout.contains("parked events of `billing`: 1 (gap)"), "{doctor:?}");
+        assert!(doctor.stdout.contains("`billing` cannot apply 1 event until earlier"), "{doctor:?}");
         let id = early.context.event_id.to_string();
         let shown = outbox_ok(&db, &["quarantine", "show", &id, "--consumer", "billing"]).await;
         assert!(
@@ -185,7 +185,7 @@ each_database! {
         assert!(counts.contains(&(true, 1)) && counts.contains(&(false, 20_000)), "{counts:?}");
         let doctor = outbox(&db, &["doctor"]).await;
         assert_eq!(doctor.code, ExitCode::from(3), "{doctor:?}");
-        assert!(doctor.stdout.contains("parked events of `billing`: 1 (quarantined)"), "{doctor:?}");
+        assert!(doctor.stdout.contains("`billing` has quarantined 1 event;"), "{doctor:?}");
     }
 }
 
@@ -283,7 +283,7 @@ each_database! {
         let replacement = repair::Replacement::unchecked("ledger.added", 1, &payload).unwrap();
         repair::apply(&db.conn, target, id, None, Change::Replace(replacement), crate::support::RETRY).await.unwrap();
         let output = String::from_utf8(within(skip.wait_with_output()).await.unwrap().stdout).unwrap();
-        assert_eq!(repair::find(&db.conn, target, id).await.unwrap().unwrap().payload, payload, "{output}");
+        assert_eq!(repair::envelope(&db.conn, target, id).await.unwrap().unwrap().payload, payload, "{output}");
         assert!(output.contains("changed"), "{output}");
     }
 }

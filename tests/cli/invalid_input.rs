@@ -96,10 +96,9 @@ async fn assert_no_sql_injection(db: &TestDb) {
         for args in [
             &["events", "list", "--aggregate-type", text][..],
             &["events", "list", "--aggregate-type", "order", "--aggregate-id", text, "--unpublished"],
-            &["events", "list", "--event-type", text],
             &["quarantine", "list", "--consumer", text],
             &["quarantine", "retry", "--all", "--aggregate-type", text],
-            &["quarantine", "retry", "--all", "--event-type", text],
+            &["quarantine", "retry", "--all", "--error-group", text],
             &["quarantine", "retry", "--all", "--consumer", text],
             &["replay", "--to", "bus", "--dry-run", "--aggregate-type", text],
         ] {
@@ -107,6 +106,11 @@ async fn assert_no_sql_injection(db: &TestDb) {
             assert_eq!(output.code, ExitCode::SUCCESS, "{args:?}: {output:?}");
             let json = output.json();
             assert!(json == json!([]) || json["events"] == 0, "{args:?}: {json}");
+        }
+        for command in [&["events", "list"][..], &["quarantine", "groups"], &["quarantine", "retry", "--all"]] {
+            let output = outbox(db, &[command, &["--event-type", text]].concat()).await;
+            assert_eq!(output.code, ExitCode::FAILURE, "{command:?}: {output:?}");
+            assert!(output.stderr.contains("the log has no events of type"), "{command:?}: {output:?}");
         }
     }
     assert_eq!(db.stored("orders").await, before);

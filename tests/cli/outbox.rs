@@ -153,11 +153,11 @@ each_database! {
     async fn missing_relay_is_reported(db: TestDb) {
         fixtures::create_tables(&db).await;
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.stdout.contains("no relay is running; pending events: 0"), "{doctor:?}");
+        assert!(doctor.stdout.contains("no relay is running, with 0 events pending"), "{doctor:?}");
         assert!(!doctor.stdout.contains("may not"), "{doctor:?}");
         save_orders(&db, 3, 1).await;
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.stdout.contains("no relay is running; pending events: 3"), "{doctor:?}");
+        assert!(doctor.stdout.contains("no relay is running, with 3 events pending"), "{doctor:?}");
         assert_eq!(doctor.code, ExitCode::from(3));
         let status = outbox_ok(&db, &["status"]).await;
         assert!(status.stdout.contains("No relay is running") && status.stdout.contains("3 events"), "{status:?}");
@@ -247,13 +247,10 @@ each_database! {
         let dry_run = outbox_ok(&db, &[&one[..], &["--dry-run", "--json"]].concat()).await.json();
         assert_eq!(dry_run["events"], 2);
         let misspelt = ["replay", "--as", "history", "--to", "bus", "--event-type", "order.riased"];
-        let dry_run = outbox_ok(&db, &[&misspelt[..], &["--dry-run"]].concat()).await;
-        let message = "log has no events of type `order.riased`";
-        assert!(dry_run.stdout.contains(message), "{dry_run:?}");
-        let failed = outbox(&db, &[&misspelt[..], &["--yes"]].concat()).await;
-        assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
-        assert!(failed.stderr.contains(message), "{failed:?}");
         for mode in ["--yes", "--dry-run"] {
+            let failed = outbox(&db, &[&misspelt[..], &[mode]].concat()).await;
+            assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
+            assert!(failed.stderr.contains("log has no events of type `order.riased`"), "{failed:?}");
             let unknown = outbox(&db, &["replay", "--as", "history", "--to", "buss", mode]).await;
             assert_eq!(unknown.code, ExitCode::FAILURE, "{unknown:?}");
             assert!(unknown.stderr.contains("unknown broker `buss`"), "{unknown:?}");
@@ -465,7 +462,9 @@ fn retry_requires_either_an_event_id_or_all() {
     assert!(!parses(&["--aggregate-type", "order"]));
     assert!(!parses(&[id, "--all"]));
     assert!(!parses(&[id, "--aggregate-type", "order"]));
-    assert!(!parses(&["--all", "--consumer", "billing", "--event-type", "order.placed"]));
+    assert!(!parses(&[id, "--error", "503"]));
+    assert!(!parses(&["--all", "--cause", "qaurantined"]));
+    assert!(parses(&["--all", "--consumer", "billing", "--event-type", "order.placed", "--cause", "newer-version"]));
 }
 
 each_database! {

@@ -20,6 +20,7 @@ from selenium.webdriver.support.expected_conditions import staleness_of
 from selenium.webdriver.support.wait import WebDriverWait
 
 VIEWS = [("phone", 390, "light"), ("dark", 1200, "dark"), ("light", 1200, "light")]
+HAS_HIDDEN_COLUMNS = "return [...document.querySelectorAll('.scroll')].some(e => e.scrollWidth > e.clientWidth)"
 
 
 def capture(name):
@@ -30,6 +31,8 @@ def capture(name):
         browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
         size = browser.execute_cdp_cmd("Page.getLayoutMetrics", {})["cssContentSize"]
         assert size["width"] <= width, f"{name} is {size['width']} pixels wide in the {view} view"
+        hidden = browser.execute_script(HAS_HIDDEN_COLUMNS)
+        assert view != "phone" or not hidden, f"a table of {name} hides columns on a phone"
         clip = {**size, "height": min(size["height"], 2000), "scale": 1}
         image = browser.execute_cdp_cmd("Page.captureScreenshot", {"clip": clip, "captureBeyondViewport": True})
         (screenshots / f"{name}-{view}.png").write_bytes(base64.b64decode(image["data"]))
@@ -68,10 +71,14 @@ def replace_in_payload(old, new):
 def run(url):
     browser.get(url)
     follow("Pause")
-    assert shows("Open the quarantine")
+    assert shows("Open the quarantine") and shows("Quarantined\n1")
     capture("overview")
     follow("Open the quarantine")
     capture("quarantine")
+    follow("1 event")
+    select("summary").send_keys(Keys.ENTER)
+    assert shows("These events will never be processed")
+    capture("group")
     press_enter(select("tbody a"))
     assert shows("the amount must be positive") and shows("#2") and shows("#3") and not shows("DE02")
     capture("quarantined-event")

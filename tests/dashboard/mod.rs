@@ -1,6 +1,7 @@
 //! The dashboard, tested over HTTP. `browser.py` drives it with Chromium.
 
 mod consumers;
+mod groups;
 mod repairs;
 mod security;
 mod subscriptions;

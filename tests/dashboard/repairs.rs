@@ -73,15 +73,16 @@ each_database! {
         let page = site.get("operator", "quarantine").await;
         page.assert(200, "Retry all 2");
         page.assert(200, "Sequence 1 has not arrived");
-        let fields = [("consumer", "billing"), ("events", page.input("events")), ("reason", "fixed")];
-        Page::fetch(site.form("operator", "quarantine", &fields[..2])).await.assert(422, "Enter a reason");
+        let (path, mut fields) = super::groups::group_form(&page, "Retry all 2");
+        Page::fetch(site.form("operator", &path, &fields)).await.assert(422, "Enter a reason");
+        fields.push(("reason", "fixed"));
         for status in [303, 409] {
-            Page::fetch(site.form("operator", "quarantine", &fields)).await.assert(status, "");
+            Page::fetch(site.form("operator", &path, &fields)).await.assert(status, "");
         }
         let fields = [("action", "accept_gap"), ("reason", "lost"), ("confirm", "true")];
         let id = after_gap.context.event_id.to_string();
         Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
-        assert_eq!(audit_log(&db).await, ["operator retry fixed", "operator retry fixed", "operator accept_gap lost"]);
+        assert_eq!(audit_log(&db).await, ["operator retry_all fixed", "operator accept_gap lost"]);
         site.get("reader", "quarantine").await.assert(200, "will apply the event shortly");
         until(&mut Billing::start(&db).status, |status| (status.applied, status.quarantined) == (1, 2)).await;
     }
@@ -216,18 +217,6 @@ async fn timeline_shows_the_event_that_blocks_a_consumer() {
         page.assert(200, "quarantined in billing");
         page.assert(200, "blocked by #1 in billing");
     }
-}
-
-#[tokio::test]
-async fn group_shows_each_error_if_they_differ_in_numbers() {
-    let db = TestDb::new(Kind::Sqlite).await;
-    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
-    for status in ["401", "413"] {
-        let id = billing.poison(status).await;
-        db.run(&format!("UPDATE consumer_parked SET last_error = 'HTTP {status}' WHERE event_id = '{id}'")).await;
-    }
-    let page = site.get("admin", "quarantine").await;
-    ["HTTP 401", "HTTP 413", "Retry all 2"].iter().for_each(|text| page.assert(200, text));
 }
 
 each_database! {

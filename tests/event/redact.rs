@@ -180,9 +180,10 @@ async fn consumer_redacts_logs_and_errors_but_not_handler_input() {
     broker.settle(&event).await;
     until(&mut status, |status| status.quarantined == 1).await;
     let found = repair::list(&db.conn, Target::Consumer("border"), None, 9).await.unwrap();
+    let stored = repair::envelope(&db.conn, Target::Consumer("border"), found[0].event_id).await.unwrap().unwrap();
     let logs = fs::read_to_string(log_file.path()).unwrap();
     assert!(logs.contains("ERROR") && logs.contains("documentNumber"), "{logs}");
-    assert_no_secrets(&[last_errors(&db.conn, "a").await.concat(), format!("{found:?}"), logs]);
+    assert_no_secrets(&[last_errors(&db.conn, "a").await.concat(), format!("{found:?} {stored:?}"), logs]);
 
     // A payload copied from redacted output must not overwrite the real values.
     let audit = Audit::new("ada", "wrong field type");

@@ -155,5 +155,5 @@ async fn stuck_and_overdue_sagas_and_ignored_events_are_reported() {
     let problems =
         findings.iter().filter(|finding| finding.subject == "sagas" && finding.severity == Severity::Problem);
     let problems: Vec<_> = problems.map(|finding| &finding.found).collect();
-    assert_eq!(problems, ["stuck instances of `checkout`: 1", "overdue instances of `checkout`: 2"]);
+    assert_eq!(problems, ["saga `checkout` has 1 stuck instance", "saga `checkout` has 2 overdue instances"]);
 }

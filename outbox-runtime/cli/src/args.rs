@@ -5,7 +5,7 @@ use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 use chrono::{DateTime, Utc};
 use clap::{Args, Parser, Subcommand, ValueEnum, builder::NonEmptyStringValueParser};
 use outbox_runtime::{
-    admin::repair::{Audit, Target},
+    admin::repair::{Audit, Reason, RepairFilter, Target},
     relay::DEFAULT_LANES,
     retention::Retention,
     transport::{BoxPublisher, Publisher},
@@ -374,6 +374,47 @@ impl RepairArgs {
     }
 }
 
+#[derive(Clone, Debug, Args)]
+pub(super) struct FilterArgs {
+    /// Filter by aggregate type
+    #[arg(long, value_name = "NAME")]
+    aggregate_type: Option<String>,
+    /// Filter by event type
+    #[arg(long, value_name = "TYPE")]
+    event_type: Option<String>,
+    /// Filter by why the events are quarantined; a repair of a consumer's events defaults to `quarantined`
+    #[arg(long, value_parser = parse_cause)]
+    cause: Option<Reason>,
+    /// Filter by a part of the error message
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    error: Option<String>,
+    /// Filter by an error group that `quarantine groups` has listed
+    #[arg(long, value_name = "GROUP")]
+    error_group: Option<String>,
+}
+
+impl FilterArgs {
+    pub(super) fn filter(&self) -> RepairFilter<'_> {
+        let mut filter = RepairFilter::default();
+        filter.aggregate_type = self.aggregate_type.as_deref();
+        filter.event_type = self.event_type.as_deref();
+        filter.reason = self.cause.as_ref();
+        filter.error = self.error.as_deref();
+        filter.error_group = self.error_group.as_deref();
+        filter
+    }
+}
+
+const BULK_OPTIONS: [&str; 6] = ["all", "aggregate_type", "event_type", "cause", "error", "error_group"];
+
+fn parse_cause(text: &str) -> Result<Reason, String> {
+    let reason = Reason::from_stored(&text.replace([' ', '-'], "_"));
+    if Reason::ALL.contains(&reason) {
+        return Ok(reason);
+    }
+    Err(format!("expected one of: {}", Reason::ALL.iter().map(Reason::as_str).collect::<Vec<_>>().join(", ")))
+}
+
 #[derive(Debug, Subcommand)]
 pub(super) enum ConsumersCommand {
     /// List consumers with their state, instances, lag and last error
@@ -396,10 +437,22 @@ pub(super) struct ConsumerArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QuarantineCommand {
+    /// Count quarantined events by cause, type and error
+    Groups {
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Maximum number of groups to list, largest first
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+        limit: u32,
+    },
     /// List quarantined events, or a consumer's parked events
     List {
         #[command(flatten)]
         target: TargetArgs,
+        #[command(flatten)]
+        filter: FilterArgs,
         #[command(flatten)]
         page: PageArgs,
     },
@@ -415,17 +468,13 @@ pub(super) enum QuarantineCommand {
     /// Retry one event, or all quarantined events
     Retry {
         /// ID of the event
-        #[arg(required_unless_present = "all", conflicts_with_all = ["all", "aggregate_type", "event_type"])]
+        #[arg(required_unless_present = "all", conflicts_with_all = BULK_OPTIONS)]
         event_id: Option<Uuid>,
-        /// Retry all quarantined events, preserving the order within each aggregate
+        /// Retry all events that match the filters, preserving the order within each aggregate
         #[arg(long)]
         all: bool,
-        /// With --all, filter by aggregate type
-        #[arg(long, value_name = "NAME")]
-        aggregate_type: Option<String>,
-        /// With --all, filter by event type (not supported with --consumer)
-        #[arg(long, value_name = "TYPE", conflicts_with = "consumer")]
-        event_type: Option<String>,
+        #[command(flatten)]
+        filter: FilterArgs,
         /// Reason to record in the audit log
         #[arg(long, default_value = "retried from the command line")]
         reason: String,
@@ -453,10 +502,16 @@ pub(super) enum QuarantineCommand {
         #[command(flatten)]
         args: RepairArgs,
     },
-    /// Skip an event; consumers get a marker in its place
+    /// Skip one event, or all quarantined events; consumers get a marker in place of each
     Skip {
         /// ID of the event
-        event_id: Uuid,
+        #[arg(required_unless_present = "all", conflicts_with_all = BULK_OPTIONS)]
+        event_id: Option<Uuid>,
+        /// Skip all events that match the filters, except those that fail after they were counted
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        filter: FilterArgs,
         #[command(flatten)]
         target: TargetArgs,
         #[command(flatten)]
@@ -487,7 +542,8 @@ pub(super) enum QuarantineCommand {
 impl QuarantineCommand {
     pub(super) fn target(&self) -> Target<'_> {
         match self {
-            Self::List { target, .. }
+            Self::Groups { target, .. }
+            | Self::List { target, .. }
             | Self::Show { target, .. }
             | Self::Retry { target, .. }
             | Self::Replace { target, .. }

@@ -1,5 +1,7 @@
 //! Creates the publisher of `outbox relay` and `outbox replay`.
 
+use std::time::Duration;
+
 use outbox_brokers::TlsConfig;
 use outbox_runtime::{
     BoxError,
@@ -7,11 +9,13 @@ use outbox_runtime::{
     transport::{BoxPublisher, DatabaseBus, Publisher as _},
 };
 use sea_orm::DatabaseConnection;
+use tokio::{net::TcpStream, time::timeout};
 
 use super::args::BrokerArgs;
 
 /// The value of `--to` that selects the database transport.
 const DATABASE: &str = "database";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How to connect to NATS. The other clients always connect in the background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +66,7 @@ pub(super) async fn publisher(
             let options = if connect == Connect::InBackground { options.retry_on_initial_connect() } else { options };
             let client = outbox_brokers::connect_nats(to, options).await?;
             // Wait briefly for the connection, so that a normal start is not reported as an outage.
-            let _ = tokio::time::timeout(std::time::Duration::from_secs(1), client.flush()).await;
+            let _ = timeout(Duration::from_secs(1), client.flush()).await;
             Ok(outbox_brokers::NatsPublisher::new(client).subject(destination).format(format).boxed())
         }
         #[cfg(not(feature = "redis-tls"))]
@@ -111,6 +115,43 @@ pub(super) async fn publisher(
         }
         _ => Err(unknown_broker(to, registered)),
     }
+}
+
+/// Checks that a server in the URL accepts a TCP connection. Most clients only connect when they first publish.
+pub(super) async fn check_reachable(url: &str) -> Result<(), BoxError> {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let has_proxy = |scheme: &str| {
+        let name = format!("{scheme}_proxy");
+        [name.to_uppercase(), name].iter().any(|name| std::env::var_os(name).is_some())
+    };
+    let default_port = match scheme {
+        // The host may only be reachable through the proxy.
+        "http" | "https" if has_proxy(scheme) || has_proxy("all") => return Ok(()),
+        "http" => 80,
+        "https" => 443,
+        "amqp" => 5672,
+        "amqps" => 5671,
+        "redis" | "rediss" => 6379,
+        "kafka" | "kafkas" => 9092,
+        // NATS has already connected, and a registered publisher or the database transport has no address.
+        _ => return Ok(()),
+    };
+    // A Kafka password may contain `/`, and the path of another URL may contain `@`.
+    let rest = if scheme.starts_with("kafka") { rest.rsplit('@').next().unwrap_or_default() } else { rest };
+    let hosts = rest.split(['/', '?', '#']).next().and_then(|authority| authority.rsplit('@').next());
+    let hosts: Vec<&str> = hosts.unwrap_or_default().split(',').collect();
+    let mut failures = Vec::new();
+    for host in hosts {
+        let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let host = if host.is_empty() { "localhost" } else { host };
+        let address = if has_port { host.to_owned() } else { format!("{host}:{default_port}") };
+        let result = timeout(CONNECT_TIMEOUT, TcpStream::connect(address.clone())).await;
+        match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(_) => return Ok(()),
+            Err(error) => failures.push(format!("{address}: {error}")),
+        }
+    }
+    Err(format!("cannot reach the broker at {}", failures.join("; ")).into())
 }
 
 fn unknown_broker(to: &str, registered: &[(String, BoxPublisher)]) -> BoxError {

@@ -45,6 +45,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
             let found = events::list(db, &filter, page.limit).await?;
             if found.is_empty() {
                 names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;
+                names::check_event_type(db, Target::Outbox, event_type.as_deref()).await?;
             }
             Ok(list(&found, page.limit))
         }

@@ -1,8 +1,15 @@
-//! Rejects misspelled consumers and aggregate types, which would otherwise silently match no events.
+//! Rejects misspelled consumers, aggregate types and event types, which would otherwise silently match no events.
 
 use std::collections::BTreeSet;
 
-use outbox_runtime::admin::{self, Schema, events::EventFilter, repair::Target};
+use outbox_runtime::{
+    admin::{
+        self, Schema,
+        events::EventFilter,
+        repair::{self, RepairFilter, Target},
+    },
+    event::EventDescriptor,
+};
 use sea_orm::DatabaseConnection;
 
 use super::error::CliError;
@@ -35,6 +42,31 @@ pub(super) async fn check_aggregate_type(
         known
     };
     check("aggregate type", name, &known)
+}
+
+/// Accepts a type that is linked into this program, or that has an event in the log or in the quarantine of `target`.
+pub(super) async fn check_event_type(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    name: Option<&str>,
+) -> Result<(), CliError> {
+    let Some(name) = name.filter(|name| EventDescriptor::find(name).is_none()) else { return Ok(()) };
+    let mut quarantined = RepairFilter::default();
+    quarantined.event_type = Some(name);
+    let mut logged = EventFilter::default();
+    logged.event_type = Some(name);
+    if !repair::search(db, target, &quarantined, None, 1).await?.is_empty()
+        || (target == Target::Outbox && !admin::events::list(db, &logged, 1).await?.is_empty())
+    {
+        return Ok(());
+    }
+    Err(match target {
+        Target::Outbox => format!("the log has no events of type `{name}`; see `outbox events list`"),
+        Target::Consumer(consumer) => {
+            format!("consumer `{consumer}` has parked no events of type `{name}`; see `outbox quarantine groups`")
+        }
+    }
+    .into())
 }
 
 fn check(kind: &str, name: &str, known: &BTreeSet<String>) -> Result<(), CliError> {

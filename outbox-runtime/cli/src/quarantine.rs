@@ -3,6 +3,7 @@
 use std::{fmt::Write as _, io, path::Path};
 
 use outbox_runtime::{
+    Envelope,
     admin::{
         self, AdminError,
         repair::{self, Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
@@ -15,7 +16,7 @@ use uuid::Uuid;
 
 use super::{
     args::{DisplayArgs, PageArgs, QuarantineCommand, RepairArgs},
-    error::CliError,
+    error::{CliError, EXIT_FAILURE, error_chain},
     locked_schema, names,
     output::{Output, format_elapsed, format_time, plural, table, truncate, with_fields},
     prompt::confirm,
@@ -27,37 +28,93 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
         names::check_consumer(db, consumer).await?;
     }
     match command {
-        QuarantineCommand::List { page, .. } => list(db, target, *page).await,
+        QuarantineCommand::Groups { filter, limit, .. } => groups(db, target, &filter.filter(), *limit).await,
+        QuarantineCommand::List { filter, page, .. } => list(db, target, &filter.filter(), *page).await,
         QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display).await,
         QuarantineCommand::Retry { event_id: Some(id), actor, reason, mode, .. } => {
             retry(db, target, *id, Audit::new(actor, reason), mode.dry_run).await
         }
-        QuarantineCommand::Retry { all: true, aggregate_type, event_type, actor, reason, mode, .. } => {
-            let mut filter = RepairFilter::default();
-            filter.aggregate_type = aggregate_type.as_deref();
-            filter.event_type = event_type.as_deref();
-            retry_all(db, target, &filter, Audit::new(actor, reason), mode.dry_run).await
+        QuarantineCommand::Retry { all: true, filter, actor, reason, mode, .. } => {
+            retry_all(db, target, &filter.filter(), Audit::new(actor, reason), mode.dry_run).await
         }
-        QuarantineCommand::Retry { .. } => Err(CliError::Usage("specify an event ID or --all".into())),
         QuarantineCommand::Replace { event_id, payload, schemas, args, .. } => {
             replace(db, target, *event_id, payload, schemas.as_deref(), args).await
         }
-        QuarantineCommand::Skip { event_id, args, .. } => skip(db, target, *event_id, args).await,
+        QuarantineCommand::Skip { event_id: Some(id), args, .. } => skip(db, target, *id, args).await,
+        QuarantineCommand::Skip { all: true, filter, args, .. } => skip_all(db, target, &filter.filter(), args).await,
+        QuarantineCommand::Retry { .. } | QuarantineCommand::Skip { .. } => {
+            Err(CliError::Usage("specify an event ID or --all".into()))
+        }
         QuarantineCommand::AcceptGap { event_id, consumer, args } => accept_gap(db, consumer, *event_id, args).await,
         QuarantineCommand::Discard { event_id, args, .. } => discard(db, target, *event_id, args).await,
     }
 }
 
-async fn list(db: &DatabaseConnection, target: Target<'_>, page: PageArgs) -> Result<Output, CliError> {
-    let events = repair::list(db, target, page.after, page.limit).await?;
-    let Some(last) = events.last() else {
-        let text = match target {
-            Target::Outbox => "No quarantined events in the outbox.".to_owned(),
-            Target::Consumer(consumer) => format!("Consumer `{consumer}` has no events awaiting repair."),
-        };
-        let hint = consumer_hint(db, target).await?;
-        return Ok(Output::new(format!("{text}{hint}"), json!([])));
+async fn check_names(db: &DatabaseConnection, target: Target<'_>, filter: &RepairFilter<'_>) -> Result<(), CliError> {
+    Box::pin(names::check_aggregate_type(db, target, filter.aggregate_type)).await?;
+    Box::pin(names::check_event_type(db, target, filter.event_type)).await
+}
+
+async fn nothing_found(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+) -> Result<Output, CliError> {
+    check_names(db, target, filter).await?;
+    let text = match target {
+        _ if !repair::list(db, target, None, 1).await?.is_empty() => "No matching events.".to_owned(),
+        Target::Outbox => "No quarantined events in the outbox.".to_owned(),
+        Target::Consumer(consumer) => format!("Consumer `{consumer}` has no events awaiting repair."),
     };
+    let hint = consumer_hint(db, target).await?;
+    Ok(Output::new(format!("{text}{hint}"), json!([])))
+}
+
+async fn groups(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+    limit: u32,
+) -> Result<Output, CliError> {
+    let groups = repair::groups(db, target, filter, limit).await?;
+    if groups.is_empty() {
+        return nothing_found(db, target, filter).await;
+    }
+    let rows = groups.iter().map(|group| {
+        vec![
+            group.count.events.to_string(),
+            format_elapsed(group.since),
+            group.reason.to_string(),
+            group.event_type.clone(),
+            group.error_group.clone(),
+            truncate(group.error.as_deref().unwrap_or_default(), 80),
+        ]
+    });
+    let mut text = table(&["EVENTS", "OLDEST", "CAUSE", "TYPE", "ERROR GROUP", "EXAMPLE"], rows);
+    if groups.len() == limit as usize {
+        text.push_str("\n\nThere may be smaller groups; raise --limit or add a filter.");
+    }
+    let json = groups.iter().map(|group| {
+        json!({
+            "events": group.count.events,
+            "since": format_time(group.since),
+            "reason": group.reason.to_string(),
+            "event_type": group.event_type,
+            "error_group": group.error_group,
+            "error": group.error,
+        })
+    });
+    Ok(Output::new(text, json.collect()))
+}
+
+async fn list(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+    page: PageArgs,
+) -> Result<Output, CliError> {
+    let events = repair::search(db, target, filter, page.after, page.limit).await?;
+    let Some(last) = events.last() else { return nothing_found(db, target, filter).await };
     let rows = events.iter().map(|event| {
         vec![
             event.event_id.to_string(),
@@ -83,12 +140,15 @@ async fn show(
     display: &DisplayArgs,
 ) -> Result<Output, CliError> {
     let event = find(db, target, event_id).await?;
-    let payload = locked_schema::visible_payload(&event.event_type, event.schema_version, &event.payload, display)?;
-    let headers = json!(event.headers);
+    let envelope = repair::envelope(db, target, event_id).await?;
+    let headers = json!(envelope.as_ref().filter(|_| target != Target::Outbox).map(|found| &found.context.headers));
+    let Envelope { event_type, schema_version, payload, .. } =
+        envelope.unwrap_or_else(|| Envelope::new("", 0, Value::Null));
+    let payload = locked_schema::visible_payload(&event_type, schema_version, &payload, display)?;
     let headers_line = if headers.is_null() { String::new() } else { format!("headers     {headers}\n") };
     let text = format!(
         "event       {event_id}\n\
-         type        {} version {}\n\
+         type        {} version {schema_version}\n\
          aggregate   {} {}, sequence {}\n\
          reason      {}\n\
          attempts    {}\n\
@@ -96,7 +156,6 @@ async fn show(
          error       {}\n\
          {headers_line}payload\n{payload:#}",
         event.event_type,
-        event.schema_version,
         event.aggregate_type,
         event.aggregate_id,
         event.aggregate_sequence,
@@ -106,7 +165,13 @@ async fn show(
         format_elapsed(event.since),
         explain(&event).as_deref().unwrap_or("none"),
     );
-    Ok(Output::new(text, with_fields(to_json(&event), [("headers", headers), ("payload", payload)])))
+    Ok(Output::new(
+        text,
+        with_fields(
+            to_json(&event),
+            [("schema_version", schema_version.into()), ("headers", headers), ("payload", payload)],
+        ),
+    ))
 }
 
 async fn retry(
@@ -137,14 +202,46 @@ async fn retry_all(
     audit: Audit<'_>,
     dry_run: bool,
 ) -> Result<Output, CliError> {
-    names::check_aggregate_type(db, target, filter.aggregate_type).await?;
+    check_names(db, target, filter).await?;
     let (count, verb) = if dry_run {
-        (repair::count_quarantined(db, target, filter).await?, "would")
+        (repair::count_quarantined(db, target, filter).await?.events, "would")
     } else {
         (repair::retry_all(db, target, filter, audit).await?, "will")
     };
     let text = format!("{} {verb} be retried.", plural(count, "event", "events"));
     Ok(Output::new(text, json!({ "events": count, "dry_run": dry_run })))
+}
+
+async fn skip_all(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    check_names(db, target, filter).await?;
+    let counted = repair::count_quarantined(db, target, filter).await?;
+    let (events, dry_run) = (plural(counted.events, "event", "events"), args.mode.dry_run);
+    if dry_run || counted.events == 0 {
+        let text = if dry_run { format!("{events} would be skipped.") } else { "No matching events.".to_owned() };
+        let json = json!({ "events": counted.events, "not_skipped": 0, "errors": [], "dry_run": dry_run });
+        return Ok(Output::new(text, json));
+    }
+    confirm(&format!("Skip {events}? Their payloads will not be processed."), args.yes)?;
+    let report = repair::skip_all(db, target, filter, counted, args.audit()).await?;
+    let mut text = format!("Skipped {} of {events}.", report.skipped);
+    if report.not_skipped > 0 {
+        text.push_str(" The others changed after they were counted, or could not be skipped.");
+    }
+    let mut errors = Vec::new();
+    for (event_id, error) in &report.errors {
+        let error = error_chain(error);
+        let _ = write!(text, "\n{event_id}: {error}");
+        errors.push(json!({ "event_id": event_id, "error": error }));
+    }
+    let json =
+        json!({ "events": report.skipped, "not_skipped": report.not_skipped, "errors": errors, "dry_run": false });
+    Ok(Output { exit_code: if report.not_skipped > 0 { EXIT_FAILURE } else { 0 }, ..Output::new(text, json) })
 }
 
 async fn replace(
@@ -157,20 +254,20 @@ async fn replace(
 ) -> Result<Output, CliError> {
     args.audit().validate()?;
     let event = find(db, target, event_id).await?;
-    if event.event_type.is_empty() {
+    let Some(stored) = repair::envelope(db, target, event_id).await? else {
         let error =
             if target == Target::Outbox { AdminError::NotInLog(event_id) } else { AdminError::Corrupt(event_id) };
         return Err(error.into());
-    }
+    };
     // Reject an invalid payload before prompting, and in a dry run.
-    let (replacement, version) = validate(&event.event_type, &read_payload(file)?, schemas)?;
+    let (replacement, version) = validate(&stored.event_type, &read_payload(file)?, schemas)?;
     // Consumers would upcast an edited copy of the newer payload again. For a consumer that is not upgraded yet,
     // replacing an event with an older version is a valid repair.
-    if version < event.schema_version && event.reason != Reason::NewerVersion {
+    if version < stored.schema_version && event.reason != Reason::NewerVersion {
         return Err(format!(
             "cannot replace event {event_id} of version {} with a version {version} payload; use the schemas of the \
              deployed release",
-            event.schema_version
+            stored.schema_version
         )
         .into());
     }
@@ -319,7 +416,6 @@ fn to_json(event: &QuarantinedEvent) -> Value {
     json!({
         "event_id": event.event_id,
         "event_type": event.event_type,
-        "schema_version": event.schema_version,
         "aggregate_type": event.aggregate_type,
         "aggregate_id": event.aggregate_id,
         "aggregate_sequence": event.aggregate_sequence,

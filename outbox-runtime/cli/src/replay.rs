@@ -37,22 +37,16 @@ pub(super) async fn run(
     let selection = build_selection(args);
     let total = if args.resume.is_none() { selection.count(db).await? } else { 0 };
     // An event type that matches nothing even without the other filters is probably misspelled.
-    let mut unmatched = None;
     if let Some(name) = &args.event_type
         && total == 0
         && Selection::all().event_type(name).count(db).await? == 0
     {
-        unmatched = Some(name);
+        return Err(format!("the log has no events of type `{name}`; see `outbox events list`").into());
     }
     if args.mode.dry_run {
-        let mut text = format!("{} would be replayed.", plural(total, "event", "events"));
-        if let Some(name) = unmatched {
-            let _ = write!(text, " The log has no events of type `{name}`.");
-        }
+        broker::check_reachable(&args.broker.to).await?;
+        let text = format!("{} would be replayed.", plural(total, "event", "events"));
         return Ok(Output::new(text, json!({ "events": total, "dry_run": true })));
-    }
-    if let Some(name) = unmatched {
-        return Err(format!("the log has no events of type `{name}`; see `outbox events list`").into());
     }
     let question = match args.resume {
         None => format!("Replay {} to all subscribers of the destination?", plural(total, "event", "events")),

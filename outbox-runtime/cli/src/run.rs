@@ -151,7 +151,7 @@ async fn execute_on(
         }
         DatabaseCommand::Events(command) => events::run(db, command).await?,
         DatabaseCommand::Consumers(command) => Box::pin(consumers::run(db, command)).await?,
-        DatabaseCommand::Quarantine(command) => quarantine::run(db, command).await?,
+        DatabaseCommand::Quarantine(command) => Box::pin(quarantine::run(db, command)).await?,
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Subscriptions(command) => Box::pin(subscriptions::run(db, command)).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,

@@ -110,12 +110,20 @@ fn outbox_text(status: &Status) -> String {
         text.push_str("\nNo relay is running, so events are not being published.");
     } else {
         let rows = status.relays.iter().map(|relay| {
-            let state = relay
-                .heartbeat_overdue
-                .map_or_else(|| "live".to_owned(), |overdue| format!("expired {} ago", format_age(overdue)));
+            let state = match relay.heartbeat_overdue {
+                Some(overdue) => format!("expired {} ago", format_age(overdue)),
+                None if relay.is_standby => "standby".to_owned(),
+                None if relay.error.is_some() => "failing".to_owned(),
+                None => "live".to_owned(),
+            };
             vec![relay.relay.clone(), state, relay.lanes.to_string(), format_age(relay.age)]
         });
         let _ = write!(text, "\n{}", table(&["RELAY", "STATE", "LANES", "AGE"], rows));
+        for relay in status.relays.iter().filter(|relay| relay.is_live) {
+            if let Some(error) = &relay.error {
+                let _ = write!(text, "\n\nRelay {} cannot publish: {error}", relay.relay);
+            }
+        }
     }
     if let Some(lanes) = &backlog.lanes {
         let mut lanes: Vec<_> = lanes.iter().collect();
@@ -168,6 +176,7 @@ pub(super) fn to_json(status: &Status) -> Value {
         "relays": status.relays.iter().map(|relay| json!({
             "relay": relay.relay, "live": relay.is_live, "lanes": relay.lanes, "age_seconds": seconds(relay.age),
             "heartbeat_overdue_seconds": relay.heartbeat_overdue.map(seconds),
+            "standby": relay.is_standby, "error": relay.error,
         })).collect::<Vec<_>>(),
         "lanes": status.lanes.iter().map(|lane| json!({
             "lane": lane.lane,

@@ -264,6 +264,7 @@ pub(super) async fn end_schedule(Extension(context): Extension<Context>, Form(fo
         Action::Cancel => Change::Cancel,
         Action::Release => Change::Release,
     };
+    context.require(Target::Outbox).await?;
     repair::apply(&context.db, Target::Outbox, form.id, None, change, audit).await?;
     // With `Retention::None`, the event's own page is about to disappear.
     Ok(Redirect::to("audit").into_response())

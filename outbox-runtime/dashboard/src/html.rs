@@ -3,7 +3,7 @@
 use std::{fmt::Display, time::Duration};
 
 use chrono::{DateTime, SecondsFormat, Utc};
-use maud::{Markup, html};
+use maud::{Markup, PreEscaped, html};
 use outbox_runtime::admin::{events::EventState, repair::Target};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use uuid::Uuid;
@@ -36,10 +36,21 @@ pub(super) fn short_id(event_id: Uuid) -> Markup {
     html! { code title=(event_id) { "…" (format!("{:08x}", event_id.as_u128() & 0xffff_ffff)) } }
 }
 
+/// Labels each cell with its heading, so that a narrow screen can show a row as a list.
 pub(super) fn table(headings: &[&str], rows: &Markup) -> Markup {
+    // Text is escaped, so `<td` only occurs as a tag.
+    let mut parts = rows.0.split("<td");
+    let mut labelled = parts.next().unwrap_or_default().to_owned();
+    for (cell, heading) in parts.zip(headings.iter().cycle()) {
+        let label = html! { (heading) }.into_string();
+        labelled.extend(["<td data-label=\"", label.as_str(), "\"", cell]);
+    }
     html! {
         div.scroll tabindex="0" {
-            table { thead { tr { @for heading in headings { th scope="col" { (heading) } } } } tbody { (rows) } }
+            table {
+                thead { tr { @for heading in headings { th scope="col" { (heading) } } } }
+                tbody { (PreEscaped(labelled)) }
+            }
         }
     }
 }

@@ -9,7 +9,10 @@ use axum::{
 use maud::{Markup, html};
 use outbox_runtime::{
     StoreError,
-    admin::{self, Finding, Schema, Severity, SlotState, Status, Throughput, repair::Target},
+    admin::{
+        self, Finding, Schema, Severity, SlotState, Status, Throughput,
+        repair::{Reason, Target},
+    },
 };
 use serde::Deserialize;
 use tokio::{sync::Mutex, time::Instant};
@@ -139,6 +142,11 @@ fn summary(status: &Status) -> Markup {
     };
     let count = |label, count: u64, href| tile(label, number(count), href, count > 0);
     let backlog = &status.backlog;
+    let in_consumers = status
+        .parked
+        .iter()
+        .filter(|parked| matches!(parked.reason, Some(Reason::Quarantined | Reason::SequenceConflict)));
+    let quarantined = backlog.quarantined + in_consumers.map(|parked| parked.events).sum::<u64>();
     let pending = format!("{}{}", if backlog.is_estimated { "≈ " } else { "" }, number(backlog.pending));
     html! {
         div.tiles {
@@ -146,8 +154,8 @@ fn summary(status: &Status) -> Markup {
                 (tile("Pending events", pending, "events?state=unpublished", false))
                 (tile("Oldest pending", backlog.oldest.map_or("–".into(), duration), "events?state=unpublished", false))
                 (tile("Retrying", number(backlog.retrying()), "events?state=retrying", false))
-                (count("Quarantined", backlog.quarantined, "quarantine"))
             }
+            (count("Quarantined", quarantined, "quarantine"))
             (count("Parked by consumers", status.parked.iter().map(|parked| parked.events).sum(), "quarantine"))
             (count("Stuck sagas", status.sagas.iter().map(|saga| saga.stuck).sum(), "sagas?phase=stuck"))
         }

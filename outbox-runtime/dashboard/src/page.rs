@@ -9,7 +9,10 @@ use axum::{
 use maud::{DOCTYPE, Markup, html};
 use outbox_runtime::{
     StoreError,
-    admin::{self, AdminError, Schema, repair::Audit},
+    admin::{
+        self, AdminError, Schema,
+        repair::{Audit, Target},
+    },
 };
 use sea_orm::DatabaseConnection;
 
@@ -55,6 +58,13 @@ impl Context {
 
     pub(super) async fn has(&self, schema: Schema) -> Result<bool, StoreError> {
         Ok(admin::installed_schemas(&self.db).await?.contains(&schema))
+    }
+
+    /// Fails with status 404 unless the database has the tables of `target`.
+    pub(super) async fn require(&self, target: Target<'_>) -> Result<(), PageError> {
+        let (schema, name) =
+            if target == Target::Outbox { (Schema::Outbox, "outbox") } else { (Schema::Inbox, "inbox") };
+        if self.has(schema).await? { Ok(()) } else { Err(PageError::NotFound(format!("This database has no {name}."))) }
     }
 
     /// Returns the audit entry for a form, or the problem with the form.
@@ -120,6 +130,25 @@ impl PageError {
         tracing::warn!(error = chain(error), "dashboard request failed");
         Self::Unavailable(error.to_string())
     }
+
+    /// Renders the error, followed by `content`.
+    pub(super) fn with_content(&self, content: &Markup) -> Response {
+        let (status, title, message, advice) = match self {
+            Self::Forbidden(message) => (StatusCode::FORBIDDEN, "Not allowed", *message, "Nothing was changed."),
+            Self::NotFound(message) => (StatusCode::NOT_FOUND, "Not found", &**message, ""),
+            Self::Conflict(message) => {
+                let advice = "This request changed nothing. The audit log shows whether the repair was already made.";
+                (StatusCode::CONFLICT, "The page was out of date", &**message, advice)
+            }
+            Self::Invalid(message) => (StatusCode::UNPROCESSABLE_ENTITY, "Invalid request", &**message, ""),
+            Self::Unavailable(message) => {
+                let advice = "The server's log has the details. If you submitted a repair, check the audit log.";
+                (StatusCode::SERVICE_UNAVAILABLE, "The database is unavailable", &**message, advice)
+            }
+        };
+        let content = html! { p.notice.problem role="alert" { (message) } p.muted { (advice) } (content) };
+        (status, layout(None, "", title, None, &content)).into_response()
+    }
 }
 
 /// Formats an error followed by its causes.
@@ -137,7 +166,11 @@ pub(super) fn chain(error: &dyn Error) -> String {
 
 impl From<StoreError> for PageError {
     fn from(error: StoreError) -> Self {
-        Self::unavailable(&error)
+        if matches!(error, StoreError::NotMigrated) {
+            Self::NotFound(error.to_string())
+        } else {
+            Self::unavailable(&error)
+        }
     }
 }
 
@@ -146,6 +179,7 @@ impl From<AdminError> for PageError {
         match error {
             AdminError::Store(error) => error.into(),
             AdminError::Changed(_)
+            | AdminError::CountChanged
             | AdminError::SagaChanged { .. }
             | AdminError::NotHeld(_)
             | AdminError::NotSubscribed(_)
@@ -162,20 +196,6 @@ impl From<AdminError> for PageError {
 
 impl IntoResponse for PageError {
     fn into_response(self) -> Response {
-        let (status, title, message, advice) = match &self {
-            Self::Forbidden(message) => (StatusCode::FORBIDDEN, "Not allowed", *message, "Nothing was changed."),
-            Self::NotFound(message) => (StatusCode::NOT_FOUND, "Not found", &**message, ""),
-            Self::Conflict(message) => {
-                let advice = "This request changed nothing. The audit log shows whether the repair was already made.";
-                (StatusCode::CONFLICT, "The page was out of date", &**message, advice)
-            }
-            Self::Invalid(message) => (StatusCode::UNPROCESSABLE_ENTITY, "Invalid request", &**message, ""),
-            Self::Unavailable(message) => {
-                let advice = "The server's log has the details. If you submitted a repair, check the audit log.";
-                (StatusCode::SERVICE_UNAVAILABLE, "The database is unavailable", &**message, advice)
-            }
-        };
-        let content = html! { p.notice.problem role="alert" { (message) } p.muted { (advice) } };
-        (status, layout(None, "", title, None, &content)).into_response()
+        self.with_content(&html! {})
     }
 }

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use outbox_runtime::{
     Envelope,
-    admin::catalogue,
+    admin::{catalogue, events::unparsed},
     event::{DecodeError, EventDescriptor, redacted},
 };
 use serde_json::Value;
@@ -51,6 +51,15 @@ impl Visibility {
 /// Renders a payload, next to its upcast form if this program knows a newer version.
 pub(super) fn panels(title: &str, event: &Envelope, visibility: Visibility) -> Markup {
     let is_revealed = visibility == Visibility::Revealed;
+    if let Some(text) = unparsed(&event.payload) {
+        return html! {
+            figure {
+                figcaption { (title) ", version " (event.schema_version) }
+                p.muted { "This payload is too large to redact or edit here. Revealing it shows its start." }
+                @if is_revealed { (excerpt(text)) }
+            }
+        };
+    }
     let upcast = catalogue::upcast(event);
     // A payload of the wrong shape can have a redacted value under any key. An unknown type redacts them all.
     let has_redacted_fields = !redacted(&event.event_type, event.schema_version, &Value::Null).is_null();
@@ -123,7 +132,10 @@ pub(super) fn library_message(context: &Context, text: &str) -> Markup {
 }
 
 pub(super) fn json(value: &Value) -> Markup {
-    let text = format!("{value:#}");
+    excerpt(&format!("{value:#}"))
+}
+
+fn excerpt(text: &str) -> Markup {
     let shown = text.char_indices().nth(MAX_DISPLAYED_CHARS).and_then(|(end, _)| text.get(..end));
-    html! { pre tabindex="0" { (shown.unwrap_or(&text)) @if shown.is_some() { "…" } } }
+    html! { pre tabindex="0" { (shown.unwrap_or(text)) @if shown.is_some() { "…" } } }
 }

@@ -20,7 +20,7 @@ use super::{
     access::Access,
     audit, catalogue, consumers,
     database::{Database, MAX_CONCURRENT_REQUESTS, TIMEOUT},
-    events, overview,
+    events, groups, overview,
     page::{Context, PageError},
     quarantine, sagas, subscriptions,
 };
@@ -68,7 +68,7 @@ impl Dashboard {
             .route("/consumer", get(consumers::show).post(consumers::control))
             .route("/events", get(events::search))
             .route("/event", get(events::show).post(events::end_schedule))
-            .route("/quarantine", get(quarantine::list).post(quarantine::retry_group))
+            .route("/quarantine", get(groups::list).post(groups::repair).with_state(Arc::default()))
             .route("/quarantined-event", get(quarantine::show))
             .route("/repair", post(quarantine::repair))
             .route("/sagas", get(sagas::list))

@@ -206,6 +206,10 @@ fn check_subscription(subscription: &SubscriptionInfo) -> Finding {
     }
 }
 
+fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 fn passed(subject: &'static str, found: impl Into<String>) -> Finding {
     finding(subject, Severity::Good, found, "")
 }
@@ -248,7 +252,12 @@ async fn check_indexes(db: &DatabaseConnection, tables: &BTreeSet<String>) -> Re
     }
     let names: Vec<_> = missing.iter().map(|(table, index)| format!("{index} on {table}")).collect();
     let remedy = "recreate them as in the migration; on PostgreSQL, fix invalid ones with REINDEX INDEX CONCURRENTLY";
-    Ok(finding("indexes", Severity::Problem, format!("missing or invalid: {}", names.join(", ")), remedy))
+    Ok(finding(
+        "indexes",
+        Severity::Problem,
+        format!("these indexes are missing or invalid: {}", names.join(", ")),
+        remedy,
+    ))
 }
 
 async fn check_sequences(db: &DatabaseConnection) -> Finding {
@@ -377,10 +386,10 @@ fn check_relays(status: &Status) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.push(if live == 0 {
         let severity = if status.backlog.pending > 0 { Severity::Problem } else { Severity::Note };
-        let found = format!("no relay is running; pending events: {}", status.backlog.pending);
+        let found = format!("no relay is running, with {} pending", count(status.backlog.pending, "event"));
         finding("relays", severity, found, "start a relay; if one has exited, check its logs")
     } else if free > 0 {
-        let found = format!("{live} running, but {free} of {} lanes are unclaimed", status.lanes.len());
+        let found = format!("no running relay has claimed {free} of the {} lanes", status.lanes.len());
         let remedy =
             "check again after one lease period (15 s by default). If lanes remain unclaimed, a relay is disconnected \
              from the database or shutting down";
@@ -403,7 +412,10 @@ fn check_relays(status: &Status) -> Vec<Finding> {
         findings.push(finding("relays", Severity::Warning, found, "run at most one relay per lane"));
     }
     if status.backlog.quarantined > 0 {
-        let found = format!("aggregates blocked by a quarantined event: {}", status.backlog.quarantined);
+        let found = format!(
+            "the outbox has {} that no relay could publish",
+            count(status.backlog.quarantined, "quarantined event")
+        );
         findings.push(finding("quarantine", Severity::Problem, found, "run `outbox quarantine list`"));
     }
     findings
@@ -512,8 +524,21 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
 /// Returns `None` for events that are only blocked by another parked event or by a rebuild.
 fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     let reason = parked.reason.as_ref()?;
-    let (consumer, events, age) = (&parked.consumer, parked.events, parked.oldest.as_secs());
-    let found = format!("parked events of `{consumer}`: {events} ({reason}), oldest {age} s");
+    let (consumer, events) = (&parked.consumer, count(parked.events, "event"));
+    let condition = match reason {
+        Reason::Quarantined => format!("has quarantined {events}"),
+        Reason::Failing => format!("is retrying {events}"),
+        Reason::Gap => format!("cannot apply {events} until earlier events arrive"),
+        Reason::NewerVersion => format!("cannot apply {events} until it is upgraded"),
+        Reason::SequenceConflict => format!("has received {events} with a sequence that it has already applied"),
+        other => format!("has parked {events} as {other}"),
+    };
+    let age = match parked.oldest.as_secs() {
+        seconds @ ..120 => count(seconds, "second"),
+        seconds @ ..7_200 => count(seconds / 60, "minute"),
+        seconds => count(seconds / 3_600, "hour"),
+    };
+    let found = format!("consumer `{consumer}` {condition}; the oldest has waited for {age}");
     let remedy = format!("run `outbox quarantine list --consumer {consumer}`");
     let needs_operator = matches!(reason, Reason::Quarantined | Reason::SequenceConflict);
     let severity = if needs_operator { Severity::Problem } else { Severity::Warning };
@@ -541,8 +566,9 @@ fn check_saga(SagaProblems { name, stuck, overdue }: &SagaProblems) -> impl Iter
         (*stuck, "stuck", format!("run `outbox saga list --name {name} --stuck`")),
         (*overdue, "overdue", "start a consumer that runs this saga, or check why it is not ready".to_owned()),
     ];
-    problems.into_iter().filter(|(count, ..)| *count > 0).map(move |(count, state, remedy)| {
-        finding("sagas", Severity::Problem, format!("{state} instances of `{name}`: {count}"), &remedy)
+    problems.into_iter().filter(|(number, ..)| *number > 0).map(move |(number, state, remedy)| {
+        let found = format!("saga `{name}` has {}", count(number, &format!("{state} instance")));
+        finding("sagas", Severity::Problem, found, &remedy)
     })
 }
 

@@ -97,9 +97,9 @@ pub enum AdminError {
     /// The actor or reason is blank or contains U+0000.
     #[error("actor and reason must not be blank or contain U+0000")]
     InvalidAudit,
-    /// The filter has an event type, which is not supported for a consumer.
-    #[error("cannot filter a consumer's events by event type; filter by aggregate type instead")]
-    UnsupportedFilter,
+    /// More events match the filter of a bulk skip than were counted.
+    #[error("cannot skip the events: more of them match than were counted; count them again")]
+    CountChanged,
     /// No consumer with this name has run on this database, or it was retired.
     #[error("unknown consumer `{0}`: it has not run on this database, or it was retired")]
     UnknownConsumer(String),

@@ -23,6 +23,7 @@ use crate::{
     store::{
         cleanup::archive::{self, ArchivedEvent},
         outbox::{log, schedule},
+        preview,
         stats::overview,
     },
 };
@@ -88,11 +89,13 @@ pub async fn timeline(
 
 /// Returns an event's state together with its payload, headers and repair, or `None` if it is not in the log.
 ///
+/// A very large payload is [not parsed](unparsed).
+///
 /// # Errors
 /// Returns [`StoreError`] if a query fails or the row cannot be decoded.
 pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(LoggedEvent, ArchivedEvent)>, StoreError> {
     let Some(mut event) = log::find(db, event_id).await? else { return Ok(None) };
-    let (events, error) = archive::load(db, &[event_id]).await?;
+    let (events, error) = archive::load(db, &[event_id], true).await?;
     let stored = match (events.into_iter().next(), error) {
         (Some(stored), _) => stored,
         (None, Some(found)) => return Err(StoreError::Corrupt { table: "outbox_events", found }),
@@ -101,6 +104,14 @@ pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(Log
     };
     clear_expired_relays(db, std::slice::from_mut(&mut event)).await?;
     Ok(Some((event, stored)))
+}
+
+/// Returns the JSON text of a payload that [`find`] or [`repair::envelope`](super::repair::envelope) did not parse.
+///
+/// A parsed payload can take 130 times the size of its text. These functions therefore return a payload with more than
+/// 20,000 values as one string, which must not be shown unless redacted fields may be revealed.
+pub fn unparsed(payload: &serde_json::Value) -> Option<&str> {
+    payload.as_str().filter(|text| preview::is_too_large(text))
 }
 
 /// Returns the earliest publication time of an event that can still be [cancelled](super::repair::Change::Cancel).

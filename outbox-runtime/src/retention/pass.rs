@@ -94,7 +94,7 @@ pub(super) async fn run(
         if let Target::Log { sink: Some(sink) } = target
             && !ids.is_empty()
         {
-            let (events, decode_error) = quiet(archive::load(lease.db(), &ids)).await?;
+            let (events, decode_error) = quiet(archive::load(lease.db(), &ids, false)).await?;
             progress.decode_error = decode_error.or(progress.decode_error);
             ids = events.iter().map(|event| event.event_id).collect();
             if !events.is_empty() {

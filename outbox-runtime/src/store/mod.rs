@@ -5,6 +5,8 @@ pub(crate) mod cleanup;
 pub(crate) mod inbox;
 pub(crate) mod migrations;
 pub(crate) mod outbox;
+pub(crate) mod preview;
+pub(crate) mod quarantine;
 pub(crate) mod stats;
 
 pub use migrations::{DEFAULT_LANES, MAX_LANES, apply::MigrateError};

@@ -1,35 +1,18 @@
 //! Repairs of events that a consumer has parked.
 
 use sea_orm::DatabaseConnection;
-use serde_json::{Value, json};
+use serde_json::json;
 use uuid::Uuid;
 
-use super::types::{Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Request};
+use super::types::{Audit, Change, Reason, Replacement, Request};
 use crate::{
     admin::error::AdminError,
     event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, reset_compatible_version},
     store::{
-        inbox::repair::{self, NotRepairable, ParkedRepair, ParkedRow},
+        inbox::repair::{NotRepairable, ParkedRepair, ParkedRow},
         outbox::repair::SKIP_MARKER_VERSION,
     },
 };
-
-pub(super) async fn list(
-    db: &DatabaseConnection,
-    consumer: &str,
-    after: Option<Uuid>,
-    limit: u32,
-) -> Result<Vec<QuarantinedEvent>, AdminError> {
-    Ok(repair::list(db, consumer, after, limit).await?.into_iter().map(quarantined_event).collect())
-}
-
-pub(super) async fn find(
-    db: &DatabaseConnection,
-    consumer: &str,
-    event_id: Uuid,
-) -> Result<Option<QuarantinedEvent>, AdminError> {
-    Ok(repair::find(db, consumer, event_id).await?.map(quarantined_event))
-}
 
 pub(super) async fn check(
     db: &DatabaseConnection,
@@ -60,15 +43,6 @@ pub(super) async fn apply(
         }
         Change::Cancel | Change::Release => Err(AdminError::NotScheduled(request.event_id)),
     }
-}
-
-pub(super) async fn retry_all(
-    db: &DatabaseConnection,
-    consumer: &str,
-    filter: &RepairFilter<'_>,
-    audit: Audit<'_>,
-) -> Result<u64, AdminError> {
-    Ok(repair::retry_all(db, consumer, filter.aggregate_type, [audit.actor, audit.reason]).await?)
 }
 
 async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) -> Result<(), AdminError> {
@@ -199,29 +173,4 @@ fn context_from_columns(row: &ParkedRow) -> EventContext {
         context.sequence_id = (key.id != row.aggregate_id).then(|| key.id.to_owned());
     }
     context
-}
-
-fn quarantined_event(row: ParkedRow) -> QuarantinedEvent {
-    let headers = row.envelope.as_ref().ok().map(|envelope| envelope.context.headers.clone());
-    let (event_type, schema_version, payload, decode_error) = match row.envelope {
-        Ok(envelope) => (envelope.event_type, envelope.schema_version, envelope.payload, None),
-        Err(error) => (String::new(), 0, Value::Null, Some(error)),
-    };
-    QuarantinedEvent {
-        sequence_name: None,
-        event_id: row.event_id,
-        aggregate_type: row.aggregate_type,
-        aggregate_id: row.aggregate_id,
-        aggregate_sequence: row.aggregate_sequence,
-        event_type,
-        schema_version,
-        payload,
-        headers,
-        reason: Reason::from_stored(&row.reason),
-        attempts: row.attempts,
-        error: row.error.or(decode_error),
-        since: row.since,
-        last_applied_sequence: row.position,
-        revision: row.revision,
-    }
 }

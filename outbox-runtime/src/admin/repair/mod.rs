@@ -30,13 +30,23 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use self::types::Request;
-pub use self::types::{Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target};
+pub use self::types::{
+    Audit, Change, Count, Group, QuarantinedEvent, Reason, RepairFilter, Replacement, SkipReport, Target,
+};
 use super::error::AdminError;
-use crate::store::{self, stats::backlog};
+use crate::{
+    event::{Envelope, is_shared_sequence},
+    notify::signal,
+    store::{
+        self,
+        outbox::names,
+        quarantine::{self, GroupRow, ListedRow, Selection},
+    },
+};
 
-const COUNT_PAGE_SIZE: u32 = 1_000;
+const MAX_REPORTED_ERRORS: usize = 100;
 
-/// Returns up to `limit` quarantined events with IDs greater than `after`, ordered by ID.
+/// Returns up to `limit` quarantined events with IDs greater than `after`, ordered by ID. Reads no payloads.
 ///
 /// These are the quarantined events of the outbox or the parked events of a consumer. Events that are only blocked by
 /// an earlier event are omitted.
@@ -49,10 +59,44 @@ pub async fn list(
     after: Option<Uuid>,
     limit: u32,
 ) -> Result<Vec<QuarantinedEvent>, AdminError> {
-    match target {
-        Target::Outbox => outbox::list(db, after, limit).await,
-        Target::Consumer(consumer) => inbox::list(db, consumer, after, limit).await,
-    }
+    search(db, target, &RepairFilter::default(), after, limit).await
+}
+
+/// Like [`list`], but returns only the events that match `filter`.
+///
+/// # Errors
+/// Returns [`AdminError::Store`] if a query fails.
+pub async fn search(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+    after: Option<Uuid>,
+    limit: u32,
+) -> Result<Vec<QuarantinedEvent>, AdminError> {
+    let selection = Selection { after, ..select(db, target, filter).await? };
+    Ok(quarantine::list(db, &selection, limit).await?.into_iter().map(quarantined_event).collect())
+}
+
+/// Groups all events that match `filter`, and returns the `limit` largest groups. Reads no payloads.
+///
+/// # Errors
+/// Returns [`AdminError::Store`] if a query fails.
+pub async fn groups(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+    limit: u32,
+) -> Result<Vec<Group>, AdminError> {
+    let selection = select(db, target, filter).await?;
+    let group = |GroupRow { reason, event_type, error_group, error, since, count: (events, as_of) }| Group {
+        reason: Reason::from_stored(&reason),
+        event_type,
+        error_group,
+        error,
+        since,
+        count: Count { events, as_of },
+    };
+    Ok(quarantine::groups(db, &selection, limit).await?.into_iter().map(group).collect())
 }
 
 /// Returns the event if it is quarantined.
@@ -67,10 +111,36 @@ pub async fn find(
     target: Target<'_>,
     event_id: Uuid,
 ) -> Result<Option<QuarantinedEvent>, AdminError> {
-    match target {
-        Target::Outbox => outbox::find(db, event_id).await,
-        Target::Consumer(consumer) => inbox::find(db, consumer, event_id).await,
+    let selection = Selection { event_id: Some(event_id), ..select(db, target, &RepairFilter::default()).await? };
+    let mut row = quarantine::list(db, &selection, 1).await?.pop();
+    if row.is_none() && target == Target::Outbox {
+        row = Box::pin(store::outbox::repair::find_corrupt(db, event_id)).await?.map(|(row, _)| row);
     }
+    Ok(row.map(quarantined_event))
+}
+
+/// Returns the payload and version of an event that [`find`] returns, with any earlier repair applied.
+///
+/// Returns `None` if the event is not quarantined, is missing from the log or is corrupt. A very large payload is
+/// [not parsed](super::events::unparsed). For the outbox, the context has only the event's ID, aggregate and sequence.
+///
+/// # Errors
+/// Returns [`AdminError::Store`] if a query fails.
+pub async fn envelope(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+) -> Result<Option<Envelope>, AdminError> {
+    if let Target::Consumer(consumer) = target {
+        return Ok(store::inbox::repair::find(db, consumer, event_id).await?.and_then(|row| row.envelope.ok()));
+    }
+    let Some(event) = find(db, target, event_id).await? else { return Ok(None) };
+    Ok(store::outbox::repair::content(db, event_id).await?.map(|mut envelope| {
+        let context = &mut envelope.context;
+        (context.event_id, context.aggregate_sequence) = (event_id, event.aggregate_sequence);
+        (context.aggregate_type, context.aggregate_id) = (event.aggregate_type, event.aggregate_id);
+        envelope
+    }))
 }
 
 /// Repairs one event and records `audit`.
@@ -148,46 +218,126 @@ pub async fn blocked_by(
     Ok(store::inbox::repair::blocked_by(db, consumer, event_id, limit).await?)
 }
 
-/// Retries all quarantined events that match `filter` and returns their number. Records one audit entry for all.
+/// Retries all events that match `filter` and returns their number. Records one audit entry for all.
+///
+/// For a consumer, the filter's reason defaults to [`Reason::Quarantined`], and events that are being processed or
+/// repaired are left out.
 ///
 /// # Errors
-/// Returns [`AdminError::UnsupportedFilter`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+/// Returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 pub async fn retry_all(
     db: &DatabaseConnection,
     target: Target<'_>,
     filter: &RepairFilter<'_>,
     audit: Audit<'_>,
 ) -> Result<u64, AdminError> {
-    filter.validate(target)?;
     audit.validate()?;
-    match target {
-        Target::Outbox => outbox::retry_all(db, filter, audit).await,
-        Target::Consumer(consumer) => inbox::retry_all(db, consumer, filter, audit).await,
+    let (selection, audit) = (select_for_repair(db, target, filter).await?, [audit.actor, audit.reason]);
+    if let Target::Consumer(consumer) = target {
+        return Ok(store::inbox::repair::retry_all(db, consumer, &selection, audit).await?);
     }
+    let count = store::outbox::repair::retry_all(db, &selection, audit).await?;
+    signal::repaired();
+    Ok(count)
 }
 
-/// Counts the events that [`retry_all`] would retry. This may read every quarantined event of `target`.
+/// [Skips](Change::Skip) the events that [`count_quarantined`] or [`groups`] has counted for the same filter.
+///
+/// Events that have failed or been repaired since the count are left out. Each event has its own transaction and audit
+/// entry, so cancelling this future keeps the earlier skips.
 ///
 /// # Errors
-/// Returns [`AdminError::UnsupportedFilter`] or [`AdminError::Store`].
+/// Returns [`AdminError::InvalidAudit`], [`AdminError::CountChanged`] or [`AdminError::Store`] before skipping any
+/// event. The report has all later errors. A database error or a rebuild ends the operation.
+pub async fn skip_all(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+    counted: Count,
+    audit: Audit<'_>,
+) -> Result<SkipReport, AdminError> {
+    audit.validate()?;
+    let selection = Selection { changed_until: Some(counted.as_of), ..select_for_repair(db, target, filter).await? };
+    let events = quarantine::revisions(db, &selection).await?;
+    // A failure can commit after the count although its timestamp is earlier.
+    if events.len() as u64 > counted.events {
+        return Err(AdminError::CountChanged);
+    }
+    let (mut skipped, mut errors) = (0, Vec::new());
+    for (event_id, revision) in events {
+        match Box::pin(apply(db, target, event_id, Some(revision), Change::Skip, audit)).await {
+            Ok(()) => skipped += 1,
+            Err(error @ (AdminError::Store(_) | AdminError::BeingRebuilt { .. })) => {
+                errors.push((event_id, error));
+                break;
+            }
+            Err(error) if errors.len() < MAX_REPORTED_ERRORS => errors.push((event_id, error)),
+            Err(_) => {}
+        }
+    }
+    Ok(SkipReport { skipped, not_skipped: counted.events - skipped, errors })
+}
+
+/// Counts the events that [`retry_all`] or [`skip_all`] would repair.
+///
+/// # Errors
+/// Returns [`AdminError::Store`] if a query fails.
 pub async fn count_quarantined(
     db: &DatabaseConnection,
     target: Target<'_>,
     filter: &RepairFilter<'_>,
-) -> Result<u64, AdminError> {
-    filter.validate(target)?;
-    if target == Target::Outbox && filter.aggregate_type.is_none() && filter.event_type.is_none() {
-        return Ok(backlog::measure(db).await?.quarantined);
+) -> Result<Count, AdminError> {
+    let selection = select_for_repair(db, target, filter).await?;
+    let (events, as_of) = quarantine::count(db, &selection).await?;
+    Ok(Count { events, as_of })
+}
+
+async fn select(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+) -> Result<Selection, AdminError> {
+    let consumer = if let Target::Consumer(name) = target { Some(name.to_owned()) } else { None };
+    let aggregate_type = match filter.aggregate_type {
+        Some(name) if consumer.is_none() => Some(Box::pin(names::resolve(db, name, None)).await?),
+        name => name.map(str::to_owned),
+    };
+    Ok(Selection {
+        consumer,
+        aggregate_type,
+        event_type: filter.event_type.map(str::to_owned),
+        reason: filter.reason.map(|reason| reason.as_str().to_owned()),
+        error: filter.error.map(str::to_owned),
+        error_group: filter.error_group.map(str::to_owned),
+        ..Selection::default()
+    })
+}
+
+/// Leaves out the parked events that may still be applied without a repair, unless the filter asks for them.
+async fn select_for_repair(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+) -> Result<Selection, AdminError> {
+    let mut selection = select(db, target, filter).await?;
+    if target != Target::Outbox && selection.reason.is_none() {
+        selection.reason = Some(Reason::Quarantined.as_str().to_owned());
     }
-    let name = if target == Target::Outbox { outbox::sequence_name(db, filter).await? } else { None };
-    let filter = RepairFilter { aggregate_type: name.as_deref().or(filter.aggregate_type), ..*filter };
-    let (mut after, mut count) = (None, 0);
-    loop {
-        let page = list(db, target, after, COUNT_PAGE_SIZE).await?;
-        count += page.iter().filter(|event| filter.matches(event)).count() as u64;
-        if page.len() < COUNT_PAGE_SIZE as usize {
-            return Ok(count);
-        }
-        after = page.last().map(|event| event.event_id);
+    Ok(selection)
+}
+
+fn quarantined_event(row: ListedRow) -> QuarantinedEvent {
+    QuarantinedEvent {
+        event_id: row.event_id,
+        aggregate_type: row.sequence_name.filter(|name| !is_shared_sequence(name)).unwrap_or(row.aggregate_type),
+        aggregate_id: row.aggregate_id,
+        aggregate_sequence: row.aggregate_sequence,
+        event_type: row.event_type.unwrap_or_default(),
+        reason: Reason::from_stored(&row.reason),
+        attempts: row.attempts,
+        error: row.error,
+        since: row.since,
+        last_applied_sequence: row.position,
+        revision: row.revision,
     }
 }

@@ -4,41 +4,32 @@ use sea_orm::DatabaseConnection;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::types::{Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Request};
+use super::types::{Audit, Change, Replacement, Request, Target};
 use crate::{
     admin::error::AdminError,
-    event::is_shared_sequence,
     notify::signal,
-    store::outbox::{
-        names,
-        repair::{self, QuarantinedRow, Repair, RepairTransaction, SKIP_MARKER_VERSION},
-        schedule::{self, ScheduleChange},
+    store::{
+        outbox::{
+            repair::{self, Repair, RepairTransaction, SKIP_MARKER_VERSION},
+            schedule::{self, ScheduleChange},
+        },
+        quarantine::{self, Selection},
     },
 };
 
-pub(super) async fn list(
-    db: &DatabaseConnection,
-    after: Option<Uuid>,
-    limit: u32,
-) -> Result<Vec<QuarantinedEvent>, AdminError> {
-    Ok(repair::list(db, after, limit).await?.into_iter().map(quarantined_event).collect())
-}
-
-pub(super) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<QuarantinedEvent>, AdminError> {
-    if let Some(row) = repair::find(db, event_id).await? {
-        return Ok(Some(quarantined_event(row)));
-    }
-    Ok(repair::find_corrupt(db, event_id).await?.map(quarantined_event))
+/// Returns the type of a held event, or `None` if it is missing from the log.
+async fn held_type(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<String>, AdminError> {
+    let selection = Selection { event_id: Some(event_id), ..Selection::default() };
+    let row = quarantine::list(db, &selection, 1).await?.pop();
+    Ok(row.ok_or(AdminError::NotHeld(event_id))?.event_type)
 }
 
 pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, change: &Change) -> Result<(), AdminError> {
-    let not_held = || AdminError::NotHeld(event_id);
     match change {
-        Change::Retry => repair::find(db, event_id).await?.map(drop).ok_or_else(not_held),
-        Change::Skip => find(db, event_id).await?.map(drop).ok_or_else(not_held),
+        Change::Retry => held_type(db, event_id).await.map(drop),
+        Change::Skip => super::find(db, Target::Outbox, event_id).await?.map(drop).ok_or(AdminError::NotHeld(event_id)),
         Change::Replace(replacement) => {
-            let row = repair::find(db, event_id).await?.ok_or_else(not_held)?;
-            let (stored, ..) = row.event.ok_or(AdminError::NotInLog(event_id))?;
+            let stored = held_type(db, event_id).await?.ok_or(AdminError::NotInLog(event_id))?;
             replacement.check_type(event_id, &stored)
         }
         Change::AcceptGap => Err(AdminError::NoGap(event_id)),
@@ -88,26 +79,6 @@ async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), Admi
     Ok(())
 }
 
-/// Returns the name under which the filter's aggregate type is held.
-pub(super) async fn sequence_name(
-    db: &DatabaseConnection,
-    filter: &RepairFilter<'_>,
-) -> Result<Option<String>, AdminError> {
-    let Some(name) = filter.aggregate_type else { return Ok(None) };
-    Ok(Some(names::resolve(db, name, None).await?))
-}
-
-pub(super) async fn retry_all(
-    db: &DatabaseConnection,
-    filter: &RepairFilter<'_>,
-    audit: Audit<'_>,
-) -> Result<u64, AdminError> {
-    let name = sequence_name(db, filter).await?;
-    let count = repair::retry_all(db, name.as_deref(), filter.event_type, [audit.actor, audit.reason]).await?;
-    signal::repaired();
-    Ok(count)
-}
-
 async fn replace(db: &DatabaseConnection, request: Request<'_>, replacement: &Replacement) -> Result<(), AdminError> {
     let Request { event_id, audit: Audit { actor, reason }, .. } = request;
     let tx = begin(db, request).await?;
@@ -136,9 +107,9 @@ async fn skip(db: &DatabaseConnection, request: Request<'_>) -> Result<(), Admin
             tx.commit(&Repair { event_id, kind, payload, schema_version, actor, reason }).await?;
         }
         Err(AdminError::NotHeld(_)) => {
-            let row = repair::find_corrupt(db, event_id).await?.ok_or(AdminError::NotHeld(event_id))?;
+            let (row, version) = repair::find_corrupt(db, event_id).await?.ok_or(AdminError::NotHeld(event_id))?;
             request.check_revision(row.revision)?;
-            let (event_type, version, _) = row.event.unwrap_or_default();
+            let event_type = row.event_type.unwrap_or_default();
             let payload = &marker((event_type.as_str(), version));
             repair::repair_corrupt(db, &Repair { event_id, kind, payload, schema_version, actor, reason }).await?;
         }
@@ -164,28 +135,4 @@ async fn lock(db: &DatabaseConnection, request: Request<'_>) -> Result<RepairTra
         return Err(error);
     }
     Ok(tx)
-}
-
-fn quarantined_event(row: QuarantinedRow) -> QuarantinedEvent {
-    let (event_type, version, payload) = row.event.unwrap_or_default();
-    QuarantinedEvent {
-        event_id: row.event_id,
-        aggregate_type: row
-            .aggregate_type
-            .filter(|_| is_shared_sequence(&row.sequence_name))
-            .unwrap_or_else(|| row.sequence_name.clone()),
-        sequence_name: Some(row.sequence_name),
-        aggregate_id: row.aggregate_id,
-        aggregate_sequence: row.aggregate_sequence,
-        event_type,
-        schema_version: u16::try_from(version).unwrap_or(0),
-        payload,
-        headers: None,
-        reason: if row.is_replaced { Reason::ReplacementRejected } else { Reason::Rejected },
-        attempts: row.attempts,
-        error: row.error,
-        since: row.since,
-        last_applied_sequence: None,
-        revision: row.revision,
-    }
 }

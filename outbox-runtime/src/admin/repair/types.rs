@@ -9,8 +9,8 @@ use uuid::Uuid;
 use crate::{
     admin::error::AdminError,
     event::{
-        DecodeError, DomainEvent, Envelope, EventDescriptor, Headers, check_decodable, find_redaction_placeholder,
-        redacted, to_payload, to_validated_json,
+        DecodeError, DomainEvent, Envelope, EventDescriptor, check_decodable, find_redaction_placeholder, to_payload,
+        to_validated_json,
     },
 };
 
@@ -174,38 +174,82 @@ impl Replacement {
     }
 }
 
-/// Selects quarantined events for [`retry_all`](super::retry_all). The default matches all of them.
+/// Selects quarantined events. The default matches all of them.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct RepairFilter<'a> {
-    /// Matches [`QuarantinedEvent::aggregate_type`].
+    /// Matches [`QuarantinedEvent::aggregate_type`]. In the outbox, this selects a whole shared sequence.
     pub aggregate_type: Option<&'a str>,
-    /// Matches [`QuarantinedEvent::event_type`]. Only supported for [`Target::Outbox`].
+    /// Matches [`QuarantinedEvent::event_type`].
     pub event_type: Option<&'a str>,
+    /// Matches [`QuarantinedEvent::reason`].
+    pub reason: Option<&'a Reason>,
+    /// Matches events whose error contains this text, including its case.
+    pub error: Option<&'a str>,
+    /// Matches [`Group::error_group`].
+    pub error_group: Option<&'a str>,
 }
 
-impl RepairFilter<'_> {
-    pub(super) fn validate(&self, target: Target<'_>) -> Result<(), AdminError> {
-        // `consumer_parked` has no event type column.
-        if target != Target::Outbox && self.event_type.is_some() {
-            return Err(AdminError::UnsupportedFilter);
-        }
-        Ok(())
-    }
+/// A number of events, which limits [`skip_all`](super::skip_all) to those events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Count {
+    /// The number of events.
+    pub events: u64,
+    /// When the last of them failed or was repaired, by the database clock.
+    pub as_of: DateTime<Utc>,
+}
 
-    pub(super) fn matches(&self, event: &QuarantinedEvent) -> bool {
-        matches!(event.reason, Reason::Rejected | Reason::ReplacementRejected | Reason::Quarantined)
-            && self
-                .aggregate_type
-                .is_none_or(|name| name == event.sequence_name.as_ref().unwrap_or(&event.aggregate_type))
-            && self.event_type.is_none_or(|name| name == event.event_type)
+/// Events with the same reason and type, whose errors differ only in IDs.
+///
+/// A word counts as an ID if it contains a digit or `@`, unless it is a short number after a word such as `HTTP`,
+/// `status` or `code`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Group {
+    /// Why the events are quarantined.
+    pub reason: Reason,
+    /// See [`QuarantinedEvent::event_type`].
+    pub event_type: String,
+    /// Identifies the kind of error. `none` for events without an error.
+    pub error_group: String,
+    /// The first 2,000 characters of one of the errors.
+    pub error: Option<String>,
+    /// When the oldest event was held or parked, by the database clock.
+    pub since: DateTime<Utc>,
+    /// The number of events.
+    pub count: Count,
+}
+
+impl Group {
+    /// Narrows the filter with which this group was found to the group's events.
+    pub fn narrow<'a>(&'a self, filter: &RepairFilter<'a>) -> RepairFilter<'a> {
+        RepairFilter {
+            event_type: Some(&self.event_type),
+            reason: Some(&self.reason),
+            error_group: Some(&self.error_group),
+            ..*filter
+        }
     }
+}
+
+/// The result of [`skip_all`](super::skip_all).
+#[derive(Debug)]
+#[non_exhaustive]
+#[must_use = "some events may not have been skipped"]
+pub struct SkipReport {
+    /// The number of skipped events.
+    pub skipped: u64,
+    /// The number of counted events that were not skipped, because they had changed or because of an error.
+    pub not_skipped: u64,
+    /// The first 100 errors, and any error that ended the operation.
+    pub errors: Vec<(Uuid, AdminError)>,
 }
 
 /// An event that a relay could not publish or a consumer could not apply.
 ///
-/// This includes parked events that may still be applied without a repair. See [`Reason`].
-#[derive(Clone, derive_more::Debug, PartialEq)]
+/// This includes parked events that may still be applied without a repair. See [`Reason`]. For the payload, call
+/// [`envelope`](super::envelope).
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(alias("dead letter", "DLQ"))]
 pub struct QuarantinedEvent {
@@ -217,21 +261,13 @@ pub struct QuarantinedEvent {
     pub aggregate_id: String,
     /// Sequence number within the aggregate.
     pub aggregate_sequence: i64,
-    /// Wire name of the event. Empty if the event is missing from the log or its parked envelope is corrupt.
+    /// Wire name of the event. Empty if the event is missing from the log or its name is invalid.
     pub event_type: String,
-    /// Schema version of `payload`.
-    pub schema_version: u16,
-    /// The payload, with any earlier repair applied.
-    #[debug("{}", redacted(event_type, *schema_version, payload))]
-    pub payload: Value,
-    /// The headers of a parked event, unless its envelope is corrupt. Always `None` for the outbox.
-    #[debug(skip)]
-    pub headers: Option<Headers>,
     /// Why the event is quarantined.
     pub reason: Reason,
     /// The number of attempts since the last repair.
     pub attempts: u32,
-    /// The last error from publishing, decoding or handling the event.
+    /// The first 2,000 characters of the last error from publishing, decoding or handling the event.
     pub error: Option<String>,
     /// When the event was held or parked, by the database clock.
     pub since: DateTime<Utc>,
@@ -240,14 +276,12 @@ pub struct QuarantinedEvent {
     /// The number of earlier repairs of this event, excluding [`retry_all`](super::retry_all). See
     /// [`apply`](super::apply).
     pub revision: i64,
-    /// The name that a [`RepairFilter`] selects in the outbox. `None` for a consumer.
-    pub(super) sequence_name: Option<String>,
 }
 
 impl QuarantinedEvent {
     /// Returns the number of events that [`Change::AcceptGap`] would give up. Always 0 for the outbox.
     pub fn missing_events(&self) -> u64 {
-        if self.sequence_name.is_some() {
+        if matches!(self.reason, Reason::Rejected | Reason::ReplacementRejected) {
             return 0;
         }
         let distance = self.aggregate_sequence.saturating_sub(self.last_applied_sequence.unwrap_or(0));
@@ -280,32 +314,42 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Parses a value of `consumer_parked.reason`.
-    pub(crate) fn from_stored(stored: &str) -> Self {
-        match stored {
-            "newer_version" => Self::NewerVersion,
-            "gap" => Self::Gap,
-            "failing" => Self::Failing,
-            "unavailable" => Self::Unavailable,
-            "quarantined" => Self::Quarantined,
-            "sequence_conflict" => Self::SequenceConflict,
-            _ => Self::Other(stored.to_owned()),
+    /// Every reason except [`Other`](Self::Other).
+    pub const ALL: &'static [Self] = &[
+        Self::Rejected,
+        Self::ReplacementRejected,
+        Self::NewerVersion,
+        Self::Gap,
+        Self::Failing,
+        Self::Unavailable,
+        Self::Quarantined,
+        Self::SequenceConflict,
+    ];
+
+    /// Returns the name that is stored in the database, such as `newer_version`.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Rejected => "rejected",
+            Self::ReplacementRejected => "replacement_rejected",
+            Self::NewerVersion => "newer_version",
+            Self::Gap => "gap",
+            Self::Failing => "failing",
+            Self::Unavailable => "unavailable",
+            Self::Quarantined => "quarantined",
+            Self::SequenceConflict => "sequence_conflict",
+            Self::Other(reason) => reason,
         }
+    }
+
+    /// Parses the result of [`as_str`](Self::as_str).
+    pub fn from_stored(stored: &str) -> Self {
+        let known = Self::ALL.iter().find(|reason| reason.as_str() == stored);
+        known.cloned().unwrap_or_else(|| Self::Other(stored.to_owned()))
     }
 }
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Rejected => "rejected",
-            Self::ReplacementRejected => "replacement rejected",
-            Self::NewerVersion => "newer version",
-            Self::Gap => "gap",
-            Self::Failing => "failing",
-            Self::Unavailable => "unavailable",
-            Self::Quarantined => "quarantined",
-            Self::SequenceConflict => "sequence conflict",
-            Self::Other(reason) => reason,
-        })
+        f.write_str(&self.as_str().replace('_', " "))
     }
 }

@@ -12,6 +12,7 @@ use crate::{
         dialect::mysql,
     },
     event::redacted,
+    store::preview,
 };
 
 /// A published event with its publication time and repair, as passed to an
@@ -75,10 +76,12 @@ pub struct ArchivedRepair {
 
 /// Loads the events in `ids`, oldest first.
 ///
-/// Omits events that cannot be decoded. The second value describes the last such failure.
+/// Omits events that cannot be decoded. The second value describes the last such failure. With `is_preview`, the
+/// payloads are only [previews](preview).
 pub(crate) async fn load(
     db: &DatabaseConnection,
     ids: &[Uuid],
+    is_preview: bool,
 ) -> Result<(Vec<ArchivedEvent>, Option<String>), StoreError> {
     let dialect = Dialect::of(db)?;
     let (source, filter) = if dialect == Dialect::MySql {
@@ -88,11 +91,14 @@ pub(crate) async fn load(
         ("outbox_events e".to_owned(), format!("WHERE {}", dialect.in_list("e.event_id", "$1")))
     };
     let tiebreaker = if dialect == Dialect::Sqlite { "e.rowid" } else { "e.event_id" };
+    let [payload, repair_payload] = ["e.payload", "r.payload"]
+        .map(|column| if is_preview { preview::as_text(dialect, column) } else { column.into() });
     let sql = format!(
         "SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
-           e.producer_id, e.sequence_name, e.sequence_id, e.payload, e.headers, e.occurred_at, e.recorded_at,
+           e.producer_id, e.sequence_name, e.sequence_id, {payload} AS payload, e.headers, e.occurred_at, e.recorded_at,
            u.published_at, u.event_id IS NOT NULL AS has_publication,
-           r.kind, r.payload AS repair_payload, r.schema_version AS repair_version, r.actor, r.reason, r.repaired_at
+           r.kind, {repair_payload} AS repair_payload, r.schema_version AS repair_version, r.actor, r.reason,
+           r.repaired_at
          FROM {source}
          LEFT JOIN outbox_published u ON u.event_id = e.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
@@ -103,7 +109,7 @@ pub(crate) async fn load(
     let mut events = Vec::with_capacity(rows.len());
     let mut failure = None;
     for row in &rows {
-        match decode(dialect, row) {
+        match decode(dialect, row, is_preview) {
             Ok(event) => events.push(event),
             Err(error) => {
                 let id = dialect.get_uuid(row, "event_id").map_or_else(|_| "?".to_owned(), |id| id.to_string());
@@ -114,11 +120,18 @@ pub(crate) async fn load(
     Ok((events, failure))
 }
 
-fn decode(dialect: Dialect, row: &QueryResult) -> Result<ArchivedEvent, DbErr> {
+fn decode(dialect: Dialect, row: &QueryResult, is_preview: bool) -> Result<ArchivedEvent, DbErr> {
+    let payload = |column: &str| -> Result<Option<serde_json::Value>, DbErr> {
+        if !is_preview {
+            return row.try_get("", column);
+        }
+        let text: Option<String> = row.try_get("", column)?;
+        text.as_deref().map(preview::parse).transpose().map_err(|error| DbErr::Json(error.to_string()))
+    };
     let repair = match row.try_get::<Option<String>>("", "kind")? {
         Some(kind) => Some(ArchivedRepair {
             kind,
-            payload: row.try_get("", "repair_payload")?,
+            payload: payload("repair_payload")?,
             schema_version: row.try_get("", "repair_version")?,
             actor: row.try_get("", "actor")?,
             reason: row.try_get("", "reason")?,
@@ -137,7 +150,7 @@ fn decode(dialect: Dialect, row: &QueryResult) -> Result<ArchivedEvent, DbErr> {
         aggregate_sequence: row.try_get("", "aggregate_sequence")?,
         event_type: row.try_get("", "event_type")?,
         schema_version: row.try_get("", "schema_version")?,
-        payload: row.try_get("", "payload")?,
+        payload: payload("payload")?.unwrap_or_default(),
         headers: row.try_get("", "headers")?,
         occurred_at: dialect.get_timestamp(row, "occurred_at")?,
         recorded_at: dialect.get_timestamp(row, "recorded_at")?,

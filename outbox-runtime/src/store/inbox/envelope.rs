@@ -1,7 +1,9 @@
 //! The storage format of envelopes in `consumer_parked` and `consumer_repairs`.
 
+use std::collections::BTreeMap;
+
 use sea_orm::{DbErr, QueryResult};
-use serde_json::Value;
+use serde_json::{Map, Value, value::RawValue};
 
 use crate::event::Envelope;
 
@@ -31,4 +33,21 @@ pub(super) fn decode(json: Value) -> Result<Envelope, String> {
 /// Decodes the `envelope` column.
 pub(super) fn from_row(row: &QueryResult) -> Result<Envelope, String> {
     decode(row.try_get("", "envelope").map_err(|error| error.to_string())?)
+}
+
+/// Decodes the text of either form written by [`encode`], and passes the payload's JSON text to `parse_payload`.
+pub(super) fn decode_with(
+    text: &str,
+    parse_payload: fn(&str) -> serde_json::Result<Value>,
+) -> Result<Envelope, String> {
+    let inner = text.starts_with('"').then(|| serde_json::from_str::<String>(text).ok()).flatten();
+    // Serde's error would quote the value and leak the payload.
+    let fields: BTreeMap<String, &RawValue> =
+        serde_json::from_str(inner.as_deref().unwrap_or(text)).map_err(|_| "expected a JSON object".to_owned())?;
+    let mut json = Map::new();
+    for (name, raw) in fields {
+        let value = if name == "payload" { parse_payload(raw.get()) } else { serde_json::from_str(raw.get()) };
+        json.insert(name, value.map_err(|error| error.to_string())?);
+    }
+    decode(Value::Object(json))
 }

@@ -16,6 +16,7 @@ use crate::{
         read_committed,
     },
     event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, reply_to},
+    store::quarantine::error_group,
 };
 
 /// Returns the names of consumers that are not paused and have no scheduled retry. On MySQL, omits those with any
@@ -96,6 +97,10 @@ impl ParkState {
         let attempts = i32::try_from(self.attempts).unwrap_or(i32::MAX);
         [self.reason.as_str().into(), attempts.into(), self.retry_after.map(millis).into(), self.error.clone().into()]
     }
+
+    fn error_group(&self) -> Value {
+        self.error.as_deref().map(error_group).into()
+    }
 }
 
 /// A parked event, with the columns needed to retry it.
@@ -158,7 +163,7 @@ impl ParkedEvents {
     ) -> Result<bool, DbErr> {
         let dialect = self.scope.dialect();
         let row = format!(
-            "$1, $2, $3, $4, $5, $6, $7, $8, {} + {}, $10, $11, $12, $13",
+            "$1, $2, $3, $4, $5, $6, $7, $8, {} + {}, $10, $11, $12, $13, $14",
             dialect.now(),
             dialect.interval("$9")
         );
@@ -171,7 +176,8 @@ impl ParkedEvents {
         };
         let sql = format!(
             "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence,
-               envelope, reason, attempt_count, retry_at, last_error, ordering_key, event_type, reply_to) {source}"
+               envelope, reason, attempt_count, retry_at, last_error, ordering_key, event_type, reply_to,
+               error_group) {source}"
         );
         let context = &event.context;
         let mut values: Vec<Value> = vec![
@@ -186,6 +192,7 @@ impl ParkedEvents {
         let is_storable = event.event_type.len() <= MAX_EVENT_TYPE && !event.event_type.contains('\0');
         values.push(is_storable.then(|| event.event_type.clone()).into());
         values.push(reply_to(&context.headers).map(|id| id.to_string()).into());
+        values.push(state.error_group());
         Ok(tx.execute_raw(self.scope.event_statement(sql, context.event_id, values)).await?.rows_affected() == 1)
     }
 
@@ -199,10 +206,12 @@ impl ParkedEvents {
         let dialect = self.scope.dialect();
         let (now, delay) = (dialect.now(), dialect.interval("$5"));
         let sql = format!(
-            "UPDATE consumer_parked SET reason = $3, attempt_count = $4, retry_at = {now} + {delay}, last_error = $6
+            "UPDATE consumer_parked SET reason = $3, attempt_count = $4, retry_at = {now} + {delay}, last_error = $6,
+               error_group = $7, changed_at = {now}
              WHERE consumer_name = $1 AND event_id = $2"
         );
-        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, state.values())).await?.rows_affected() == 1)
+        let values = state.values().into_iter().chain([state.error_group()]);
+        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, values)).await?.rows_affected() == 1)
     }
 
     /// Replaces the envelope of a parked event and keeps its retry state.
@@ -272,10 +281,25 @@ impl ParkedEvents {
         self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
     }
 
+    /// Like [`head`](Self::head), but does not read the envelope.
+    pub(super) async fn head_without_envelope(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+    ) -> Result<Option<ParkedEntry>, StoreError> {
+        let parked = parked_for(self.scope.dialect(), "$2");
+        let sql = self.select("NULL AS envelope", &format!("{parked} ORDER BY aggregate_sequence, event_id LIMIT 1"));
+        self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
+    }
+
     fn select_entry(&self, filter: &str) -> String {
+        self.select("envelope", filter)
+    }
+
+    fn select(&self, envelope: &str, filter: &str) -> String {
         let (now, since) = (self.scope.dialect().now(), self.scope.dialect().millis_until("since"));
         format!(
-            "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason, attempt_count,
+            "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {envelope}, reason, attempt_count,
                COALESCE(retry_at <= {now}, 1 = 0) AS is_due, {since} AS since_ms
              FROM consumer_parked q WHERE {filter}"
         )
@@ -310,7 +334,7 @@ impl ParkedEvents {
         key: &str,
         position: i64,
     ) -> Result<bool, StoreError> {
-        let Some(head) = self.head(tx, key).await? else { return Ok(false) };
+        let Some(head) = self.head_without_envelope(tx, key).await? else { return Ok(false) };
         let reason = match head.reason {
             // There may be a gap before this event, which the retry will detect.
             Some(reason @ ParkReason::BehindParked) => reason,
@@ -378,54 +402,43 @@ impl ParkedEvents {
     /// enforce order.
     pub(crate) async fn reschedule_on_startup(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         if self.order == RetryOrder::DueTime {
-            self.make_due(db, "reason IN ('gap', 'behind_parked', 'sequence_conflict')").await?;
+            self.make_due(db, "reason IN ('gap', 'behind_parked', 'sequence_conflict')", Vec::new()).await?;
         }
-        self.make_due(db, "reason = 'newer_version'").await.map(drop)
+        self.make_due(db, "reason = 'newer_version'", Vec::new()).await.map(drop)
     }
 
     /// Makes events due that wait for the start of their sequence.
     pub(crate) async fn reschedule_initial_gaps(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let filter = "reason = 'gap' AND COALESCE((SELECT s.last_sequence FROM consumer_positions s
                         WHERE s.consumer_name = $1 AND s.ordering_key = consumer_parked.ordering_key), 0) = 0";
-        self.make_due(db, filter).await.map(drop)
+        self.make_due(db, filter, Vec::new()).await.map(drop)
     }
 
-    /// Resets the attempts of quarantined events and makes them due. Returns the number of events.
-    pub(super) async fn retry_quarantined(
+    /// Makes the events matching `filter` due and takes them out of quarantine. Binds `values` from `$2` onwards.
+    ///
+    /// Skips locked rows, because a retry locks its row until the handler ends.
+    pub(super) async fn make_due(
         &self,
         db: &DatabaseConnection,
-        aggregate_type: Option<&str>,
+        filter: &str,
+        values: Vec<Value>,
     ) -> Result<u64, StoreError> {
-        let dialect = self.scope.dialect();
-        let values = vec![Value::from(aggregate_type.map(str::to_owned))];
-        if dialect == Dialect::MySql {
-            let filter = "reason = 'quarantined' AND (CAST($2 AS char) IS NULL OR aggregate_type = $2)";
-            return self.make_due_mysql(db, filter, values).await;
-        }
-        let now = dialect.now();
-        let sql = format!(
-            "UPDATE consumer_parked SET attempt_count = 0, retry_at = {now}, reason = 'failing'
-             WHERE consumer_name = $1 AND reason = 'quarantined' AND (CAST($2 AS text) IS NULL OR aggregate_type = $2)"
-        );
-        autocommit::execute(db, &self.scope.statement(sql, values)).await
-    }
-
-    /// Makes the events matching `filter` due. Skips locked rows, because a retry locks its row until the handler ends.
-    async fn make_due(&self, db: &DatabaseConnection, filter: &str) -> Result<u64, StoreError> {
         let now = self.scope.dialect().now();
+        let update = format!(
+            "UPDATE consumer_parked SET retry_at = {now}, changed_at = {now},
+               attempt_count = CASE reason WHEN 'quarantined' THEN 0 ELSE attempt_count END,
+               reason = CASE reason WHEN 'quarantined' THEN 'failing' ELSE reason END"
+        );
         let sql = match self.scope.dialect() {
             Dialect::Postgres => format!(
                 "WITH unlocked AS MATERIALIZED (
                    SELECT event_id FROM consumer_parked WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED)
-                 UPDATE consumer_parked SET retry_at = {now}
-                 WHERE consumer_name = $1 AND event_id IN (SELECT event_id FROM unlocked)"
+                 {update} WHERE consumer_name = $1 AND event_id IN (SELECT event_id FROM unlocked)"
             ),
-            Dialect::MySql => return self.make_due_mysql(db, filter, Vec::new()).await,
-            Dialect::Sqlite => {
-                format!("UPDATE consumer_parked SET retry_at = {now} WHERE consumer_name = $1 AND {filter}")
-            }
+            Dialect::MySql => return self.make_due_mysql(db, filter, values).await,
+            Dialect::Sqlite => format!("{update} WHERE consumer_name = $1 AND {filter}"),
         };
-        autocommit::execute(db, &self.scope.statement(sql, [])).await
+        autocommit::execute(db, &self.scope.statement(sql, values)).await
     }
 
     /// Makes the unlocked events matching `filter` due and takes them out of quarantine.
@@ -448,7 +461,7 @@ impl ParkedEvents {
         let update = format!(
             "UPDATE {id_table} j
              STRAIGHT_JOIN consumer_parked p FORCE INDEX (PRIMARY) ON p.consumer_name = $1 AND p.event_id = j.event_id
-             SET p.retry_at = {now},
+             SET p.retry_at = {now}, p.changed_at = {now},
                p.attempt_count = CASE p.reason WHEN 'quarantined' THEN 0 ELSE p.attempt_count END,
                p.reason = CASE p.reason WHEN 'quarantined' THEN 'failing' ELSE p.reason END"
         );

@@ -19,18 +19,21 @@ use super::{
 use crate::{
     db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
     event::Envelope,
+    store::{preview, quarantine::Selection},
 };
 
-const SELECT_REPAIRABLE: &str = "\
-    SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason, attempt_count, last_error,
-      since, ordering_key, (SELECT p.last_sequence FROM consumer_positions p
-        WHERE p.consumer_name = consumer_parked.consumer_name
-          AND p.ordering_key = consumer_parked.ordering_key) AS last_sequence,
-      (SELECT count(*) FROM consumer_repairs r
-        WHERE r.consumer_name = consumer_parked.consumer_name AND r.event_id = consumer_parked.event_id) AS revision
-    FROM consumer_parked WHERE consumer_name = $1 AND reason <> 'behind_parked'";
+/// Returns the query for the event `$2`, unless it is only blocked by an earlier one.
+fn select_repairable(dialect: Dialect) -> String {
+    format!(
+        "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {} AS envelope, reason, attempt_count,
+           since, ordering_key, (SELECT count(*) FROM consumer_repairs r
+             WHERE r.consumer_name = consumer_parked.consumer_name AND r.event_id = consumer_parked.event_id) AS revision
+         FROM consumer_parked WHERE consumer_name = $1 AND reason <> 'behind_parked' AND event_id = $2",
+        preview::as_text(dialect, "envelope")
+    )
+}
 
-/// A parked event, with the columns shown to an operator.
+/// A parked event, with the columns needed to repair it.
 #[derive(Clone, Debug)]
 pub(crate) struct ParkedRow {
     pub(crate) event_id: Uuid,
@@ -38,49 +41,31 @@ pub(crate) struct ParkedRow {
     pub(crate) aggregate_type: String,
     pub(crate) aggregate_id: String,
     pub(crate) aggregate_sequence: i64,
-    /// The envelope, or the error from decoding it.
+    /// The envelope with a [preview] of its payload, or the error from decoding it.
     pub(crate) envelope: Result<Envelope, String>,
     pub(crate) reason: String,
     pub(crate) attempts: u32,
-    pub(crate) error: Option<String>,
     pub(crate) since: DateTime<Utc>,
-    /// The aggregate's last applied sequence.
-    pub(crate) position: Option<i64>,
     /// The number of earlier repairs.
     pub(crate) revision: i64,
 }
 
 impl ParkedRow {
     fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
+        let text = row.try_get::<String>("", "envelope").map_err(|error| error.to_string());
         Ok(Self {
             event_id: dialect.get_uuid(row, "event_id")?,
             ordering_key: row.try_get("", "ordering_key")?,
             aggregate_type: row.try_get("", "aggregate_type")?,
             aggregate_id: row.try_get("", "aggregate_id")?,
             aggregate_sequence: row.try_get("", "aggregate_sequence")?,
-            envelope: envelope::from_row(row),
+            envelope: text.and_then(|text| envelope::decode_with(&text, preview::parse)),
             reason: row.try_get("", "reason")?,
             attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
-            error: row.try_get("", "last_error")?,
             since: dialect.get_timestamp(row, "since")?,
-            position: row.try_get("", "last_sequence")?,
             revision: row.try_get("", "revision")?,
         })
     }
-}
-
-/// Returns up to `limit` parked events with an ID greater than `after`, ordered by ID.
-pub(crate) async fn list(
-    db: &DatabaseConnection,
-    consumer: &str,
-    after: Option<Uuid>,
-    limit: u32,
-) -> Result<Vec<ParkedRow>, StoreError> {
-    let scope = ConsumerScope::new(db, consumer)?;
-    let sql = format!("{SELECT_REPAIRABLE} AND event_id > $2 ORDER BY event_id LIMIT $3");
-    let statement = scope.event_statement(sql, after.unwrap_or_default(), [i64::from(limit).into()]);
-    let rows = autocommit::query_all(db, || statement.clone()).await?;
-    rows.iter().map(|row| ParkedRow::decode(scope.dialect(), row)).collect()
 }
 
 /// Returns the event if it is parked and not merely blocked by an earlier one.
@@ -90,23 +75,34 @@ pub(crate) async fn find(
     event_id: Uuid,
 ) -> Result<Option<ParkedRow>, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
-    let statement = scope.event_statement(format!("{SELECT_REPAIRABLE} AND event_id = $2"), event_id, []);
+    let statement = scope.event_statement(select_repairable(scope.dialect()), event_id, []);
     let row = autocommit::query_one(db, &statement).await?;
     row.map(|row| ParkedRow::decode(scope.dialect(), &row)).transpose()
 }
 
-/// Makes all quarantined events due, or only those of `aggregate_type`. Returns the number of events.
+/// Makes the selected events of `consumer` due. Returns their number.
 pub(crate) async fn retry_all(
     db: &DatabaseConnection,
     consumer: &str,
-    aggregate_type: Option<&str>,
+    selection: &Selection,
     [actor, reason]: [&str; 2],
 ) -> Result<u64, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
+    let filter = json!({
+        "aggregate_type": selection.aggregate_type,
+        "event_type": selection.event_type,
+        "reason": selection.reason,
+        "error": selection.error,
+        "error_group": selection.error_group,
+    })
+    .to_string();
     // The entry comes first, so that a crash cannot leave a retry unrecorded.
-    let entry = audit_statement(scope.dialect(), consumer, Uuid::nil(), aggregate_type, ["retry_all", actor, reason]);
+    let entry = audit_statement(scope.dialect(), consumer, Uuid::nil(), Some(&filter), ["retry_all", actor, reason]);
     autocommit::execute(db, &entry).await?;
-    ParkedEvents::new(scope, RetryOrder::Sequence).retry_quarantined(db, aggregate_type).await
+    let (condition, values) = selection.condition(scope.dialect());
+    // The scope binds the consumer's name.
+    let values = values.into_iter().skip(1).collect();
+    ParkedEvents::new(scope, RetryOrder::Sequence).make_due(db, &condition, values).await
 }
 
 /// Returns the statement that records a repair that changes no envelope. `owner` is a consumer or a saga.
@@ -176,10 +172,10 @@ impl ParkedRepair {
             tx.rollback().await?;
             return Ok(Err(NotRepairable::BeingRebuilt));
         }
-        let select = scope.event_statement(format!("{SELECT_REPAIRABLE} AND event_id = $2"), event_id, []);
+        let select = scope.event_statement(select_repairable(scope.dialect()), event_id, []);
         if let Some(row) = tx.query_one_raw(select.clone()).await? {
-            let row = ParkedRow::decode(scope.dialect(), &row)?;
-            let position = Positions::new(scope.clone()).lock(&tx, &row.ordering_key).await?;
+            let key: String = row.try_get("", "ordering_key")?;
+            let position = Positions::new(scope.clone()).lock(&tx, &key).await?;
             // The event may have changed or been applied during the lock wait.
             if let Some(row) = tx.query_one_raw(select).await? {
                 let row = ParkedRow::decode(scope.dialect(), &row)?;
@@ -211,7 +207,7 @@ impl ParkedRepair {
 
     /// Returns whether this is the first parked event of its aggregate.
     pub(crate) async fn is_head(&self) -> Result<bool, StoreError> {
-        let head = self.parked().head(&self.tx, &self.row.ordering_key).await?;
+        let head = self.parked().head_without_envelope(&self.tx, &self.row.ordering_key).await?;
         Ok(head.is_some_and(|head| head.event_id == self.row.event_id))
     }
 
@@ -226,7 +222,7 @@ impl ParkedRepair {
     async fn make_due(self) -> Result<(), StoreError> {
         let now = self.scope.dialect().now();
         let sql = format!(
-            "UPDATE consumer_parked SET attempt_count = 0, retry_at = {now},
+            "UPDATE consumer_parked SET attempt_count = 0, retry_at = {now}, changed_at = {now},
                reason = CASE WHEN reason = 'quarantined' THEN 'failing' ELSE reason END
              WHERE consumer_name = $1 AND event_id = $2 AND reason <> 'behind_parked'"
         );
@@ -246,7 +242,8 @@ impl ParkedRepair {
         self.record(kind, Some(json.clone()), actor, reason).await?;
         let now = self.scope.dialect().now();
         let sql = format!(
-            "UPDATE consumer_parked SET envelope = $3, attempt_count = 0, retry_at = {now}, reason = 'failing'
+            "UPDATE consumer_parked SET envelope = $3, attempt_count = 0, retry_at = {now}, reason = 'failing',
+               changed_at = {now}
              WHERE consumer_name = $1 AND event_id = $2"
         );
         self.tx.execute_raw(self.scope.event_statement(sql, self.row.event_id, [json.into()])).await?;

@@ -50,6 +50,10 @@ CREATE TABLE consumer_parked (
     ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'behind_parked', 'sequence_conflict')),
   attempt_count integer NOT NULL DEFAULT 0,
   retry_at datetime(6),
+  -- The same for errors that differ only in IDs.
+  error_group varchar(16),
+  -- When the reason or error was last written. Keeps later failures out of a bulk skip.
+  changed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   last_error longtext,
   since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.

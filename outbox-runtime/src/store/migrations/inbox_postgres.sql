@@ -43,6 +43,10 @@ CREATE TABLE consumer_parked (
     ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'behind_parked', 'sequence_conflict')),
   attempt_count integer NOT NULL DEFAULT 0,
   retry_at timestamptz,
+  -- The same for errors that differ only in IDs.
+  error_group text,
+  -- When the reason or error was last written. Keeps later failures out of a bulk skip.
+  changed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   last_error text,
   since timestamptz NOT NULL DEFAULT clock_timestamp(),
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.

@@ -37,16 +37,21 @@ CREATE TABLE consumer_parked (
   aggregate_type TEXT NOT NULL,
   aggregate_id TEXT NOT NULL,
   aggregate_sequence INTEGER NOT NULL,
-  envelope TEXT NOT NULL,
   reason TEXT NOT NULL CHECK (reason IN
     ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'behind_parked', 'sequence_conflict')),
   attempt_count INTEGER NOT NULL DEFAULT 0,
   retry_at INTEGER,
+  -- The same for errors that differ only in IDs.
+  error_group TEXT,
+  -- When the reason or error was last written. Keeps later failures out of a bulk skip.
+  changed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   last_error TEXT,
   since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type TEXT,
   reply_to TEXT,
+  -- Comes last, because SQLite reads through a large value to reach the columns after it.
+  envelope TEXT NOT NULL,
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX consumer_parked_order

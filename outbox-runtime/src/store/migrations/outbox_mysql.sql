@@ -104,6 +104,10 @@ CREATE TABLE outbox_holds (
   released_through bigint,
   attempt_count integer NOT NULL DEFAULT 0,
   retry_at datetime(6),
+  -- The same for errors that differ only in IDs.
+  error_group varchar(16),
+  -- When the state or error was last written. Keeps later failures out of a bulk skip.
+  changed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   last_error longtext,
   since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   PRIMARY KEY (sequence_name, sequence_id),

@@ -95,6 +95,10 @@ CREATE TABLE outbox_holds (
   released_through bigint,
   attempt_count integer NOT NULL DEFAULT 0,
   retry_at timestamptz,
+  -- The same for errors that differ only in IDs.
+  error_group text,
+  -- When the state or error was last written. Keeps later failures out of a bulk skip.
+  changed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   last_error text,
   since timestamptz NOT NULL DEFAULT clock_timestamp(),
   PRIMARY KEY (sequence_name, sequence_id)

@@ -93,6 +93,10 @@ CREATE TABLE outbox_holds (
   released_through INTEGER,
   attempt_count INTEGER NOT NULL DEFAULT 0,
   retry_at INTEGER,
+  -- The same for errors that differ only in IDs.
+  error_group TEXT,
+  -- When the state or error was last written. Keeps later failures out of a bulk skip.
+  changed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   last_error TEXT,
   since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   PRIMARY KEY (sequence_name, sequence_id)

@@ -30,6 +30,7 @@ use crate::{
     },
     event::{Envelope, EventContext},
     fault::{FaultPoint, reach},
+    store::quarantine::error_group,
 };
 
 /// Identifies a sequence of events that must be published in order. Renaming an aggregate does not change its key.
@@ -247,7 +248,7 @@ async fn write_failure(tx: &TransactionGuard, dialect: Dialect, relay: &str, hol
     }
     let (now, delay) = (dialect.now(), dialect.interval("$8"));
     let select = format!(
-        "SELECT $1, $2, $3, p.event_id, $5, $6, $7, {now} + {delay}, $9
+        "SELECT $1, $2, $3, p.event_id, $5, $6, $7, {now} + {delay}, $9, $10
          FROM outbox_pending p WHERE p.event_id = $4 AND p.lane = $3"
     );
     let values = key.values().chain([
@@ -258,6 +259,7 @@ async fn write_failure(tx: &TransactionGuard, dialect: Dialect, relay: &str, hol
         i32::try_from(hold.attempts).unwrap_or(i32::MAX).into(),
         hold.retry_after.map(millis).into(),
         hold.error.clone().into(),
+        hold.error.as_deref().map(error_group).into(),
     ]);
     tx.execute_raw(dialect.statement(upsert(dialect, &select), values)).await.map(drop)
 }
@@ -270,7 +272,7 @@ fn schedule(dialect: Dialect, heads: &[Uuid], time: &str) -> Statement {
     let (input, join, now) = (dialect.uuid_table("$1"), dialect.ordered_join(), dialect.now());
     let select = format!(
         "SELECT e.sequence_name, e.sequence_id, p.lane, p.event_id, e.aggregate_sequence,
-                'scheduled', 0, COALESCE({time}, {now}), NULL
+                'scheduled', 0, COALESCE({time}, {now}), NULL, NULL
          FROM {input} j {join} outbox_pending p ON p.event_id = j.event_id
          {join} outbox_events e ON e.event_id = p.event_id WHERE true"
     );
@@ -279,8 +281,8 @@ fn schedule(dialect: Dialect, heads: &[Uuid], time: &str) -> Statement {
 
 /// Inserts or replaces the holds that `select` yields.
 fn upsert(dialect: Dialect, select: &str) -> String {
-    const COLUMNS: [&str; 7] =
-        ["lane", "event_id", "aggregate_sequence", "state", "attempt_count", "retry_at", "last_error"];
+    const COLUMNS: [&str; 8] =
+        ["lane", "event_id", "aggregate_sequence", "state", "attempt_count", "retry_at", "last_error", "error_group"];
     let columns = COLUMNS.join(", ");
     let assignments = COLUMNS.map(|column| format!("{column} = {}", dialect.excluded(column))).join(", ");
     let on_conflict = dialect.upsert("sequence_name, sequence_id", &[]);
@@ -292,7 +294,7 @@ fn upsert(dialect: Dialect, select: &str) -> String {
          since = CASE WHEN outbox_holds.event_id <> {new_head} THEN {now}
                       WHEN outbox_holds.state = 'scheduled' AND {new_state} <> 'scheduled' THEN outbox_holds.retry_at
                       ELSE outbox_holds.since END,
-         released_through = NULL, {assignments}"
+         released_through = NULL, changed_at = {now}, {assignments}"
     )
 }
 

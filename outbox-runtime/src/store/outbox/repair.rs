@@ -1,94 +1,48 @@
-//! Listing, retrying and repairing quarantined events.
+//! Retrying and repairing quarantined events.
 //!
 //! A repair never modifies the log. It adds a row to `outbox_repairs`, which readers overlay on the original event,
 //! and a permanent entry to `outbox_audit`.
 
-use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Statement, Value};
 use uuid::Uuid;
 
 use super::pending;
-use crate::db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed};
+use crate::{
+    db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
+    event::Envelope,
+    store::{
+        preview,
+        quarantine::{ListedRow, Selection},
+    },
+};
 
 /// The schema version of the marker that is published in place of a skipped event.
 pub(crate) const SKIP_MARKER_VERSION: u16 = 1;
 
-const SELECT_HELD: &str = "\
-    SELECT h.event_id, h.sequence_name, e.aggregate_type, COALESCE(e.aggregate_id, h.sequence_id) AS aggregate_id,
-      h.aggregate_sequence, e.event_type,
-      COALESCE(r.schema_version, e.schema_version) AS schema_version, COALESCE(r.payload, e.payload) AS payload,
-      h.attempt_count, h.last_error, h.since, r.event_id IS NOT NULL AS is_replaced,
-      (SELECT count(*) FROM outbox_audit a WHERE a.event_id = h.event_id) AS revision
-    FROM outbox_holds h
-    LEFT JOIN outbox_events e ON e.event_id = h.event_id
-    LEFT JOIN outbox_repairs r ON r.event_id = h.event_id";
-
-/// An event that caused a hold, with any repair applied.
-#[derive(Debug)]
-pub(crate) struct QuarantinedRow {
-    pub(crate) event_id: Uuid,
-    pub(crate) sequence_name: String,
-    /// `None` if the event is missing from the log.
-    pub(crate) aggregate_type: Option<String>,
-    pub(crate) aggregate_id: String,
-    pub(crate) aggregate_sequence: i64,
-    /// The event type, schema version and payload, or `None` if the event is missing from the log.
-    pub(crate) event: Option<(String, i32, serde_json::Value)>,
-    pub(crate) attempts: u32,
-    pub(crate) error: Option<String>,
-    pub(crate) since: DateTime<Utc>,
-    pub(crate) is_replaced: bool,
-    pub(crate) revision: i64,
-}
-
-impl QuarantinedRow {
-    fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
-        let event = match row.try_get::<Option<String>>("", "event_type")? {
-            Some(event_type) => Some((event_type, row.try_get("", "schema_version")?, row.try_get("", "payload")?)),
-            None => None,
-        };
-        Ok(Self {
-            event_id: dialect.get_uuid(row, "event_id")?,
-            sequence_name: row.try_get("", "sequence_name")?,
-            aggregate_type: row.try_get("", "aggregate_type")?,
-            aggregate_id: row.try_get("", "aggregate_id")?,
-            aggregate_sequence: row.try_get("", "aggregate_sequence")?,
-            event,
-            attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
-            error: row.try_get("", "last_error")?,
-            since: dialect.get_timestamp(row, "since")?,
-            is_replaced: row.try_get("", "is_replaced")?,
-            revision: row.try_get("", "revision")?,
-        })
-    }
-}
-
-/// Returns up to `limit` quarantined events with IDs greater than `after`, ordered by ID.
-pub(crate) async fn list(
-    db: &DatabaseConnection,
-    after: Option<Uuid>,
-    limit: u32,
-) -> Result<Vec<QuarantinedRow>, StoreError> {
+/// Returns the type, version and a [preview] of the payload of a logged event, with any repair applied.
+///
+/// Returns `None` if the event is missing from the log or its payload is not JSON.
+pub(crate) async fn content(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<Envelope>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = format!("{SELECT_HELD} WHERE h.state = 'quarantined' AND h.event_id > $1 ORDER BY h.event_id LIMIT $2");
-    let statement = dialect.statement(sql, [dialect.uuid(after.unwrap_or_default()), i64::from(limit).into()]);
-    let rows = autocommit::query_all(db, || statement.clone()).await?;
-    rows.iter().map(|row| QuarantinedRow::decode(dialect, row)).collect()
+    let sql = format!(
+        "SELECT e.event_type, COALESCE(r.schema_version, e.schema_version) AS schema_version, {} AS payload
+         FROM outbox_events e LEFT JOIN outbox_repairs r ON r.event_id = e.event_id WHERE e.event_id = $1",
+        preview::as_text(dialect, "COALESCE(r.payload, e.payload)")
+    );
+    let Some(row) = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await? else {
+        return Ok(None);
+    };
+    let event_type: String = row.try_get("", "event_type")?;
+    let version = u16::try_from(row.try_get::<i32>("", "schema_version")?).unwrap_or(0);
+    let payload = preview::parse(&row.try_get::<String>("", "payload")?);
+    Ok(payload.ok().map(|payload| Envelope::new(event_type, version, payload)))
 }
 
-/// Returns the event if it is quarantined or being retried.
-pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<QuarantinedRow>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let sql = format!("{SELECT_HELD} WHERE h.state IN ('quarantined', 'retrying') AND h.event_id = $1");
-    let row = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?;
-    row.map(|row| QuarantinedRow::decode(dialect, &row)).transpose()
-}
-
-/// Returns the event if it is pending and cannot be decoded. The relay never holds such an event.
+/// Returns the event and its schema version if it is pending and cannot be decoded. The relay never holds such an event.
 pub(crate) async fn find_corrupt(
     db: &DatabaseConnection,
     event_id: Uuid,
-) -> Result<Option<QuarantinedRow>, StoreError> {
+) -> Result<Option<(ListedRow, i32)>, StoreError> {
     let Some(problem) = Box::pin(pending::corruption(db, event_id)).await? else { return Ok(None) };
     let dialect = Dialect::of(db)?;
     let sql = "SELECT sequence_name, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
@@ -97,19 +51,21 @@ pub(crate) async fn find_corrupt(
     let Some(row) = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await? else {
         return Ok(None);
     };
-    Ok(Some(QuarantinedRow {
+    let event = ListedRow {
         event_id,
         sequence_name: row.try_get("", "sequence_name")?,
         aggregate_type: row.try_get("", "aggregate_type")?,
         aggregate_id: row.try_get("", "aggregate_id")?,
         aggregate_sequence: row.try_get("", "aggregate_sequence")?,
-        event: Some((row.try_get("", "event_type")?, row.try_get("", "schema_version")?, serde_json::Value::Null)),
+        event_type: row.try_get("", "event_type")?,
+        reason: "rejected".to_owned(),
         attempts: 0,
         error: Some(problem),
         since: dialect.get_timestamp(&row, "recorded_at")?,
-        is_replaced: false,
+        position: None,
         revision: row.try_get("", "revision")?,
-    }))
+    };
+    Ok(Some((event, row.try_get("", "schema_version")?)))
 }
 
 /// Stores the repair of an event that [`find_corrupt`] has returned. There is no hold to lock, and no publication to
@@ -139,37 +95,26 @@ fn retry_statement(dialect: Dialect, event_id: Uuid) -> Statement {
     dialect.statement(sql, [dialect.uuid(event_id)])
 }
 
-/// Retries every quarantined event that matches the given filters and returns the number of events.
+/// Retries the selected events and returns their number.
 pub(crate) async fn retry_all(
     db: &DatabaseConnection,
-    sequence_name: Option<&str>,
-    event_type: Option<&str>,
+    selection: &Selection,
     [actor, reason]: [&str; 2],
 ) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
-    let now = dialect.now();
-    let sql = match dialect {
-        Dialect::Postgres | Dialect::Sqlite => format!(
-            "UPDATE outbox_holds SET state = 'retrying', retry_at = {now}, attempt_count = 0
-             WHERE state = 'quarantined' AND (CAST($1 AS text) IS NULL OR sequence_name = $1)
-               AND (CAST($2 AS text) IS NULL OR event_id IN (
-                 SELECT e.event_id FROM outbox_holds h JOIN outbox_events e ON e.event_id = h.event_id
-                 WHERE e.event_type = $2))"
-        ),
-        // MySQL does not allow a subquery on the table being updated.
-        Dialect::MySql => format!(
-            "UPDATE outbox_holds h LEFT JOIN outbox_events e ON e.event_id = h.event_id
-             SET h.state = 'retrying', h.retry_at = {now}, h.attempt_count = 0
-             WHERE h.state = 'quarantined' AND ($1 IS NULL OR h.sequence_name = $1)
-               AND ($2 IS NULL OR e.event_type = $2)"
-        ),
-    };
-    let values: [Value; 2] = [sequence_name.map(str::to_owned).into(), event_type.map(str::to_owned).into()];
+    let (now, table, (condition, values)) = (dialect.now(), selection.table(), selection.condition(dialect));
+    // MySQL only allows a subquery on the table being updated if it is materialized, which `DISTINCT` ensures.
+    let sql = format!(
+        "UPDATE outbox_holds SET state = 'retrying', retry_at = {now}, attempt_count = 0
+         WHERE state = 'quarantined' AND event_id IN (
+           SELECT event_id FROM (SELECT DISTINCT event_id FROM {table} WHERE {condition}) selected)"
+    );
+    let types: [Value; 2] = [selection.aggregate_type.clone().into(), selection.event_type.clone().into()];
     // The entry comes first, so that a crash cannot leave a retry unrecorded.
     let audit = "INSERT INTO outbox_audit (aggregate_type, event_type, audit_id, event_id, kind, actor, reason)
                  VALUES ($1, $2, $3, $4, 'retry_all', $5, $6)";
     let entry = [dialect.uuid(Uuid::now_v7()), dialect.uuid(Uuid::nil()), actor.into(), reason.into()];
-    autocommit::execute(db, &dialect.statement(audit, values.iter().cloned().chain(entry))).await?;
+    autocommit::execute(db, &dialect.statement(audit, types.into_iter().chain(entry))).await?;
     autocommit::execute(db, &dialect.statement(sql, values)).await
 }
 

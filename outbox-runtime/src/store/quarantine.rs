@@ -1,0 +1,281 @@
+//! Lists and counts the outbox's quarantined events and a consumer's parked events.
+//!
+//! These queries never read a payload, and they truncate every text whose length a sender controls.
+
+use chrono::{DateTime, Utc};
+use sea_orm::{DatabaseConnection, QueryResult, Value};
+use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::db::{
+    Dialect, StoreError,
+    autocommit::{self, Plan},
+};
+
+/// A short number after one of these words is a status or error code, not an ID.
+const PRECEDE_A_CODE: [&str; 11] = [
+    "http",
+    "status",
+    "statuscode",
+    "code",
+    "errorcode",
+    "error",
+    "errno",
+    "returned",
+    "responded",
+    "response",
+    "with",
+];
+
+/// Returns the value of the `error_group` column, which is the same for errors that differ only in IDs.
+///
+/// An ID is any word with a digit or `@`, except a status or error code.
+pub(super) fn error_group(error: &str) -> String {
+    let words = error.split(|c: char| !c.is_alphanumeric() && !matches!(c, '-' | '_' | '@'));
+    let (mut pattern, mut expects_code) = (String::new(), false);
+    for word in words.filter(|word| !word.is_empty()) {
+        let is_code = expects_code && word.len() <= 5 && word.bytes().all(|byte| byte.is_ascii_digit());
+        let is_id = !is_code && word.contains(|c: char| c.is_ascii_digit() || c == '@');
+        // Adjacent IDs count as one, so that lists of different lengths match.
+        if !(is_id && pattern.ends_with("# ")) {
+            pattern.extend([if is_id { "#" } else { word }, " "]);
+        }
+        // Single digits may be the version in `HTTP/1.1 503`.
+        expects_code = (is_code && word.len() == 1) || PRECEDE_A_CODE.contains(&&*word.replace('_', "").to_lowercase());
+    }
+    format!("{:016x}", xxh3_64(pattern.as_bytes()))
+}
+
+/// A set of events.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Selection {
+    /// `None` for the outbox.
+    pub(crate) consumer: Option<String>,
+    /// The sequence name in the outbox.
+    pub(crate) aggregate_type: Option<String>,
+    pub(crate) event_type: Option<String>,
+    pub(crate) reason: Option<String>,
+    pub(crate) error: Option<String>,
+    pub(crate) error_group: Option<String>,
+    pub(crate) changed_until: Option<DateTime<Utc>>,
+    pub(crate) after: Option<Uuid>,
+    /// Selects one event, which in the outbox may also be retrying.
+    pub(crate) event_id: Option<Uuid>,
+}
+
+impl Selection {
+    /// Returns a table named `q`. The outbox's has the same columns as `consumer_parked`.
+    pub(super) fn table(&self) -> String {
+        if self.consumer.is_some() {
+            return "consumer_parked q".into();
+        }
+        let states = if self.event_id.is_some() { "'quarantined', 'retrying'" } else { "'quarantined'" };
+        format!(
+            "(SELECT h.event_id, h.sequence_name, COALESCE(e.aggregate_type, h.sequence_name) AS aggregate_type,
+                COALESCE(e.aggregate_id, h.sequence_id) AS aggregate_id, h.aggregate_sequence, e.event_type,
+                CASE WHEN r.event_id IS NULL THEN 'rejected' ELSE 'replacement_rejected' END AS reason,
+                h.attempt_count, h.last_error, h.error_group, h.since, h.changed_at
+              FROM outbox_holds h
+              LEFT JOIN outbox_events e ON e.event_id = h.event_id
+              LEFT JOIN outbox_repairs r ON r.event_id = h.event_id
+              WHERE h.state IN ({states})) q"
+        )
+    }
+
+    /// Returns a condition on the [table](Self::table) and its parameters. A consumer's name is `$1`.
+    pub(super) fn condition(&self, dialect: Dialect) -> (String, Vec<Value>) {
+        let text = |text: &Option<String>| text.as_deref().map(Value::from);
+        let conditions = [
+            ("consumer_name = ?", text(&self.consumer)),
+            (
+                if self.consumer.is_some() { "aggregate_type = ?" } else { "sequence_name = ?" },
+                text(&self.aggregate_type),
+            ),
+            ("COALESCE(event_type, '') = ?", text(&self.event_type)),
+            ("reason = ?", text(&self.reason)),
+            (
+                if dialect == Dialect::Postgres { "strpos(last_error, ?) > 0" } else { "instr(last_error, ?) > 0" },
+                text(&self.error),
+            ),
+            ("COALESCE(error_group, 'none') = ?", text(&self.error_group)),
+            ("changed_at <= ?", self.changed_until.map(|time| dialect.timestamp(time))),
+            ("event_id > ?", self.after.map(|id| dialect.uuid(id))),
+            ("event_id = ?", self.event_id.map(|id| dialect.uuid(id))),
+        ];
+        let (mut sql, mut values) = (vec!["reason <> 'behind_parked'".to_owned()], Vec::new());
+        for (condition, value) in conditions {
+            if let Some(value) = value {
+                values.push(value);
+                sql.push(condition.replace('?', &format!("${}", values.len())));
+            }
+        }
+        (sql.join(" AND "), values)
+    }
+
+    /// Returns SQL for the number of repairs of the event in row `q`.
+    fn revision(&self) -> &'static str {
+        if self.consumer.is_some() {
+            "(SELECT count(*) FROM consumer_repairs a WHERE a.consumer_name = q.consumer_name AND a.event_id = q.event_id)"
+        } else {
+            "(SELECT count(*) FROM outbox_audit a WHERE a.event_id = q.event_id)"
+        }
+    }
+
+    async fn query<T: Send>(
+        &self,
+        db: &DatabaseConnection,
+        columns: &str,
+        clauses: &str,
+        decode: impl Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync,
+    ) -> Result<Vec<T>, StoreError> {
+        let dialect = Dialect::of(db)?;
+        let (condition, values) = self.condition(dialect);
+        let sql = format!("SELECT {columns} FROM {} WHERE {condition} {clauses}", self.table());
+        let statement = dialect.statement(sql, values);
+        autocommit::query_map(Plan::Custom(db), || statement.clone(), decode).await
+    }
+}
+
+/// The columns of an event that are shown to an operator.
+#[derive(Debug)]
+pub(crate) struct ListedRow {
+    pub(crate) event_id: Uuid,
+    /// `None` for a consumer.
+    pub(crate) sequence_name: Option<String>,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
+    pub(crate) aggregate_sequence: i64,
+    pub(crate) event_type: Option<String>,
+    pub(crate) reason: String,
+    pub(crate) attempts: u32,
+    pub(crate) error: Option<String>,
+    pub(crate) since: DateTime<Utc>,
+    /// The consumer's last applied sequence.
+    pub(crate) position: Option<i64>,
+    pub(crate) revision: i64,
+}
+
+/// Returns up to `limit` events, ordered by ID.
+pub(crate) async fn list(
+    db: &DatabaseConnection,
+    selection: &Selection,
+    limit: u32,
+) -> Result<Vec<ListedRow>, StoreError> {
+    let (dialect, is_consumer) = (Dialect::of(db)?, selection.consumer.is_some());
+    let own = if is_consumer {
+        "(SELECT p.last_sequence FROM consumer_positions p
+          WHERE p.consumer_name = q.consumer_name AND p.ordering_key = q.ordering_key) AS last_sequence"
+    } else {
+        "sequence_name"
+    };
+    let columns = format!(
+        "event_id, substr(aggregate_type, 1, 255) AS aggregate_type, substr(aggregate_id, 1, 255) AS aggregate_id,
+         aggregate_sequence, event_type, reason, attempt_count, substr(last_error, 1, 2000) AS last_error, since,
+         {own}, {} AS revision",
+        selection.revision()
+    );
+    let decode = |row: &QueryResult| -> Result<ListedRow, StoreError> {
+        Ok(ListedRow {
+            event_id: dialect.get_uuid(row, "event_id")?,
+            sequence_name: if is_consumer { None } else { row.try_get("", "sequence_name")? },
+            aggregate_type: row.try_get("", "aggregate_type")?,
+            aggregate_id: row.try_get("", "aggregate_id")?,
+            aggregate_sequence: row.try_get("", "aggregate_sequence")?,
+            event_type: row.try_get("", "event_type")?,
+            reason: row.try_get("", "reason")?,
+            attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
+            error: row.try_get("", "last_error")?,
+            since: dialect.get_timestamp(row, "since")?,
+            position: if is_consumer { row.try_get("", "last_sequence")? } else { None },
+            revision: row.try_get("", "revision")?,
+        })
+    };
+    selection.query(db, &columns, &format!("ORDER BY event_id LIMIT {limit}"), decode).await
+}
+
+/// Returns the ID and revision of every event, ordered by ID.
+pub(crate) async fn revisions(db: &DatabaseConnection, selection: &Selection) -> Result<Vec<(Uuid, i64)>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let decode = |row: &QueryResult| -> Result<(Uuid, i64), StoreError> {
+        Ok((dialect.get_uuid(row, "event_id")?, row.try_get("", "revision")?))
+    };
+    selection.query(db, &format!("event_id, {} AS revision", selection.revision()), "ORDER BY event_id", decode).await
+}
+
+const COUNT: &str = "count(*) AS total, max(changed_at) AS last_change";
+
+/// Returns the number of events, and the time at which the last of them changed.
+fn decode_count(dialect: Dialect, row: &QueryResult) -> Result<(u64, DateTime<Utc>), StoreError> {
+    let total = row.try_get::<i64>("", "total")?.unsigned_abs();
+    Ok((total, if total == 0 { DateTime::UNIX_EPOCH } else { dialect.get_timestamp(row, "last_change")? }))
+}
+
+/// Returns the number of events, and the time at which the last of them changed.
+pub(crate) async fn count(db: &DatabaseConnection, selection: &Selection) -> Result<(u64, DateTime<Utc>), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let mut rows = selection.query(db, COUNT, "", |row: &QueryResult| decode_count(dialect, row)).await?;
+    Ok(rows.pop().unwrap_or_default())
+}
+
+/// Events with the same reason, event type and [`error_group`].
+#[derive(Debug)]
+pub(crate) struct GroupRow {
+    pub(crate) reason: String,
+    pub(crate) event_type: String,
+    pub(crate) error_group: String,
+    pub(crate) error: Option<String>,
+    pub(crate) since: DateTime<Utc>,
+    /// See [`count`].
+    pub(crate) count: (u64, DateTime<Utc>),
+}
+
+/// Returns the `limit` largest groups.
+pub(crate) async fn groups(
+    db: &DatabaseConnection,
+    selection: &Selection,
+    limit: u32,
+) -> Result<Vec<GroupRow>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let columns = format!(
+        "reason, COALESCE(event_type, '') AS type_name, COALESCE(error_group, 'none') AS group_name,
+         min(substr(last_error, 1, 2000)) AS example, min(since) AS oldest, {COUNT}"
+    );
+    let decode = |row: &QueryResult| -> Result<GroupRow, StoreError> {
+        Ok(GroupRow {
+            reason: row.try_get("", "reason")?,
+            event_type: row.try_get("", "type_name")?,
+            error_group: row.try_get("", "group_name")?,
+            error: row.try_get("", "example")?,
+            since: dialect.get_timestamp(row, "oldest")?,
+            count: decode_count(dialect, row)?,
+        })
+    };
+    selection.query(db, &columns, &format!("GROUP BY 1, 2, 3 ORDER BY total DESC, 1, 2, 3 LIMIT {limit}"), decode).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::error_group;
+
+    #[test]
+    fn errors_are_grouped_by_status_but_not_by_id() {
+        for (one, other) in [
+            ("HTTP 503", "HTTP 402"),
+            ("HTTP/1.1 503", "HTTP/1.1 402"),
+            ("order 7: status_code=503", "order 7: status_code=402"),
+            ("the bank responded with 503", "the bank responded with 402"),
+            ("missing field `a`", "missing field `b`"),
+        ] {
+            assert_ne!(error_group(one), error_group(other), "{one}");
+        }
+        for (one, other) in [
+            ("order 503 not found", "order 402 not found"),
+            ("HTTP 503 from http://shop/orders/402", "HTTP 503 from http://shop/orders/7"),
+            ("no user 01a28724-abcd-703b-8da1-aec946b7bcb9", "no user 01a28724-b7e8-703b-beef-aec946b7bcb8"),
+            ("cannot mail ada@example.com", "cannot mail bob@example.com"),
+            ("unknown items [1, 2, 3]", "unknown items [4]"),
+        ] {
+            assert_eq!(error_group(one), error_group(other), "{one}");
+        }
+    }
+}
