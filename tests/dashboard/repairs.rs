@@ -156,6 +156,11 @@ each_database! {
         let path = "saga?name=checkout&key=1";
         site.get("reader", "overview").await.assert(200, "Show stuck sagas");
         site.get("reader", "sagas?phase=stuck").await.assert(200, &path.replace('&', "&amp;"));
+        let (pool, statements) = db.connect_recording().await;
+        let listed = admin::sagas::list(&pool, &admin::sagas::SagaFilter::default(), 10).await.unwrap();
+        assert!(listed[0].stuck_reason.is_some(), "{listed:?}");
+        let sql: String = statements.try_iter().map(|statement| statement.sql).collect();
+        assert!(sql.contains("consumer_sagas") && !sql.contains("record"), "{sql}");
         let page = site.get("operator", path).await;
         assert!(page.body.contains("Stuck: ") && !page.body.contains("secret"), "{page:?}");
         let fields =

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use outbox_runtime::{
-    admin::sagas::{self, SagaFilter, SagaInstance},
+    admin::sagas::{self, SagaFilter, SagaInstance, SagaSummary},
     saga::{Phase, Repair},
 };
 use sea_orm::DatabaseConnection;
@@ -71,16 +71,26 @@ async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> R
         }
         return Ok(Output::new("No matching sagas.", json!([])));
     };
-    let rows = instances.iter().map(|SagaInstance { name, key, progress, started_at, .. }| {
-        let (phase, step) = (progress.phase().to_string(), progress.step().to_owned());
-        let stuck = truncate(progress.stuck_reason().unwrap_or_default(), 60);
-        vec![name.clone(), key.clone(), format_elapsed(*started_at), phase, step, stuck]
+    let rows = instances.iter().map(|SagaSummary { name, key, phase, step, stuck_reason, started_at, .. }| {
+        let stuck = truncate(stuck_reason.as_deref().unwrap_or_default(), 60);
+        vec![name.clone(), key.clone(), format_elapsed(*started_at), phase.to_string(), step.clone(), stuck]
     });
     let mut text = table(&["SAGA", "KEY", "AGE", "PHASE", "STEP", "STUCK"], rows);
     if instances.len() == limit as usize {
         let _ = write!(text, "\n\nNext page: --after {}/{}", last.name, last.key);
     }
-    Ok(Output::new(text, instances.iter().map(to_json).collect()))
+    let json = instances.iter().map(|instance| {
+        json!({
+            "saga": instance.name,
+            "key": instance.key,
+            "phase": instance.phase,
+            "step": instance.step,
+            "stuck_reason": instance.stuck_reason,
+            "started_at": instance.started_at,
+            "deadline": instance.deadline,
+        })
+    });
+    Ok(Output::new(text, json.collect()))
 }
 
 fn show(instance: &SagaInstance, display: &DisplayArgs) -> Result<Output, CliError> {

@@ -9,9 +9,9 @@ use maud::{Markup, html};
 use outbox_runtime::{
     admin::{
         Schema,
-        sagas::{self, SagaFilter, SagaInstance},
+        sagas::{self, SagaFilter, SagaInstance, SagaSummary},
     },
-    saga::{Phase, Progress, Repair},
+    saga::{Phase, Repair},
 };
 use serde::Deserialize;
 
@@ -51,13 +51,13 @@ fn saga_url(name: &str, key: &str) -> String {
     url("saga", &[("name", name), ("key", key)])
 }
 
-fn phase_badge(progress: &Progress) -> Markup {
-    let tone = match progress.phase() {
+fn phase_badge(phase: Phase, is_stuck: bool) -> Markup {
+    let tone = match phase {
         Phase::Completed => "good",
         Phase::Compensating => "warning",
         _ => "note",
     };
-    html! { (badge(tone, progress.phase())) @if progress.stuck_reason().is_some() { " " (badge("problem", STUCK)) } }
+    html! { (badge(tone, phase)) @if is_stuck { " " (badge("problem", STUCK)) } }
 }
 
 pub(super) async fn list(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
@@ -75,12 +75,12 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
         Vec::new()
     };
     let rows = html! {
-        @for SagaInstance { name, key, progress, started_at, .. } in &instances {
+        @for SagaSummary { name, key, phase, step, stuck_reason, started_at, .. } in &instances {
             tr {
                 td { (name) }
                 td { a href=(saga_url(name, key)) { (key) } }
-                td { (phase_badge(progress)) }
-                td { (progress.step()) }
+                td { (phase_badge(*phase, stuck_reason.is_some())) }
+                td { (step) }
                 td { (time(*started_at)) }
             }
         }
@@ -152,7 +152,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
             }
         }
         dl {
-            dt { "Phase" } dd { (phase_badge(progress)) }
+            dt { "Phase" } dd { (phase_badge(progress.phase(), progress.stuck_reason().is_some())) }
             @if let Some(cause) = progress.cause() { dt { "Cause" } dd { (text(&cause.to_string())) } }
             dt { "Started" } dd { (time(instance.started_at)) }
             @if let Some(deadline) = instance.deadline { dt { "Deadline" } dd { (time(deadline)) } }

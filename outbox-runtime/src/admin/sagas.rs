@@ -8,7 +8,8 @@
 //!     filter.name = Some("checkout");
 //!     filter.stuck = true;
 //!     let audit = Audit::new("ada", "the payment service is back");
-//!     for instance in sagas::list(db, &filter, 100).await? {
+//!     for listed in sagas::list(db, &filter, 100).await? {
+//!         let Some(instance) = sagas::find(db, &listed.name, &listed.key).await? else { continue };
 //!         sagas::repair(db, &instance, Repair::Retry, audit).await?;
 //!     }
 //!     Ok(())
@@ -22,7 +23,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use uuid::Uuid;
 
 use super::{error::AdminError, repair::Audit};
-pub use crate::store::inbox::sagas::{SagaFilter, SagaInstance, SagaProblems};
+pub use crate::store::inbox::sagas::{SagaFilter, SagaInstance, SagaProblems, SagaSummary};
 use crate::{
     db::{Dialect, StoreError, Tx, read_committed},
     saga::Repair,
@@ -32,9 +33,9 @@ use crate::{
     },
 };
 
-/// Returns up to `limit` instances, ordered by name and key. Filtering by phase may read all instances.
+/// Returns up to `limit` instances, ordered by name and key. Reads no state.
 ///
-/// An instance whose stored record is corrupt has no state or history, and is stuck unless it has finished.
+/// Filtering by phase may examine all instances.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if the query fails.
@@ -42,11 +43,13 @@ pub async fn list(
     db: &DatabaseConnection,
     filter: &SagaFilter<'_>,
     limit: u32,
-) -> Result<Vec<SagaInstance>, AdminError> {
+) -> Result<Vec<SagaSummary>, AdminError> {
     Ok(sagas::list(db, filter, limit).await?)
 }
 
 /// Returns the instance of the saga `name` that has this key.
+///
+/// An instance whose stored record is corrupt has no state or history, and is stuck unless it has finished.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if the query fails.

@@ -42,6 +42,26 @@ pub struct SagaInstance {
     pub deadline: Option<DateTime<Utc>>,
 }
 
+/// The position of a saga instance, without its state and history.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SagaSummary {
+    /// The name of the saga.
+    pub name: String,
+    /// The key of the instance.
+    pub key: String,
+    /// See [`Progress::phase`].
+    pub phase: Phase,
+    /// See [`Progress::step`].
+    pub step: String,
+    /// The first 2,000 characters of [`Progress::stuck_reason`].
+    pub stuck_reason: Option<String>,
+    /// See [`SagaInstance::started_at`].
+    pub started_at: DateTime<Utc>,
+    /// See [`SagaInstance::deadline`].
+    pub deadline: Option<DateTime<Utc>>,
+}
+
 /// The contents of the `record` column.
 #[derive(Serialize, Deserialize)]
 struct Record<P, H> {
@@ -317,7 +337,7 @@ pub(crate) async fn list(
     db: &DatabaseConnection,
     filter: &SagaFilter<'_>,
     limit: u32,
-) -> Result<Vec<SagaInstance>, StoreError> {
+) -> Result<Vec<SagaSummary>, StoreError> {
     let dialect = Dialect::of(db)?;
     let (after_name, after_key) = filter.after.unwrap_or_default();
     let conditions = [
@@ -327,7 +347,8 @@ pub(crate) async fn list(
     ];
     let conditions: String = conditions.iter().filter(|(is_set, _)| *is_set).map(|(_, sql)| *sql).collect();
     let sql = format!(
-        "SELECT {COLUMNS} FROM consumer_sagas
+        "SELECT saga_name, saga_key, phase, step, substr(stuck_reason, 1, 2000) AS stuck_reason, started_at, deadline
+         FROM consumer_sagas
          WHERE saga_key <> '' AND (saga_name, saga_key) > ($1, $2){conditions} ORDER BY saga_name, saga_key LIMIT $5"
     );
     let values: [Value; 5] = [
@@ -337,7 +358,18 @@ pub(crate) async fn list(
         filter.phase.map(|phase| phase.to_string()).unwrap_or_default().into(),
         i64::from(limit).into(),
     ];
-    autocommit::query_map(db, || dialect.statement(&sql, values.clone()), |row| decode(dialect, row)).await
+    let summary = |row: &QueryResult| -> Result<SagaSummary, StoreError> {
+        Ok(SagaSummary {
+            name: row.try_get("", "saga_name")?,
+            key: row.try_get("", "saga_key")?,
+            phase: decode_phase(row)?,
+            step: row.try_get("", "step")?,
+            stuck_reason: row.try_get("", "stuck_reason")?,
+            started_at: dialect.get_timestamp(row, "started_at")?,
+            deadline: dialect.get_timestamp(row, "deadline").ok(),
+        })
+    };
+    autocommit::query_map(db, || dialect.statement(&sql, values.clone()), summary).await
 }
 
 /// Returns the sagas that have stuck or overdue instances, ordered by name. Reads only those instances.
@@ -370,14 +402,17 @@ fn encode(progress: &Progress, headers: &Headers, timeout: Option<Duration>) -> 
     Ok([progress.phase().to_string().into(), progress.step().into(), record.into(), timeout.map(millis).into()])
 }
 
-/// Substitutes a placeholder for a corrupt record, so that the instance can still be listed and abandoned.
+fn decode_phase(row: &QueryResult) -> Result<Phase, DbErr> {
+    Ok(serde_json::from_value(row.try_get::<String>("", "phase")?.into()).unwrap_or(Phase::Running))
+}
+
+/// Substitutes a placeholder for a corrupt record, so that the instance can still be shown and abandoned.
 fn decode(dialect: Dialect, row: &QueryResult) -> Result<SagaInstance, StoreError> {
     let text = row.try_get::<String>("", "record").unwrap_or_default();
     let (mut progress, headers) = if let Ok(record) = serde_json::from_str::<Record<Progress, Headers>>(&text) {
         (record.progress, record.headers)
     } else {
-        let phase = serde_json::from_value(row.try_get::<String>("", "phase")?.into()).unwrap_or(Phase::Running);
-        (Progress::placeholder(phase, row.try_get("", "step")?), Headers::new())
+        (Progress::placeholder(decode_phase(row)?, row.try_get("", "step")?), Headers::new())
     };
     if progress.stuck_reason.is_none() {
         progress.stuck_reason = row.try_get("", "stuck_reason")?;
