@@ -76,8 +76,8 @@ each_database! {
         let (path, mut fields) = super::groups::group_form(&page, "Retry all 2");
         Page::fetch(site.form("operator", &path, &fields)).await.assert(422, "Enter a reason");
         fields.push(("reason", "fixed"));
-        for status in [303, 409] {
-            Page::fetch(site.form("operator", &path, &fields)).await.assert(status, "");
+        for (status, text) in [(303, ""), (409, "value=\"fixed\"")] {
+            Page::fetch(site.form("operator", &path, &fields)).await.assert(status, text);
         }
         let fields = [("action", "accept_gap"), ("reason", "lost"), ("confirm", "true")];
         let id = after_gap.context.event_id.to_string();
@@ -166,7 +166,8 @@ each_database! {
         let fields =
             [("version", page.input("version")), ("repair", "resolve"), ("reason", "refunded"), ("confirm", "true")];
         for (count, status) in [(2, 422), (3, 422), (4, 303), (4, 409)] {
-            Page::fetch(site.form("operator", path, &fields[..count])).await.assert(status, "");
+            let kept = if count > 2 && status != 303 { "value=\"refunded\"" } else { "" };
+            Page::fetch(site.form("operator", path, &fields[..count])).await.assert(status, kept);
         }
         wait_for(&db.conn, 1, "compensating reserve").await;
         assert_eq!(audit_log(&db).await, ["operator resolve refunded"]);
@@ -234,8 +235,8 @@ each_database! {
         let fields = [("id", id.as_str()), ("action", "cancel"), ("reason", "asked"), ("confirm", "true")];
         Page::fetch(site.form("reader", "event", &fields)).await.assert(403, "");
         Page::fetch(site.form("operator", "event", &fields[..3])).await.assert(422, "confirm this repair");
-        for status in [303, 409] {
-            Page::fetch(site.form("operator", "event", &fields)).await.assert(status, "");
+        for (status, text) in [(303, ""), (409, "value=\"asked\"")] {
+            Page::fetch(site.form("operator", "event", &fields)).await.assert(status, text);
         }
 
         let wild = charge("a", i64::MAX, 1);

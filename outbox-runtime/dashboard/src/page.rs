@@ -15,6 +15,7 @@ use outbox_runtime::{
     },
 };
 use sea_orm::DatabaseConnection;
+use serde::Deserialize;
 
 use super::access::Access;
 
@@ -114,7 +115,30 @@ fn layout(access: Option<&Access>, section: &str, title: &str, refresh: Option<u
     Html(markup.into_string())
 }
 
-#[derive(Debug)]
+/// The fields of any form into which an operator types.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Input {
+    reason: String,
+    payload: String,
+}
+
+impl Input {
+    /// Adds the input to an error page, so that the operator does not have to enter it again.
+    pub(super) fn keep(&self, response: Response) -> Response {
+        let is_empty = self.reason.is_empty() && self.payload.is_empty();
+        let Some(error) = response.extensions().get::<PageError>().filter(|_| !is_empty) else { return response };
+        error.with_content(&html! {
+            div.card {
+                h3 { "Your input" }
+                @if !self.payload.is_empty() { label { "Payload" textarea rows="10" readonly { (self.payload) } } }
+                label { "Reason" input value=(self.reason) readonly; }
+            }
+        })
+    }
+}
+
+#[derive(Clone, Debug)]
 pub(super) enum PageError {
     Forbidden(&'static str),
     NotFound(String),
@@ -132,7 +156,7 @@ impl PageError {
     }
 
     /// Renders the error, followed by `content`.
-    pub(super) fn with_content(&self, content: &Markup) -> Response {
+    fn with_content(&self, content: &Markup) -> Response {
         let (status, title, message, advice) = match self {
             Self::Forbidden(message) => (StatusCode::FORBIDDEN, "Not allowed", *message, "Nothing was changed."),
             Self::NotFound(message) => (StatusCode::NOT_FOUND, "Not found", &**message, ""),
@@ -196,6 +220,9 @@ impl From<AdminError> for PageError {
 
 impl IntoResponse for PageError {
     fn into_response(self) -> Response {
-        self.with_content(&html! {})
+        let mut response = self.with_content(&html! {});
+        // For `Input::keep`.
+        response.extensions_mut().insert(self);
+        response
     }
 }

@@ -119,20 +119,8 @@ pub(super) struct RepairForm {
     payload: String,
 }
 
-pub(super) async fn repair(Extension(context): Extension<Context>, Form(form): Form<RepairForm>) -> Response {
-    Box::pin(apply(&context, &form)).await.unwrap_or_else(|error| error.with_content(&unsaved_input(&form)))
-}
-
-/// Shows the input of a form that failed, so that the operator does not have to enter it again.
-fn unsaved_input(form: &RepairForm) -> Markup {
-    html! {
-        div.card {
-            h3 { "Your input" }
-            @if !form.payload.is_empty() { label { "Payload" textarea rows="10" readonly { (form.payload) } } }
-            label { "Reason" input value=(form.reason) readonly; }
-            a href=(quarantined_event_url(&form.consumer, form.id)) target="_blank" { "Open the event in a new tab" }
-        }
-    }
+pub(super) async fn repair(Extension(context): Extension<Context>, Form(form): Form<RepairForm>) -> PageResult {
+    Box::pin(apply(&context, &form)).await
 }
 
 async fn apply(context: &Context, form: &RepairForm) -> PageResult {

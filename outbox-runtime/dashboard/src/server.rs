@@ -3,9 +3,9 @@
 use std::{io, net::Ipv4Addr, sync::Arc};
 
 use axum::{
-    Router,
+    Form, Router,
     body::{Body, to_bytes},
-    extract::{OriginalUri, Request, State},
+    extract::{FromRequest as _, OriginalUri, Request, State},
     http::{HeaderValue, StatusCode, header, request::Parts},
     middleware::{self, Next},
     response::{IntoResponse as _, Redirect, Response},
@@ -21,7 +21,7 @@ use super::{
     audit, catalogue, consumers,
     database::{Database, MAX_CONCURRENT_REQUESTS, TIMEOUT},
     events, groups, overview,
-    page::{Context, PageError},
+    page::{Context, Input, PageError},
     quarantine, sagas, subscriptions,
 };
 
@@ -163,6 +163,8 @@ async fn limit(State(dashboard): State<Dashboard>, request: Request, next: Next)
     if parts.uri.query().is_some_and(|query| query.contains("%00")) || body.windows(3).any(|bytes| bytes == b"%00") {
         return Err(PageError::Invalid("The request contains the character U+0000.".into()));
     }
+    let form = Request::from_parts(parts.clone(), Body::from(body.clone()));
+    let input = Form::<Input>::from_request(form, &()).await.ok().filter(|_| !parts.method.is_safe());
     let handled = timeout(TIMEOUT, async {
         let permit = dashboard.permits.acquire_owned().await;
         let task = tokio::spawn(async move {
@@ -171,5 +173,8 @@ async fn limit(State(dashboard): State<Dashboard>, request: Request, next: Next)
         });
         task.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
     });
-    handled.await.map_err(|_| PageError::Unavailable(format!("the request did not finish within {TIMEOUT:?}")))
+    let response = handled.await.unwrap_or_else(|_| {
+        PageError::Unavailable(format!("the request did not finish within {TIMEOUT:?}")).into_response()
+    });
+    Ok(input.map(|Form(input)| input).unwrap_or_default().keep(response))
 }
