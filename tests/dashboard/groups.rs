@@ -105,6 +105,23 @@ each_database! {
     }
 }
 
+#[tokio::test]
+async fn failures_of_a_bulk_skip_stay_on_the_quarantine_page() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    fail(&db, 1..4, 503).await;
+    // This event now follows a gap, so it cannot be skipped.
+    db.run("UPDATE consumer_parked SET aggregate_sequence = 5, attempt_count = 0 WHERE aggregate_id = '2'").await;
+    let site = Site::start(&db.conn).await;
+    let page = site.get("operator", "quarantine").await;
+    let (path, mut fields) = group_form(&page, "Skip all 3");
+    fields.extend([("reason", "declined"), ("confirm", "true")]);
+    let response = Page::fetch(site.form("operator", &path, &fields)).await;
+    for page in [response, site.get("reader", "quarantine").await] {
+        page.assert(200, "Repaired 2 of 3 events");
+        page.assert(200, "is missing");
+    }
+}
+
 each_database! {
     async fn lists_read_no_payloads_and_large_payloads_are_not_parsed(db: TestDb) {
         let mut billing = Billing::start(&db);

@@ -8,14 +8,14 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse as _, Response},
 };
-use chrono::DateTime;
+use chrono::{DateTime, Utc};
 use maud::{Markup, html};
 use outbox_runtime::admin::{
     self, Schema,
-    repair::{self, Count, Group, QuarantinedEvent, Reason, RepairFilter, SkipReport},
+    repair::{self, Audit, Count, Group, QuarantinedEvent, Reason, RepairFilter, SkipReport},
 };
 use serde::Deserialize;
-use tokio::{sync::Mutex, time::timeout};
+use tokio::{sync::RwLock, time::timeout};
 use uuid::Uuid;
 
 use super::{
@@ -29,6 +29,11 @@ use super::{
 const MAX_GROUPS: u32 = 20;
 /// A longer skip continues in the background. Must be shorter than the timeout of a request.
 const SKIP_WAIT: Duration = Duration::from_secs(7);
+/// Long enough for a page to read the [`LastSkip`].
+const LOCK_WAIT: Duration = Duration::from_millis(500);
+
+/// The report of the last skip of a group, unless it skipped every event. Locked for writing during a skip.
+pub(super) type LastSkip = Arc<RwLock<Option<Markup>>>;
 
 /// The filter form. Empty fields match everything.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -106,7 +111,11 @@ fn events(count: u64) -> String {
     format!("{} {}", number(count), if count == 1 { "event" } else { "events" })
 }
 
-pub(super) async fn list(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
+pub(super) async fn list(
+    Extension(context): Extension<Context>,
+    State(last_skip): State<LastSkip>,
+    Query(search): Query<Search>,
+) -> PageResult {
     let reason = search.reason();
     let filter = search.filter(&context, reason.as_ref())?;
     let mut sources = Vec::new();
@@ -130,7 +139,9 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
             sections.push(section(&context, &search, consumer, &groups, &listed));
         }
     }
+    let last_skip = last_skip.try_read().map_or_else(|_| Some(skip_in_progress()), |report| (*report).clone());
     let body = html! {
+        @if let Some(report) = last_skip.filter(|_| !sections.is_empty()) { (report) }
         @if let Some(count) = search.repaired {
             p.notice.good role="status" {
                 "Repaired " (events(count)) ". "
@@ -245,25 +256,32 @@ pub(super) struct GroupForm {
 
 pub(super) async fn repair(
     Extension(context): Extension<Context>,
-    State(skipping): State<Arc<Mutex<()>>>,
+    State(last_skip): State<LastSkip>,
     Query(search): Query<Search>,
     Form(form): Form<GroupForm>,
 ) -> PageResult {
+    let audit =
+        context.audit(&form.reason, form.confirm || form.action == Action::Retry).map_err(PageError::Invalid)?;
     if form.action == Action::Retry {
-        return Box::pin(apply(&context, &search, &form)).await;
+        let report = Box::pin(apply(&context, &search, &form, audit)).await?;
+        return Ok(respond(&context, report));
     }
     // A skip can outlast its request, and with it the limit on concurrent requests.
-    let guard = skipping.try_lock_owned().map_err(|_| PageError::Conflict("Another group is being skipped.".into()))?;
-    let notice = html! {
-        p.notice.note role="status" {
-            "Skipping continues in the background. Events that cannot be skipped remain in the quarantine. "
-            a href=(SECTION) { "Refresh" }
-        }
-    };
-    let in_progress = (StatusCode::ACCEPTED, context.page(SECTION, "Quarantine", &notice)).into_response();
+    let locked = timeout(LOCK_WAIT, last_skip.write_owned()).await;
+    let mut last_skip = locked.map_err(|_| PageError::Conflict("Another group is being skipped.".into()))?;
+    let in_progress = (StatusCode::ACCEPTED, context.page(SECTION, "Quarantine", &skip_in_progress())).into_response();
+    let (actor, reason) = (audit.actor.to_owned(), audit.reason.to_owned());
     let task = tokio::spawn(async move {
-        let _guard = guard;
-        Box::pin(apply(&context, &search, &form)).await
+        let result = Box::pin(apply(&context, &search, &form, Audit::new(&actor, &reason))).await;
+        // The browser may no longer be waiting for the result.
+        match &result {
+            Ok(report) => (*last_skip).clone_from(&report.failures),
+            Err(PageError::Unavailable(error)) => {
+                *last_skip = Some(html! { p.notice.warning { "The last skip of a group did not start: " (error) } });
+            }
+            Err(_) => {}
+        }
+        result.map(|report| respond(&context, report))
     });
     match timeout(SKIP_WAIT, task).await {
         Ok(joined) => joined.map_err(|error| PageError::Unavailable(error.to_string()))?,
@@ -271,9 +289,27 @@ pub(super) async fn repair(
     }
 }
 
-async fn apply(context: &Context, search: &Search, form: &GroupForm) -> PageResult {
-    let audit =
-        context.audit(&form.reason, form.confirm || form.action == Action::Retry).map_err(PageError::Invalid)?;
+fn skip_in_progress() -> Markup {
+    html! {
+        p.notice.note role="status" {
+            "A group is being skipped in the background. The quarantine page will list any failures. "
+            a href=(SECTION) { "Refresh" }
+        }
+    }
+}
+
+struct Report {
+    repaired: u64,
+    /// `None` if every counted event was repaired.
+    failures: Option<Markup>,
+}
+
+fn respond(context: &Context, Report { repaired, failures }: Report) -> Response {
+    let Some(failures) = failures else { return redirect_after(repaired) };
+    context.page(SECTION, "Quarantine", &html! { (failures) p { a href=(SECTION) { "Back to the quarantine" } } })
+}
+
+async fn apply(context: &Context, search: &Search, form: &GroupForm, audit: Audit<'_>) -> Result<Report, PageError> {
     let (consumer, reason) = (search.consumer.as_deref().unwrap_or_default(), search.reason());
     let (db, target, filter) = (&context.db, target(consumer), search.filter(context, reason.as_ref())?);
     let as_of = DateTime::from_timestamp_micros(form.as_of);
@@ -290,27 +326,24 @@ async fn apply(context: &Context, search: &Search, form: &GroupForm) -> PageResu
         (skipped, errors)
     };
     if repaired >= form.events {
-        return Ok(redirect_after(repaired));
+        return Ok(Report { repaired, failures: None });
     }
     let errors: Vec<_> = errors.into_iter().map(|(id, error)| (id, error.to_string())).collect();
-    // The browser may no longer be waiting for the report.
     tracing::warn!(consumer, repaired, counted = form.events, ?errors, "group was only partly repaired");
-    Ok(partial_report(context, consumer, repaired, form.events, &errors))
+    Ok(Report { repaired, failures: Some(failures(consumer, repaired, form.events, &errors)) })
 }
 
-fn partial_report(context: &Context, consumer: &str, repaired: u64, total: u64, errors: &[(Uuid, String)]) -> Response {
+fn failures(consumer: &str, repaired: u64, total: u64, errors: &[(Uuid, String)]) -> Markup {
     let rows = html! {
         @for (id, error) in errors {
             tr { td { a href=(quarantined_event_url(consumer, *id)) { (short_id(*id)) } } td { (message(error)) } }
         }
     };
-    let body = html! {
+    html! {
         p.notice.warning role="alert" {
-            "Repaired " (number(repaired)) " of " (events(total)) ". "
-            "The others changed after the page was loaded, or could not be repaired. "
-            a href=(SECTION) { "Back to the quarantine" }
+            "Repaired " (number(repaired)) " of " (events(total)) " at " (time(Utc::now())) ". "
+            "The others changed after they were counted, or could not be repaired."
         }
         @if !errors.is_empty() { (table(&["Event", "Error"], &rows)) }
-    };
-    context.page(SECTION, "Quarantine", &body)
+    }
 }

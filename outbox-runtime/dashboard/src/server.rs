@@ -68,7 +68,7 @@ impl Dashboard {
             .route("/consumer", get(consumers::show).post(consumers::control))
             .route("/events", get(events::search))
             .route("/event", get(events::show).post(events::end_schedule))
-            .route("/quarantine", get(groups::list).post(groups::repair).with_state(Arc::default()))
+            .route("/quarantine", get(groups::list).post(groups::repair).with_state(groups::LastSkip::default()))
             .route("/quarantined-event", get(quarantine::show))
             .route("/repair", post(quarantine::repair))
             .route("/sagas", get(sagas::list))
