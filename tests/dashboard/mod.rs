@@ -2,6 +2,7 @@
 
 mod consumers;
 mod groups;
+mod memory;
 mod repairs;
 mod security;
 mod subscriptions;

@@ -12,6 +12,7 @@ CRASH_MATRIX='test(/^crash::(matrix$|saga::money|global_order::)/)'
 CRASH_MUTATIONS='test(/^crash::(mutations::|saga::omitted)/)'
 LOAD='test(/^drill::(backlog|hot_aggregate|held_backlog|killed|outage|duplicate_work)::|^brokers::(killed|rabbitmq)::/)'
 LOAD+=' | test(/^drill::(backlog_stats::estimate|hold_release::blocked_events)/)'
+LOAD+=' | test(/^dashboard::memory::/)'
 # The MariaDB variants of modules whose subject is the same on every database. Other modules cover the SQL they use.
 EXTENDED='test(/^aggregate::(hooks|model|pending_events|retry)::.*::mariadb$/)'
 EXTENDED+=' | test(/^(cli::mistakes|dashboard::security|event::(read_back|upcasters)|notify|schema|telemetry)::.*::mariadb$/)'
