@@ -1,6 +1,7 @@
 //! The dashboard, tested over HTTP. `browser.py` drives it with Chromium.
 
 mod consumers;
+mod follow;
 mod groups;
 mod memory;
 mod repairs;

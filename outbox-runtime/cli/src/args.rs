@@ -280,6 +280,12 @@ pub(super) enum EventsCommand {
         /// Filter by event type
         #[arg(long, value_name = "TYPE")]
         event_type: Option<String>,
+        /// Filter by correlation ID; may read the whole log
+        #[arg(long, value_name = "ID")]
+        correlation_id: Option<String>,
+        /// List the events that handlers of this event have emitted; may read the whole log
+        #[arg(long, value_name = "EVENT_ID")]
+        caused_by: Option<Uuid>,
         /// List only unpublished events, oldest first
         #[arg(long)]
         unpublished: bool,

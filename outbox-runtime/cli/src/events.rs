@@ -27,7 +27,16 @@ use super::{
 
 pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {
     match command {
-        EventsCommand::List { aggregate_type, aggregate_id, event_type, unpublished, state, page } => {
+        EventsCommand::List {
+            aggregate_type,
+            aggregate_id,
+            event_type,
+            correlation_id,
+            caused_by,
+            unpublished,
+            state,
+            page,
+        } => {
             let state = state.map(|state| match state {
                 UnpublishedState::Pending => EventState::Pending,
                 UnpublishedState::Waiting => EventState::Waiting,
@@ -39,6 +48,8 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
             filter.aggregate_type = aggregate_type.as_deref();
             filter.aggregate_id = aggregate_id.as_deref();
             filter.event_type = event_type.as_deref();
+            filter.correlation_id = correlation_id.as_deref();
+            filter.caused_by = *caused_by;
             filter.only_unpublished = *unpublished;
             filter.state = state.as_ref();
             filter.after = page.after;

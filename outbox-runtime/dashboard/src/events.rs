@@ -23,6 +23,7 @@ use super::{
     html::{PAGE_SIZE, empty, event_url, quarantined_event_url, short_id, state_badge, submit, table, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
+    trail::{ORIGIN_HEADERS, Trail, origin},
 };
 
 /// The number of events that a timeline shows on each side of the current one.
@@ -46,6 +47,8 @@ pub(super) struct Search {
     aggregate_type: String,
     aggregate_id: String,
     event_type: String,
+    correlation_id: String,
+    caused_by: String,
     state: String,
     from: String,
     until: String,
@@ -54,19 +57,22 @@ pub(super) struct Search {
 
 impl Search {
     /// Returns the name, label and value of each text field.
-    fn text_fields(&self) -> [(&str, &str, &str); 4] {
+    fn text_fields(&self) -> [(&str, &str, &str); 6] {
         [
             ("id", "Event ID", &self.id),
             ("aggregate_type", "Aggregate type", &self.aggregate_type),
             ("aggregate_id", "Aggregate ID", &self.aggregate_id),
             ("event_type", "Event type", &self.event_type),
+            ("correlation_id", "Correlation ID", &self.correlation_id),
+            ("caused_by", "Caused by event", &self.caused_by),
         ]
     }
 
     fn next_url(&self, after: Uuid) -> String {
         let after = after.to_string();
         let others = [("state", &*self.state), ("from", &self.from), ("until", &self.until), ("after", &after)];
-        url("events", &[self.text_fields().map(|(name, _, value)| (name, value)), others].concat())
+        let fields = self.text_fields().map(|(name, _, value)| (name, value));
+        url("events", &[fields.as_slice(), others.as_slice()].concat())
     }
 
     fn form(&self) -> Markup {
@@ -90,6 +96,11 @@ impl Search {
     }
 }
 
+fn parse_id(text: &str) -> Result<Option<Uuid>, PageError> {
+    let id = Some(text.trim()).filter(|text| !text.is_empty()).map(str::parse::<Uuid>).transpose();
+    id.map_err(|_| PageError::Invalid(format!("{text:?} is not an event ID.")))
+}
+
 fn parse_time(text: &str) -> Result<Option<DateTime<Utc>>, PageError> {
     let parsed = ["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"]
         .iter()
@@ -103,9 +114,7 @@ fn parse_time(text: &str) -> Result<Option<DateTime<Utc>>, PageError> {
 }
 
 pub(super) async fn search(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
-    if !search.id.trim().is_empty() {
-        let id =
-            search.id.trim().parse().map_err(|_| PageError::Invalid(format!("{:?} is not an event ID.", search.id)))?;
+    if let Some(id) = parse_id(&search.id)? {
         return Ok(Redirect::to(&event_url(id)).into_response());
     }
     if !context.has(Schema::Outbox).await? {
@@ -116,6 +125,8 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
     filter.aggregate_type = Some(search.aggregate_type.trim()).filter(|text| !text.is_empty());
     filter.aggregate_id = Some(&*search.aggregate_id).filter(|text| !text.is_empty());
     filter.event_type = Some(search.event_type.trim()).filter(|text| !text.is_empty());
+    filter.correlation_id = Some(search.correlation_id.trim()).filter(|text| !text.is_empty());
+    filter.caused_by = parse_id(&search.caused_by)?;
     filter.only_unpublished = search.state == UNPUBLISHED;
     filter.state = STATES.iter().find(|state| state.to_string() == search.state);
     filter.from = parse_time(&search.from)?;
@@ -123,8 +134,24 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
     filter.after = search.after;
     let page = events::search(&context.db, &filter, PAGE_SIZE).await?;
     let is_partial = page.next.is_some() && page.events.len() < PAGE_SIZE as usize;
+    let body = html! {
+        (search.form())
+        @if !page.events.is_empty() { (event_table(&page.events)) }
+        @else if is_partial { (empty("No match so far", "Continue the search, or narrow it to an aggregate or a time.")) }
+        @else { (empty("No matching events", "Published events are only listed until cleanup deletes them.")) }
+        @if let Some(next) = page.next {
+            p {
+                a.button href=(search.next_url(next)) { (if is_partial { "Continue searching" } else { "Next page" }) }
+                @if is_partial { span.muted { " Each step examines 5,000 events." } }
+            }
+        }
+    };
+    Ok(context.page("events", "Events", &body))
+}
+
+pub(super) fn event_table(events: &[LoggedEvent]) -> Markup {
     let rows = html! {
-        @for event in &page.events {
+        @for event in events {
             @let aggregate = [("aggregate_type", &*event.aggregate_type), ("aggregate_id", &event.aggregate_id)];
             tr {
                 td { a href=(event_url(event.event_id)) { (short_id(event.event_id)) } }
@@ -136,19 +163,7 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
             }
         }
     };
-    let body = html! {
-        (search.form())
-        @if !page.events.is_empty() { (table(&["Event", "State", "Type", "Aggregate", "Sequence", "Recorded"], &rows)) }
-        @else if is_partial { (empty("No match so far", "Continue the search, or narrow it to an aggregate or a time.")) }
-        @else { (empty("No matching events", "Published events are only listed until cleanup deletes them.")) }
-        @if let Some(next) = page.next {
-            p {
-                a.button href=(search.next_url(next)) { (if is_partial { "Continue searching" } else { "Next page" }) }
-                @if is_partial { span.muted { " Each step examines 5,000 events." } }
-            }
-        }
-    };
-    Ok(context.page("events", "Events", &body))
+    table(&["Event", "State", "Type", "Aggregate", "Sequence", "Recorded"], &rows)
 }
 
 #[derive(Debug, Deserialize)]
@@ -175,12 +190,18 @@ pub(super) async fn show(
             quarantined.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id)));
         }
     }
-    let found = if context.has(Schema::Outbox).await? { events::find(db, id).await? } else { None };
+    let found = if context.has(Schema::Outbox).await? { Box::pin(events::find(db, id)).await? } else { None };
+    let trail = Box::pin(Trail::find(&context, id)).await?;
     let Some((event, stored)) = found else {
+        if let Some((consumer, _)) = parked_by.first() {
+            return Ok(Redirect::to(&quarantined_event_url(consumer, id)).into_response());
+        }
         let missing =
-            || format!("Event {id} is not in this database. It was never committed here, or cleanup has deleted it.");
-        let (consumer, _) = parked_by.first().ok_or_else(|| PageError::NotFound(missing()))?;
-        return Ok(Redirect::to(&quarantined_event_url(consumer, id)).into_response());
+            format!("Event {id} is not in this database. It was never committed here, or cleanup has deleted it.");
+        if trail.is_empty() {
+            return Err(PageError::NotFound(missing));
+        }
+        return Ok(context.page("events", "Event", &html! { p.notice.note { (missing) } (trail.render()) }));
     };
     let timeline = events::timeline(db, &stored, TIMELINE_CONTEXT).await?;
     let scheduled_for = events::scheduled_for(db, id).await?;
@@ -204,7 +225,8 @@ pub(super) async fn show(
             @if let Some(repair) = &stored.repair {
                 dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (payload::library_message(&context, &repair.reason)) }
             }
-            @for (name, value) in stored.headers.as_object().into_iter().flatten() {
+            (origin(id, &stored.headers))
+            @for (name, value) in stored.headers.as_object().into_iter().flatten().filter(|(name, _)| !ORIGIN_HEADERS.contains(&name.as_str())) {
                 dt { (name) } dd { code { (value.as_str().unwrap_or_default()) } }
             }
         }
@@ -215,6 +237,7 @@ pub(super) async fn show(
             (payload::panels("Replacement", &raw_event(&stored, repair.schema_version.unwrap_or(0), &replacement), visibility))
         }
         @if scheduled_for.is_some() && context.access.may_repair() { (schedule_forms(id)) }
+        (trail.render())
         h2 { "Timeline" }
         (timeline_list(&timeline, id, &quarantined))
     };

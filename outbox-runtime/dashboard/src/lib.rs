@@ -44,6 +44,7 @@ mod quarantine;
 mod sagas;
 mod server;
 mod subscriptions;
+mod trail;
 
 pub use access::Access;
 pub use server::{Dashboard, LocalServer};

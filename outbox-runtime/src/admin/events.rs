@@ -28,6 +28,8 @@ use crate::{
     },
 };
 
+const MAX_SCANNED: u64 = 5_000;
+
 /// Returns up to `limit` events that match `filter`.
 ///
 /// Events are ordered by ID, which is creation order apart from clock skew between producers. The newest event comes
@@ -63,10 +65,26 @@ pub struct EventPage {
 /// # Errors
 /// Returns [`StoreError`] if a query fails.
 pub async fn search(db: &DatabaseConnection, filter: &EventFilter<'_>, limit: u32) -> Result<EventPage, StoreError> {
-    let (mut events, last_scanned) = log::list(db, filter, limit, Some(5_000)).await?;
+    let (mut events, last_scanned) = log::list(db, filter, limit, Some(MAX_SCANNED)).await?;
     clear_expired_relays(db, &mut events).await?;
     let last_listed = events.last().filter(|_| events.len() >= limit as usize).map(|event| event.event_id);
     Ok(EventPage { events, next: last_listed.or(last_scanned) })
+}
+
+/// Returns up to `limit` events that handlers of the event `cause` have emitted soon after it, newest first.
+///
+/// Examines 5,000 events, starting just before the time in the ID `cause`, or the newest ones if it has none. To find
+/// all such events, [`list`] them with [`EventFilter::caused_by`].
+///
+/// # Errors
+/// Returns [`StoreError`] if a query fails.
+pub async fn caused_by(db: &DatabaseConnection, cause: Uuid, limit: u32) -> Result<Vec<LoggedEvent>, StoreError> {
+    // The handler's clock may be slightly behind the producer's.
+    let seconds = cause.get_timestamp().map(|time| time.to_unix().0.cast_signed() - 1);
+    let from = seconds.and_then(|seconds| DateTime::from_timestamp(seconds, 0));
+    let after = if let Some(from) = from { log::id_after(db, from, MAX_SCANNED).await? } else { None };
+    let filter = EventFilter { caused_by: Some(cause), from, after, ..EventFilter::default() };
+    Ok(Box::pin(search(db, &filter, limit)).await?.events)
 }
 
 /// Returns `event` and up to `context` events before and after it in its aggregate or shared sequence, in order.

@@ -15,7 +15,7 @@ use crate::{
         Dialect, StoreError,
         autocommit::{self, Plan},
     },
-    event::is_shared_sequence,
+    event::{CAUSATION_HEADER, CORRELATION_HEADER, is_shared_sequence},
 };
 
 /// Returns whether a committed event with this ID is in the log.
@@ -125,6 +125,10 @@ pub struct EventFilter<'a> {
     pub aggregate_id: Option<&'a str>,
     /// Matches [`LoggedEvent::event_type`].
     pub event_type: Option<&'a str>,
+    /// Selects the events with this [correlation ID](CORRELATION_HEADER), and the event whose own ID it is. Not indexed.
+    pub correlation_id: Option<&'a str>,
+    /// Selects the events that handlers of this event have emitted, by their [`CAUSATION_HEADER`]. Not indexed.
+    pub caused_by: Option<Uuid>,
     /// Lists only unpublished events, oldest first. Otherwise the newest events come first.
     pub only_unpublished: bool,
     /// Matches [`LoggedEvent::state`]. Any state but `Published` and `Delegated` implies `only_unpublished`.
@@ -222,6 +226,13 @@ pub(crate) async fn list(
     ] {
         query.and_where_option(value.map(|value| Expr::col(("s", column)).eq(value)));
     }
+    if let Some(id) = filter.correlation_id {
+        // The first event of a chain has no header, and passes on its own ID.
+        let is_first = id.parse::<Uuid>().ok().map(|id| Expr::col(("s", "event_id")).eq(dialect.uuid(id)));
+        let is_correlated = header(dialect, CORRELATION_HEADER).eq(id);
+        query.and_where(is_first.into_iter().fold(is_correlated, sea_orm::ExprTrait::or));
+    }
+    query.and_where_option(filter.caused_by.map(|id| header(dialect, CAUSATION_HEADER).eq(id.to_string())));
     // Drive the query from the smallest table that has all matching events.
     let table = match filter.state {
         Some(EventState::Retrying | EventState::Scheduled | EventState::Quarantined) => "outbox_holds",
@@ -257,6 +268,31 @@ pub(crate) async fn list(
     let range = range.add_option(last.map(|last| if is_descending { id().gte(last) } else { id().lte(last) }));
     query.cond_where(range).order_by_expr(id(), order()).limit(u64::from(limit));
     Ok((fetch(db, &query).await?, last_scanned))
+}
+
+/// Returns the value of a header of the event in row `s`. It is null if the headers are corrupt.
+fn header(dialect: Dialect, name: &str) -> Expr {
+    let extract = format!("json_extract(o.headers, '$.{name}')");
+    let value = match dialect {
+        Dialect::Postgres => format!("o.headers ->> '{name}'"),
+        Dialect::MySql => format!("CASE WHEN json_valid(o.headers) THEN json_unquote({extract}) END"),
+        Dialect::Sqlite => format!("CASE WHEN json_valid(o.headers) THEN {extract} END"),
+    };
+    Expr::cust(format!("(SELECT {value} FROM outbox_events o WHERE o.event_id = s.event_id)"))
+}
+
+/// Returns the ID of the event that follows the first `count` events emitted since `from`, if there is one.
+pub(crate) async fn id_after(
+    db: &DatabaseConnection,
+    from: DateTime<Utc>,
+    count: u64,
+) -> Result<Option<Uuid>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql =
+        format!("SELECT event_id FROM outbox_events WHERE event_id >= $1 ORDER BY event_id LIMIT 1 OFFSET {count}");
+    let statement = dialect.statement(sql, [dialect.uuid(first_id_at(from))]);
+    let row = autocommit::query_one(Plan::Custom(db), &statement).await?;
+    Ok(row.map(|row| dialect.get_uuid(&row, "event_id")).transpose()?)
 }
 
 /// Returns the lowest version 7 UUID of the millisecond that contains `time`.

@@ -1,0 +1,103 @@
+//! What led to an event, and what became of it.
+
+use std::time::Duration;
+
+use maud::{Markup, html};
+use outbox_runtime::{
+    admin::{
+        self, Consumption, Schema,
+        events::{self, LoggedEvent},
+    },
+    event::{CAUSATION_HEADER, CORRELATION_HEADER},
+};
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::{
+    events::event_table,
+    html::{PAGE_SIZE, badge, event_url, quarantined_event_url, table, url},
+    page::{Context, PageError},
+};
+
+/// The headers that [`origin`] shows.
+pub(super) const ORIGIN_HEADERS: [&str; 2] = [CAUSATION_HEADER, CORRELATION_HEADER];
+
+/// Renders links to the event's cause and to all correlated events, as entries of a description list.
+pub(super) fn origin(id: Uuid, headers: &Value) -> Markup {
+    let [cause, correlation] = ORIGIN_HEADERS.map(|name| headers.get(name).and_then(Value::as_str));
+    let correlation = correlation.map_or_else(|| id.to_string(), str::to_owned);
+    html! {
+        @if let Some(cause) = cause {
+            dt { "Caused by" }
+            dd {
+                @if let Ok(cause) = Uuid::parse_str(cause) { a href=(event_url(cause)) { code { (cause) } } }
+                @else { code { (cause) } }
+            }
+        }
+        dt { "Correlation ID" }
+        dd { a href=(url("events", &[("correlation_id", correlation.as_str())])) { code { (correlation) } } }
+    }
+}
+
+/// What this database records about the handling of an event, which may be in another database's log.
+pub(super) struct Trail {
+    id: Uuid,
+    consumers: Vec<(String, Consumption)>,
+    /// `None` without an outbox.
+    caused: Option<Vec<LoggedEvent>>,
+}
+
+impl Trail {
+    pub(super) async fn find(context: &Context, id: Uuid) -> Result<Self, PageError> {
+        let (db, mut consumers) = (&context.db, Vec::new());
+        if context.has(Schema::Inbox).await? {
+            for name in admin::consumers(db).await? {
+                let consumption = admin::wait_for_consumer(db, &name, id, Duration::ZERO).await?;
+                consumers.push((name, consumption));
+            }
+        }
+        let caused =
+            if context.has(Schema::Outbox).await? { Some(events::caused_by(db, id, PAGE_SIZE).await?) } else { None };
+        Ok(Self { id, consumers, caused })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.caused.as_ref().is_none_or(Vec::is_empty)
+            && self.consumers.iter().all(|(_, consumption)| *consumption == Consumption::TimedOut)
+    }
+
+    pub(super) fn render(&self) -> Markup {
+        let rows = html! {
+            @for (name, consumption) in &self.consumers { tr { td { (name) } td { (self.state(name, consumption)) } } }
+        };
+        let search = format!("events?caused_by={}", self.id);
+        html! {
+            @if !self.consumers.is_empty() {
+                h2 { "Consumers in this database" }
+                (table(&["Consumer", "State"], &rows))
+            }
+            @if let Some(caused) = &self.caused {
+                h2 { "Events it caused" }
+                @if !caused.is_empty() { (event_table(caused)) }
+                p.muted {
+                    (if caused.is_empty() { "None among the next 5,000 events. " } else { "Only the next 5,000 events were examined. " })
+                    a href=(search) { "Search the log" }
+                }
+            }
+        }
+    }
+
+    fn state(&self, consumer: &str, consumption: &Consumption) -> Markup {
+        match consumption {
+            Consumption::Applied => badge("good", "applied"),
+            Consumption::Skipped => badge("warning", "skipped"),
+            Consumption::Parked(None) => badge("warning", "waiting for an earlier event or a rebuild"),
+            Consumption::Parked(Some(reason)) => {
+                html! { a.badge.problem href=(quarantined_event_url(consumer, self.id)) { (reason) } }
+            }
+            _ => {
+                html! { (badge("note", "no record")) span.muted { " Not received, or older than the inbox's retention." } }
+            }
+        }
+    }
+}
