@@ -1,7 +1,11 @@
 //! Following an event to its consumers, its cause and the events that it caused.
 
 use super::*;
-use crate::{cli::outbox::outbox_ok, support::each_database};
+use crate::{
+    cli::outbox::outbox_ok,
+    relay::fast_relay,
+    support::{each_database, publisher::Recorder},
+};
 
 /// Appends an event to `card` and returns its ID.
 async fn append(db: &TestDb, card: &str, sequence: i64) -> String {
@@ -65,4 +69,67 @@ each_database! {
         let listed = outbox_ok(&db, &["events", "list", "--correlation-id", &first, "--json"]).await.json();
         assert_eq!(listed.as_array().unwrap().len(), 2, "{listed}");
     }
+}
+
+each_database! {
+    async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
+        for sequence in 1..=4 {
+            append(&db, "a", sequence).await;
+        }
+        let (live, redelivered, mut billing) = (Recorder::new(), Recorder::new(), Billing::start(&db));
+        let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        relay.stop().await.unwrap();
+        let events = live.log();
+        let mut foreign = events[3].clone();
+        (foreign.context.event_id, foreign.context.producer_id) = (uuid::Uuid::now_v7(), "other".to_owned());
+        for event in [&events[0], &events[3], &foreign] {
+            billing.broker.settle(event).await;
+        }
+        let [id, foreign] = [&events[3], &foreign].map(|event| event.context.event_id.to_string());
+        let path = |id: &str| format!("quarantined-event?consumer=billing&id={id}");
+
+        let page = Site::start(&db.conn).await.get("operator", &path(&id)).await;
+        page.assert(200, "--sequences 2 3");
+        let replay = "replay --to bus --as redelivery --from 1970-01-01T00:00:00Z --aggregate-type=card --aggregate-id=a \
+                      --sequences 2 3 --dry-run --json";
+        assert_eq!(outbox_ok(&db, &replay.split(' ').collect::<Vec<_>>()).await.json()["events"], 2);
+
+        let dashboard = Dashboard::new(db.conn.clone(), |_| Access::repair("ada")).publisher(redelivered.clone());
+        let server = dashboard.bind_local(0).await.unwrap();
+        let site = Site { base: server.url().to_owned(), client: client() };
+        tokio::spawn(server.run());
+        let page = site.get("", &path(&id)).await;
+        assert!(page.body.find("Redeliver</button>").unwrap() < page.body.find("Accept gap</button>").unwrap());
+        // This log has events with the same aggregate and sequences, but they are not the missing ones.
+        site.get("", &path(&foreign)).await.assert(200, "Run this on its database");
+        let submit = |id: &str| Page::fetch(site.form("", "redeliver", &[("consumer", "billing"), ("id", id)]));
+        submit(&foreign).await.assert(409, "");
+        submit(&id).await.assert(200, "Events sent: 2.");
+        assert_eq!(redelivered.sequences("a"), [2, 3]);
+        for event in redelivered.log() {
+            assert!(event.context.headers.contains_key(outbox_runtime::event::REDELIVERY_HEADER));
+            billing.broker.settle(&event).await;
+        }
+        until(&mut billing.status, |status| status.applied == 4).await;
+        submit(&id).await.assert(409, "");
+    }
+}
+
+#[tokio::test]
+async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
+    let db = TestDb::new(crate::support::Kind::Sqlite).await;
+    let bus = outbox_runtime::transport::DatabaseBus::new(db.conn.clone());
+    bus.subscribe("billing", outbox_runtime::transport::StartFrom::Now).await.unwrap();
+    append(&db, "a", 1).await;
+    let id = append(&db, "a", 2).await;
+    let (live, mut billing) = (Recorder::new(), Billing::start(&db));
+    let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
+    billing.broker.settle(&live.log()[1]).await;
+    let (site, fields) = (Site::start(&db.conn).await, [("consumer", "billing"), ("id", id.as_str())]);
+    Page::fetch(site.form("reader", "redeliver", &fields)).await.assert(403, "");
+    Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(200, "Events sent: 1.");
+    assert_eq!(db.count("SELECT count(*) FROM outbox_deliveries").await, 1);
 }

@@ -778,6 +778,9 @@ pub(super) struct ReplayArgs {
     /// Filter by aggregate ID
     #[arg(long, value_name = "ID", requires = "aggregate_type")]
     pub(super) aggregate_id: Option<String>,
+    /// Filter by the aggregate's sequence numbers, including both ends
+    #[arg(long, num_args = 2, action = clap::ArgAction::Set, value_names = ["FIRST", "LAST"], requires = "aggregate_id")]
+    pub(super) sequences: Vec<i64>,
     /// Filter by event type; ordered consumers may see the omitted events as gaps
     #[arg(long, value_name = "TYPE")]
     pub(super) event_type: Option<String>,
@@ -798,7 +801,7 @@ pub(super) struct ReplayArgs {
     pub(super) continue_on_error: bool,
     /// Resume an interrupted replay
     #[arg(long, value_name = "REPLAY_ID")]
-    #[arg(conflicts_with_all = ["aggregate_type", "event_type", "from", "until", "dry_run"])]
+    #[arg(conflicts_with_all = ["aggregate_type", "sequences", "event_type", "from", "until", "dry_run"])]
     pub(super) resume: Option<Uuid>,
     /// Do not prompt for confirmation
     #[arg(long, short)]

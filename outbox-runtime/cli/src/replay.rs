@@ -177,6 +177,9 @@ fn build_selection(args: &ReplayArgs) -> Selection {
     if let Some(id) = &args.aggregate_id {
         selection = selection.aggregate(id);
     }
+    if let &[first, last] = args.sequences.as_slice() {
+        selection = selection.sequences(first, last);
+    }
     if let Some(event_type) = &args.event_type {
         selection = selection.event_type(event_type);
     }

@@ -35,6 +35,7 @@ mod catalogue;
 mod consumers;
 mod database;
 mod events;
+mod gap;
 mod groups;
 mod html;
 mod overview;

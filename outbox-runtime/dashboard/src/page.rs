@@ -13,6 +13,7 @@ use outbox_runtime::{
         self, AdminError, Schema,
         repair::{Audit, Target},
     },
+    transport::BoxPublisher,
 };
 use sea_orm::DatabaseConnection;
 use serde::Deserialize;
@@ -38,6 +39,7 @@ pub(super) type PageResult = Result<Response, PageError>;
 pub(super) struct Context {
     pub(super) db: DatabaseConnection,
     pub(super) access: Access,
+    pub(super) publisher: Option<BoxPublisher>,
 }
 
 impl Context {

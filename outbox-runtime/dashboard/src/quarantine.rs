@@ -20,6 +20,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
+    gap::Gap,
     html::{badge, event_url, message, quarantined_event_url, submit, target, time},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
@@ -42,7 +43,7 @@ pub(super) fn describe(reason: &Reason) -> &'static str {
         Reason::Rejected => "The broker rejected the event.",
         Reason::ReplacementRejected => "The event was repaired, but the result is not published yet.",
         Reason::NewerVersion => "The consumer applies the event automatically once it is upgraded.",
-        Reason::Gap => "Replay the missing events, or accept the gap.",
+        Reason::Gap => "Redeliver the missing events, or accept the gap if they are lost.",
         Reason::Failing => "The event is waiting for its next attempt.",
         Reason::SequenceConflict => "The consumer has already applied another event with this sequence.",
         _ => "The consumer has stopped retrying.",
@@ -191,6 +192,8 @@ async fn render(
     };
     let envelope = repair::envelope(&context.db, target(consumer), id).await?;
     let envelope = envelope.as_ref();
+    let gap =
+        if context.access.may_repair() { Box::pin(Gap::find(context, consumer, event, envelope)).await? } else { None };
     let body = html! {
         @if let Some((_, problem)) = rejected { p.notice.problem role="alert" { (message(problem)) } }
         dl {
@@ -212,6 +215,7 @@ async fn render(
         @else { p.muted { "The stored event is missing or corrupt." } }
         @if context.access.may_repair() {
             h2 { "Repair" }
+            @if let Some(gap) = &gap { (gap.card()) }
             (forms(context, consumer, event, envelope, visibility, rejected.map(|(form, _)| form)))
         }
     };

@@ -11,6 +11,7 @@ use axum::{
     response::{IntoResponse as _, Redirect, Response},
     routing::{get, post},
 };
+use outbox_runtime::transport::{BoxPublisher, Publisher};
 use sea_orm::DatabaseConnection;
 use tokio::{net::TcpListener, sync::Semaphore, time::timeout};
 use tower_http::csrf::CsrfLayer;
@@ -20,7 +21,7 @@ use super::{
     access::Access,
     audit, catalogue, consumers,
     database::{Database, MAX_CONCURRENT_REQUESTS, TIMEOUT},
-    events, groups, overview,
+    events, gap, groups, overview,
     page::{Context, Input, PageError},
     quarantine, sagas, subscriptions,
 };
@@ -48,6 +49,7 @@ pub struct Dashboard {
     #[debug(skip)]
     authorize: Arc<dyn Fn(&Parts) -> Access + Send + Sync>,
     permits: Arc<Semaphore>,
+    publisher: Option<BoxPublisher>,
 }
 
 impl Dashboard {
@@ -57,7 +59,15 @@ impl Dashboard {
     /// protected against cross-site requests by the `Sec-Fetch-Site` and `Origin` headers.
     pub fn new(db: DatabaseConnection, authorize: impl Fn(&Parts) -> Access + Send + Sync + 'static) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS as usize));
-        Self { database: Arc::new(Database::new(db)), authorize: Arc::new(authorize), permits }
+        Self { database: Arc::new(Database::new(db)), authorize: Arc::new(authorize), permits, publisher: None }
+    }
+
+    /// Lets operators redeliver the events that a consumer is missing. Pass the publisher that the relay uses.
+    ///
+    /// By default, the dashboard can only do this for the database transport, and otherwise shows the command to run.
+    pub fn publisher(mut self, publisher: impl Publisher) -> Self {
+        self.publisher = Some(publisher.boxed());
+        self
     }
 
     /// Returns an axum 0.8 router. Its links are relative, so it works under any prefix and behind a reverse proxy.
@@ -71,6 +81,7 @@ impl Dashboard {
             .route("/quarantine", get(groups::list).post(groups::repair).with_state(groups::LastSkip::default()))
             .route("/quarantined-event", get(quarantine::show))
             .route("/repair", post(quarantine::repair))
+            .route("/redeliver", post(gap::redeliver))
             .route("/sagas", get(sagas::list))
             .route("/saga", get(sagas::show).post(sagas::repair))
             .route("/subscriptions", get(subscriptions::list).post(subscriptions::remove))
@@ -142,7 +153,11 @@ async fn authorize(State(dashboard): State<Dashboard>, request: Request, next: N
     } else if !is_safe && !access.may_repair() {
         PageError::Forbidden("You have read-only access.").into_response()
     } else {
-        parts.extensions.insert(Context { db: dashboard.database.connection(), access });
+        parts.extensions.insert(Context {
+            db: dashboard.database.connection(),
+            access,
+            publisher: dashboard.publisher.clone(),
+        });
         next.run(Request::from_parts(parts, body)).await
     };
     if is_safe && response.status() == StatusCode::SERVICE_UNAVAILABLE {

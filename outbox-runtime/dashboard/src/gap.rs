@@ -1,0 +1,147 @@
+//! Redelivery of the events that a consumer is missing.
+
+use std::time::Duration;
+
+use axum::{Extension, Form};
+use maud::{Markup, html};
+use outbox_runtime::{
+    Envelope,
+    admin::{
+        self, AdminError, Schema,
+        repair::{self, QuarantinedEvent, Target},
+    },
+    event::OrderingKey,
+    replay::{Gaps, Replay, Selection},
+    transport::{BoxPublisher, DatabaseBus, Publisher as _},
+};
+use serde::Deserialize;
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use super::{
+    html::{number, quarantined_event_url},
+    page::{Context, PageError, PageResult, chain},
+    quarantine::SECTION,
+};
+
+/// Must be shorter than the timeout of a request.
+const MAX_DURATION: Duration = Duration::from_secs(7);
+
+/// The events that are missing before a parked event.
+pub(super) struct Gap<'a> {
+    event: &'a QuarantinedEvent,
+    consumer: &'a str,
+    key: OrderingKey<'a>,
+    /// The number of missing events in the log, or `None` if their outbox is in another database.
+    available: Option<u64>,
+    /// Reaches the consumer.
+    publisher: Option<BoxPublisher>,
+}
+
+impl<'a> Gap<'a> {
+    /// Returns `None` if no event is missing, or if the envelope is corrupt.
+    pub(super) async fn find(
+        context: &Context,
+        consumer: &'a str,
+        event: &'a QuarantinedEvent,
+        envelope: Option<&'a Envelope>,
+    ) -> Result<Option<Self>, PageError> {
+        let Some(envelope) = envelope.filter(|_| event.missing_events() > 0) else { return Ok(None) };
+        let (db, key) = (&context.db, envelope.context.ordering_key());
+        let mut gap = Self { event, consumer, key, available: None, publisher: context.publisher.clone() };
+        // Another service may use the same aggregate names and IDs.
+        if context.has(Schema::Outbox).await? && admin::producer_id(db).await? == key.producer_id {
+            gap.available = Some(gap.selection().count(db).await?);
+            if admin::subscriptions(db).await?.iter().any(|subscription| subscription.consumer == consumer) {
+                gap.publisher = Some(DatabaseBus::new(db.clone()).boxed());
+            }
+        }
+        Ok(Some(gap))
+    }
+
+    /// Returns the first and the last missing sequence.
+    fn range(&self) -> (i64, i64) {
+        let applied = self.event.last_applied_sequence.unwrap_or(0);
+        (applied.saturating_add(1), self.event.aggregate_sequence.saturating_sub(1))
+    }
+
+    fn selection(&self) -> Selection {
+        let (first, last) = self.range();
+        Selection::of(self.key.name).aggregate(self.key.id).sequences(first, last)
+    }
+
+    fn command(&self) -> String {
+        // The sender of the message has chosen these names.
+        let [name, id] = [self.key.name, self.key.id].map(|text| text.replace('\'', r"'\''"));
+        let (first, last) = self.range();
+        format!(
+            "outbox replay --to \"$BROKER_URL\" --as redelivery --from 1970-01-01T00:00:00Z \\\n  \
+             --aggregate-type='{name}' --aggregate-id='{id}' --sequences {first} {last}"
+        )
+    }
+
+    /// Renders the best way to get the missing events.
+    pub(super) fn card(&self) -> Markup {
+        html! {
+            form.card id="redeliver" method="post" action="redeliver" {
+                h3 { "Redeliver the missing events" }
+                @if let Some(available) = self.available {
+                    p.muted { "Missing events that are still in the log: " (number(available)) " of " (number(self.event.missing_events())) "." }
+                } @else {
+                    p.muted { "The events may still be in the log of producer " code { (self.key.producer_id) } ". Run this on its database:" }
+                }
+                @if self.available.is_some_and(|available| available > 0) && self.publisher.is_some() {
+                    input type="hidden" name="consumer" value=(self.consumer);
+                    input type="hidden" name="id" value=(self.event.event_id);
+                    p.muted { "Nothing is lost. Consumers that have already processed the events ignore them." }
+                    button { "Redeliver" }
+                } @else if self.available != Some(0) {
+                    pre tabindex="0" { (self.command()) }
+                }
+            }
+        }
+    }
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct RedeliverForm {
+    consumer: String,
+    id: Uuid,
+}
+
+pub(super) async fn redeliver(
+    Extension(context): Extension<Context>,
+    Form(RedeliverForm { consumer, id }): Form<RedeliverForm>,
+) -> PageResult {
+    let (db, target) = (&context.db, Target::Consumer(&consumer));
+    context.require(target).await?;
+    let event = Box::pin(repair::find(db, target, id)).await?.ok_or(AdminError::Changed(id))?;
+    let envelope = Box::pin(repair::envelope(db, target, id)).await?;
+    let gap = Box::pin(Gap::find(&context, &consumer, &event, envelope.as_ref())).await?;
+    let gap = gap.filter(|gap| gap.available.is_some_and(|available| available > 0));
+    let gap = gap.ok_or_else(|| PageError::Conflict("No missing event is in this database's log.".into()))?;
+    let publisher =
+        gap.publisher.clone().ok_or_else(|| PageError::Invalid("The dashboard has no publisher.".into()))?;
+    let replay = Replay::publish_redelivery(db.clone(), gap.selection(), publisher).gaps(Gaps::Accept);
+    let (user, replay_id) = (context.access.user(), replay.id().to_string());
+    tracing::info!(user, consumer = consumer.as_str(), replay_id = replay_id.as_str(), "redelivering missing events");
+    let (sent, problem) = match Box::pin(replay.run_until(sleep(MAX_DURATION))).await {
+        Ok(outcome) if outcome.was_stopped => (Some(outcome.sent), "The time ran out. Check the broker and try again."),
+        Ok(outcome) if !outcome.held.is_empty() => (Some(outcome.sent), "The relay has not published the others yet."),
+        Ok(outcome) => (Some(outcome.sent), ""),
+        Err(error) => {
+            // The error can quote stored data, so only the log has it.
+            tracing::warn!(error = chain(&error), "redelivery failed");
+            (None, "The redelivery failed. The server's log has the details.")
+        }
+    };
+    let tone = if problem.is_empty() { "good" } else { "warning" };
+    let body = html! {
+        p.notice.(tone) role="status" { @if let Some(sent) = sent { "Events sent: " (number(sent)) ". " } (problem) }
+        p {
+            @if problem.is_empty() { a href=(SECTION) { "Back to the quarantine" } }
+            @else { a href=(quarantined_event_url(&consumer, id)) { "Back to the event" } }
+        }
+    };
+    Ok(context.page(SECTION, "Redelivery", &body))
+}
