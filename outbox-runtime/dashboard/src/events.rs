@@ -20,7 +20,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, empty, event_url, quarantined_event_url, short_id, state_badge, submit, table, time, url},
+    html::{PAGE_SIZE, empty, event_table, event_url, quarantined_event_url, state_badge, submit, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
     trail::{ORIGIN_HEADERS, Trail, origin},
@@ -147,23 +147,6 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
         }
     };
     Ok(context.page("events", "Events", &body))
-}
-
-pub(super) fn event_table(events: &[LoggedEvent]) -> Markup {
-    let rows = html! {
-        @for event in events {
-            @let aggregate = [("aggregate_type", &*event.aggregate_type), ("aggregate_id", &event.aggregate_id)];
-            tr {
-                td { a href=(event_url(event.event_id)) { (short_id(event.event_id)) } }
-                td { (state_badge(&event.state)) }
-                td { (event.event_type) span.muted { " v" (event.schema_version) } }
-                td { a href=(url("events", &aggregate)) { (event.aggregate_type) " " (event.aggregate_id) } }
-                td { (event.aggregate_sequence) }
-                td { (time(event.recorded_at)) }
-            }
-        }
-    };
-    table(&["Event", "State", "Type", "Aggregate", "Sequence", "Recorded"], &rows)
 }
 
 #[derive(Debug, Deserialize)]

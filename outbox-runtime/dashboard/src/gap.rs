@@ -21,7 +21,6 @@ use uuid::Uuid;
 use super::{
     html::{number, quarantined_event_url},
     page::{Context, PageError, PageResult, chain},
-    quarantine::SECTION,
 };
 
 /// Must be shorter than the timeout of a request.
@@ -139,9 +138,9 @@ pub(super) async fn redeliver(
     let body = html! {
         p.notice.(tone) role="status" { @if let Some(sent) = sent { "Events sent: " (number(sent)) ". " } (problem) }
         p {
-            @if problem.is_empty() { a href=(SECTION) { "Back to the quarantine" } }
+            @if problem.is_empty() { a href="quarantine" { "Back to the quarantine" } }
             @else { a href=(quarantined_event_url(&consumer, id)) { "Back to the event" } }
         }
     };
-    Ok(context.page(SECTION, "Redelivery", &body))
+    Ok(context.page("quarantine", "Redelivery", &body))
 }

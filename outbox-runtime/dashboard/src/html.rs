@@ -4,7 +4,10 @@ use std::{fmt::Display, time::Duration};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use maud::{Markup, PreEscaped, html};
-use outbox_runtime::admin::{events::EventState, repair::Target};
+use outbox_runtime::admin::{
+    events::{EventState, LoggedEvent},
+    repair::Target,
+};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use uuid::Uuid;
 
@@ -107,4 +110,21 @@ pub(super) fn submit(label: &str, reason: &str, confirmation: Option<&str>) -> M
         }
         button.danger[confirmation.is_some()] { (label) }
     }
+}
+
+pub(super) fn event_table(events: &[LoggedEvent]) -> Markup {
+    let rows = html! {
+        @for event in events {
+            @let aggregate = [("aggregate_type", &*event.aggregate_type), ("aggregate_id", &event.aggregate_id)];
+            tr {
+                td { a href=(event_url(event.event_id)) { (short_id(event.event_id)) } }
+                td { (state_badge(&event.state)) }
+                td { (event.event_type) span.muted { " v" (event.schema_version) } }
+                td { a href=(url("events", &aggregate)) { (event.aggregate_type) " " (event.aggregate_id) } }
+                td { (event.aggregate_sequence) }
+                td { (time(event.recorded_at)) }
+            }
+        }
+    };
+    table(&["Event", "State", "Type", "Aggregate", "Sequence", "Recorded"], &rows)
 }

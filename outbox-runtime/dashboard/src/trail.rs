@@ -14,8 +14,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
-    events::event_table,
-    html::{PAGE_SIZE, badge, event_url, quarantined_event_url, table, url},
+    html::{PAGE_SIZE, badge, event_table, event_url, quarantined_event_url, table, url},
     page::{Context, PageError},
 };
 

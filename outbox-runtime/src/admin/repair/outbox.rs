@@ -4,7 +4,7 @@ use sea_orm::DatabaseConnection;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::types::{Audit, Change, Replacement, Request, Target};
+use super::types::{Audit, Change, Replacement, Request};
 use crate::{
     admin::error::AdminError,
     notify::signal,
@@ -25,9 +25,11 @@ async fn held_type(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<Str
 }
 
 pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, change: &Change) -> Result<(), AdminError> {
+    if matches!(change, Change::Skip) && Box::pin(repair::find_corrupt(db, event_id)).await?.is_some() {
+        return Ok(());
+    }
     match change {
-        Change::Retry => held_type(db, event_id).await.map(drop),
-        Change::Skip => super::find(db, Target::Outbox, event_id).await?.map(drop).ok_or(AdminError::NotHeld(event_id)),
+        Change::Retry | Change::Skip => held_type(db, event_id).await.map(drop),
         Change::Replace(replacement) => {
             let stored = held_type(db, event_id).await?.ok_or(AdminError::NotInLog(event_id))?;
             replacement.check_type(event_id, &stored)

@@ -125,7 +125,7 @@ pub struct EventFilter<'a> {
     pub aggregate_id: Option<&'a str>,
     /// Matches [`LoggedEvent::event_type`].
     pub event_type: Option<&'a str>,
-    /// Selects the events with this [correlation ID](CORRELATION_HEADER), and the event whose own ID it is. Not indexed.
+    /// Selects the events with this [correlation ID](CORRELATION_HEADER), and the event with this ID. Not indexed.
     pub correlation_id: Option<&'a str>,
     /// Selects the events that handlers of this event have emitted, by their [`CAUSATION_HEADER`]. Not indexed.
     pub caused_by: Option<Uuid>,

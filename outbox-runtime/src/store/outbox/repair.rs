@@ -38,7 +38,7 @@ pub(crate) async fn content(db: &DatabaseConnection, event_id: Uuid) -> Result<O
     Ok(payload.ok().map(|payload| Envelope::new(event_type, version, payload)))
 }
 
-/// Returns the event and its schema version if it is pending and cannot be decoded. The relay never holds such an event.
+/// Returns the event and its schema version if it is pending and cannot be decoded. The relay never holds it.
 pub(crate) async fn find_corrupt(
     db: &DatabaseConnection,
     event_id: Uuid,
