@@ -8,6 +8,7 @@ use outbox_runtime::{
     admin::{self, Cleanup, Severity},
     consumer::OrderPolicy,
     replay::{Replay, Selection},
+    retention::Retention,
     transport::{ConsumerInfo, DatabaseBus, PublishError, Publisher, Routes, Source as _, StartFrom},
 };
 use tokio_util::sync::CancellationToken;
@@ -204,5 +205,67 @@ each_database! {
         }
         until_applied(&db, "mail", 2, 0).await;
         running.stop().await.unwrap();
+    }
+}
+
+/// Leaves the subscription as a crash right after its creation would.
+async fn subscribe_partly(db: &TestDb, start_from: StartFrom) {
+    bus(db).subscribe("audit", start_from).await.unwrap();
+    db.run("UPDATE outbox_subscriptions SET state = 'new'").await;
+}
+
+/// Publishes the first of three events just before a subscription exists and the others after, and completes none.
+async fn subscribe_between_publishes(db: &TestDb, start_from: StartFrom) {
+    create_tables(db).await;
+    let _ = open(db, 1, 3).await;
+    db.run("CREATE TABLE unfinished AS SELECT lane, event_id FROM outbox_pending").await;
+    let recorder = Recorder::new();
+    publish_all(db, recorder.clone()).await;
+    db.run("INSERT INTO outbox_pending (lane, event_id) SELECT lane, event_id FROM unfinished").await;
+    subscribe_partly(db, start_from).await;
+    for event in recorder.log().iter().filter(|event| event.context.aggregate_sequence > 1) {
+        bus(db).publish(event).await.unwrap();
+    }
+}
+
+each_database! {
+    async fn new_subscription_is_in_order_if_the_relay_has_repeated_its_publishes(db: TestDb) {
+        subscribe_between_publishes(&db, StartFrom::Beginning).await;
+        publish_all(&db, bus(&db)).await;
+        let mut source = connect(&bus(&db), "audit").await;
+        assert_eq!(receive(&mut source, 3).await, [(1, false), (2, false), (3, false)]);
+    }
+}
+
+each_database! {
+    async fn new_subscription_is_in_order_if_the_relay_repeats_its_publishes_later(db: TestDb) {
+        subscribe_between_publishes(&db, StartFrom::Now).await;
+        bus(&db).subscribe("audit", StartFrom::Now).await.unwrap();
+        publish_all(&db, bus(&db)).await;
+        let mut source = connect(&bus(&db), "audit").await;
+        assert_eq!(receive(&mut source, 3).await, [(1, false), (2, false), (3, false)]);
+    }
+}
+
+each_database! {
+    async fn history_that_expires_while_subscribing_is_an_error(db: TestDb) {
+        let _ = history(&db, 3).await;
+        subscribe_partly(&db, StartFrom::Beginning).await;
+        db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 1").await;
+        let error = messages(bus(&db).subscribe("audit", StartFrom::Beginning).await.unwrap_err());
+        assert!(error.contains("`tally/1` have expired"), "{error}");
+        assert_eq!(db.rows("outbox_subscriptions").await, 0);
+    }
+}
+
+each_database! {
+    async fn relay_without_retention_keeps_the_log_during_a_backfill(db: TestDb) {
+        let mut tally = history(&db, 2).await;
+        bus(&db).subscribe("audit", StartFrom::Beginning).await.unwrap();
+        raise(&db, &mut tally).await;
+        let relay = fast_relay(&db.conn, bus(&db)).retention(Retention::None).start().await.unwrap();
+        until_empty(&db, "outbox_pending").await;
+        relay.stop().await.unwrap();
+        assert_eq!(db.rows("outbox_events").await, 3);
     }
 }

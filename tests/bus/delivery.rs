@@ -8,7 +8,7 @@ use outbox_runtime::{
     retention::Retention,
     transport::{DatabaseBus, PublishError, Publisher as _, Source as _, StartFrom},
 };
-use sea_orm::ConnectionTrait as _;
+use sea_orm::{ConnectionTrait as _, DbBackend};
 use tokio::sync::{Notify, Semaphore};
 
 use super::fixture::{
@@ -224,6 +224,35 @@ each_database! {
             }
         };
         tokio::join!(publishing, receiving);
+    }
+}
+
+/// Imitates a failover that loses the queued events, and then gives their positions to those of tally 2.
+async fn reuse_positions(db: &TestDb) {
+    let second = if db.conn.get_database_backend() == DbBackend::Sqlite { "1000000" } else { "INTERVAL '1' SECOND" };
+    let event = serde_json::to_string(&envelope("2", 1)).unwrap();
+    db.run(&format!("UPDATE outbox_deliveries SET queued_at = queued_at + {second}, envelope = '{event}'")).await;
+}
+
+each_database! {
+    async fn late_acknowledgement_spares_another_event_at_the_same_position(db: TestDb) {
+        let mut source = connect(&bus(&db), "billing").await;
+        bus(&db).publish(&envelope("1", 1)).await.unwrap();
+        let lost = next(&mut source).await;
+        reuse_positions(&db).await;
+        lost.acknowledge().await.unwrap();
+        source.disconnect().await;
+        assert_eq!(db.rows("outbox_deliveries").await, 1);
+    }
+}
+
+each_database! {
+    async fn event_behind_the_cursor_is_delivered_while_another_is_outstanding(db: TestDb) {
+        let mut source = connect(&bus(&db).lease(Duration::from_millis(200)), "billing").await;
+        bus(&db).publish(&envelope("1", 1)).await.unwrap();
+        let _slow = next(&mut source).await;
+        reuse_positions(&db).await;
+        assert_eq!(next(&mut source).await.envelope().context.aggregate_id, "2");
     }
 }
 
