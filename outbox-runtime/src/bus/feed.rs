@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use crate::{
     event::Envelope,
+    store::outbox::deliveries::RowId,
     transport::{AckFuture, Acknowledge, Incoming, SourceError},
 };
 
@@ -41,8 +42,8 @@ impl Wakeups {
 /// Identifies a delivery to the reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Ticket {
-    /// A position in the subscription's queue.
-    Queued(i64),
+    /// A row of the subscription's queue.
+    Queued(RowId),
     /// The serial number of an event from the log.
     History(u64),
 }

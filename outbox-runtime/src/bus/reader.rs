@@ -28,7 +28,7 @@ use crate::{
     event::{BACKFILL, Envelope, REPLAY_HEADER},
     fault::{FaultPoint, reach},
     store::outbox::{
-        deliveries::{self, Queued, Range, SCAN_ROWS},
+        deliveries::{self, Queued, Range, RowId, SCAN_ROWS},
         history,
         replays::LogPosition,
         subscriptions::{self, Subscription},
@@ -41,13 +41,19 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The time for which acknowledgements are collected before they are deleted.
 const ACK_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How often an idle source looks for rows behind its cursor, which appear if the database loses transactions.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timing {
     pub(super) lease: Duration,
     pub(super) poll_interval: Duration,
+}
+
+impl Timing {
+    /// Returns how often a source looks for rows behind its cursor, which appear if the database loses transactions.
+    fn recheck_interval(self) -> Duration {
+        MAX_RECHECK_INTERVAL.min(self.lease * 3)
+    }
 }
 
 /// A page of history that has been passed to the source.
@@ -72,7 +78,7 @@ pub(super) struct Subscriber {
     history_count: u64,
     /// Deliveries that are buffered, being processed or awaiting deletion.
     outstanding: HashSet<Ticket>,
-    acknowledged: Vec<i64>,
+    acknowledged: Vec<RowId>,
     delete_at: Option<Instant>,
     recheck_at: Instant,
     /// Set after a failed query.
@@ -97,7 +103,7 @@ impl Subscriber {
             outstanding: HashSet::new(),
             acknowledged: Vec::new(),
             delete_at: None,
-            recheck_at: Instant::now() + RECHECK_INTERVAL,
+            recheck_at: Instant::now() + timing.recheck_interval(),
             retry_at: None,
             may_have_more: true,
             has_failed: false,
@@ -181,9 +187,10 @@ impl Subscriber {
         if self.delete_at.is_none() && self.feed.has_acknowledged() {
             self.delete_at = Some(now + ACK_DELAY);
         }
-        if self.recheck_at <= now && self.outstanding.is_empty() {
-            self.recheck_at = now + RECHECK_INTERVAL;
-            if self.range.after > 0 && run_query(deliveries::has_earlier(db, self.range).boxed()).await? {
+        if self.recheck_at <= now && self.range.after > 0 {
+            self.recheck_at = now + self.timing.recheck_interval();
+            let rows = run_query(deliveries::earlier(db, self.range, self.outstanding.len() + 1).boxed()).await?;
+            if rows.iter().any(|row| !self.outstanding.contains(&Ticket::Queued(*row))) {
                 self.rewind();
             }
         }
@@ -208,7 +215,7 @@ impl Subscriber {
     fn collect_acknowledgements(&mut self) {
         for ticket in self.feed.take_acknowledged() {
             match ticket {
-                Ticket::Queued(position) => self.acknowledged.push(position),
+                Ticket::Queued(row) => self.acknowledged.push(row),
                 Ticket::History(_) => {
                     self.outstanding.remove(&ticket);
                 }
@@ -223,8 +230,8 @@ impl Subscriber {
             self.acknowledged.sort_unstable();
             run_query(deliveries::delete(db, self.range.subscription, &self.acknowledged).boxed()).await?;
         }
-        for position in self.acknowledged.drain(..) {
-            self.outstanding.remove(&Ticket::Queued(position));
+        for row in self.acknowledged.drain(..) {
+            self.outstanding.remove(&Ticket::Queued(row));
         }
         self.delete_at = None;
         Ok(())
@@ -273,9 +280,10 @@ impl Subscriber {
         if has_no_envelope || rows.iter().any(|row| is_own(row) && row.envelope.is_none()) {
             rows = run_query(deliveries::fetch(db, range, last).boxed()).await?;
         }
-        for Queued { position, envelope, .. } in rows {
+        for Queued { position, stamp, envelope, .. } in rows {
+            let ticket = Ticket::Queued(RowId { position, stamp });
             if let Some(text) = envelope
-                && self.outstanding.insert(Ticket::Queued(position))
+                && self.outstanding.insert(ticket)
             {
                 // Serde's error could quote the payload.
                 let event = serde_json::from_str::<Envelope>(&text).unwrap_or_else(|_| {
@@ -285,7 +293,7 @@ impl Subscriber {
                         &text,
                     )
                 });
-                self.feed.push(Ticket::Queued(position), event);
+                self.feed.push(ticket, event);
             }
         }
         self.range.after = last;

@@ -157,11 +157,12 @@ END $$;
 -- Returns the next rows of a subscription's queue, and the small envelopes of one instance's share. While the queue is
 -- almost empty, the planner may prefer a sort, and a cached plan would then read the whole backlog after a burst.
 CREATE OR REPLACE FUNCTION outbox_scan_deliveries(bigint, bigint, bigint, bigint, integer, integer)
-RETURNS TABLE ("position" bigint, key_hash bigint, size_bytes bigint, envelope text)
+RETURNS TABLE ("position" bigint, queued_at timestamptz, key_hash bigint, size_bytes bigint, envelope text)
 LANGUAGE plpgsql STABLE SET enable_sort = off SET jit = off AS $$
 BEGIN
   RETURN QUERY
-  SELECT d.position, d.key_hash, d.size_bytes, CASE WHEN d.size_bytes <= $5 AND d.key_hash % $3 = $4 THEN d.envelope END
+  SELECT d.position, d.queued_at, d.key_hash, d.size_bytes,
+    CASE WHEN d.size_bytes <= $5 AND d.key_hash % $3 = $4 THEN d.envelope END
   FROM outbox_deliveries d WHERE d.subscription_id = $1 AND d.position > $2 ORDER BY d.position LIMIT $6;
 END $$;
 

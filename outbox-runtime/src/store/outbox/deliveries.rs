@@ -3,7 +3,7 @@
 //! An insert locks the subscriptions before it draws positions, so a subscription's positions increase in commit order.
 //! A reader can therefore keep a cursor, and never visits the rows that it has deleted.
 
-use sea_orm::{DatabaseConnection, FromQueryResult, Value};
+use sea_orm::{DatabaseConnection, FromQueryResult, Statement, Value};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -106,9 +106,26 @@ impl Range {
     }
 }
 
+/// Identifies a row. A position alone does not, because a database that loses transactions assigns it again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, FromQueryResult)]
+pub(crate) struct RowId {
+    pub(crate) position: i64,
+    pub(crate) stamp: i64,
+}
+
+/// Returns the expression for [`RowId::stamp`], which is `queued_at` in microseconds.
+pub(super) fn stamp(dialect: Dialect) -> &'static str {
+    match dialect {
+        Dialect::Postgres => "(extract(epoch FROM queued_at) * 1000000)::bigint",
+        Dialect::MySql => "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', queued_at)",
+        Dialect::Sqlite => "queued_at",
+    }
+}
+
 #[derive(Debug, FromQueryResult)]
 pub(crate) struct Queued {
     pub(crate) position: i64,
+    pub(crate) stamp: i64,
     pub(crate) key_hash: i64,
     pub(crate) size_bytes: i64,
     pub(crate) envelope: Option<String>,
@@ -123,16 +140,18 @@ pub(crate) async fn scan(db: &DatabaseConnection, ranges: &[Range]) -> Result<Ve
     let dialect = Dialect::of(db)?;
     let (max_inline, hint) =
         if dialect == Dialect::MySql { (0, "FORCE INDEX (PRIMARY)") } else { (MAX_INLINE_BYTES, "") };
+    let stamp = stamp(dialect);
     let select = |index: usize| {
         let [subscription, after, instances, rank] = [1, 2, 3, 4].map(|offset| 4 * index + offset);
         if dialect == Dialect::Postgres {
             return format!(
-                "SELECT {index} AS range_index, d.* FROM outbox_scan_deliveries(
+                "SELECT {index} AS range_index, d.position, {stamp} AS stamp, d.key_hash, d.size_bytes, d.envelope
+                 FROM outbox_scan_deliveries(
                    ${subscription}, ${after}, ${instances}, ${rank}, {max_inline}, {SCAN_ROWS}) d"
             );
         }
         format!(
-            "SELECT * FROM (SELECT {index} AS range_index, position, key_hash, size_bytes,
+            "SELECT * FROM (SELECT {index} AS range_index, position, {stamp} AS stamp, key_hash, size_bytes,
                CASE WHEN size_bytes <= {max_inline} AND key_hash % ${instances} = ${rank} THEN envelope END AS envelope
              FROM outbox_deliveries {hint} WHERE subscription_id = ${subscription} AND position > ${after}
              ORDER BY position LIMIT {SCAN_ROWS}) d{index}"
@@ -155,9 +174,13 @@ pub(crate) async fn scan(db: &DatabaseConnection, ranges: &[Range]) -> Result<Ve
 
 /// Returns the instance's share of `range` up to the position `last`, in order and with envelopes.
 pub(crate) async fn fetch(db: &DatabaseConnection, range: Range, last: i64) -> Result<Vec<Queued>, StoreError> {
-    let sql = "SELECT position, key_hash, size_bytes, envelope FROM outbox_deliveries
-               WHERE subscription_id = $1 AND position > $2 AND position <= $5 AND key_hash % $3 = $4";
-    let statement = Dialect::of(db)?.statement(sql, range.values().into_iter().chain([last.into()]));
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "SELECT position, {} AS stamp, key_hash, size_bytes, envelope FROM outbox_deliveries
+         WHERE subscription_id = $1 AND position > $2 AND position <= $5 AND key_hash % $3 = $4",
+        stamp(dialect)
+    );
+    let statement = dialect.statement(sql, range.values().into_iter().chain([last.into()]));
     let mut rows = Vec::new();
     for row in autocommit::query_all(db, || statement.clone()).await? {
         rows.push(Queued::from_query_result(&row, "")?);
@@ -166,32 +189,52 @@ pub(crate) async fn fetch(db: &DatabaseConnection, range: Range, last: i64) -> R
     Ok(rows)
 }
 
-/// Returns whether the instance's share has a row that precedes `range`.
-pub(crate) async fn has_earlier(db: &DatabaseConnection, range: Range) -> Result<bool, StoreError> {
-    let sql = "SELECT 1 FROM outbox_deliveries
-               WHERE subscription_id = $1 AND position <= $2 AND key_hash % $3 = $4 LIMIT 1";
-    Ok(autocommit::query_one(db, &Dialect::of(db)?.statement(sql, range.values())).await?.is_some())
+/// Returns up to `limit` rows of the instance's share that precede `range`.
+pub(crate) async fn earlier(db: &DatabaseConnection, range: Range, limit: usize) -> Result<Vec<RowId>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "SELECT position, {} AS stamp FROM outbox_deliveries
+         WHERE subscription_id = $1 AND position <= $2 AND key_hash % $3 = $4 LIMIT $5",
+        stamp(dialect)
+    );
+    let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+    row_ids(db, &dialect.statement(sql, range.values().into_iter().chain([limit.into()]))).await
 }
 
-pub(crate) async fn delete(db: &DatabaseConnection, subscription: i64, positions: &[i64]) -> Result<(), StoreError> {
+async fn row_ids(db: &DatabaseConnection, statement: &Statement) -> Result<Vec<RowId>, StoreError> {
+    let rows = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
+    Ok(rows.iter().map(|row| RowId::from_query_result(row, "")).collect::<Result<_, _>>()?)
+}
+
+pub(crate) async fn delete(db: &DatabaseConnection, subscription: i64, rows: &[RowId]) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let mut values = vec![Value::from(subscription), dialect.list(positions.iter().copied())];
+    let (stamp, mut values) = (stamp(dialect), vec![Value::from(subscription)]);
+    if dialect == Dialect::Postgres {
+        let positions = || rows.iter().map(|row| row.position);
+        values.extend([dialect.list(positions()), positions().min().into(), positions().max().into()]);
+        values.push(dialect.list(rows.iter().map(|row| row.stamp)));
+    } else {
+        values.push(json_list(rows.iter().map(|row| json!([row.position, row.stamp]))));
+    }
     let sql = match dialect {
         // A lost deletion only causes a duplicate, so the commit need not wait for the disk. The bounds keep the scan
-        // short if the plan applies the list as a filter.
-        Dialect::Postgres => {
-            values.extend([positions.iter().min(), positions.iter().max()].map(|bound| Value::from(bound.copied())));
+        // short if the plan applies the list as a filter. `IS TRUE` keeps the last check a hash lookup.
+        Dialect::Postgres => format!(
             "DELETE FROM outbox_deliveries
              WHERE subscription_id = $1 AND position BETWEEN $3 AND $4 AND position = ANY ($2)
-               AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL"
-        }
-        Dialect::MySql => {
-            "DELETE d FROM JSON_TABLE($2, '$[*]' COLUMNS (n bigint PATH '$')) j
-             STRAIGHT_JOIN outbox_deliveries d FORCE INDEX (PRIMARY) ON d.subscription_id = $1 AND d.position = j.n"
-        }
-        Dialect::Sqlite => {
-            "DELETE FROM outbox_deliveries WHERE subscription_id = $1 AND position IN (SELECT value FROM json_each($2))"
-        }
+               AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL
+               AND ((position, {stamp}) IN (SELECT * FROM unnest($2::bigint[], $5::bigint[]))) IS TRUE"
+        ),
+        Dialect::MySql => format!(
+            "DELETE d FROM JSON_TABLE($2, '$[*]' COLUMNS (n bigint PATH '$[0]', stamp bigint PATH '$[1]')) j
+             STRAIGHT_JOIN outbox_deliveries d FORCE INDEX (PRIMARY) ON d.subscription_id = $1 AND d.position = j.n
+             WHERE {stamp} = j.stamp"
+        ),
+        Dialect::Sqlite => format!(
+            "DELETE FROM outbox_deliveries WHERE position IN (
+               SELECT d.position FROM json_each($2) j CROSS JOIN outbox_deliveries d ON d.position = j.value ->> 0
+               WHERE d.subscription_id = $1 AND {stamp} = j.value ->> 1)"
+        ),
     };
     let statement = dialect.statement(sql, values);
     // Unlike `execute`, this retries after a lost connection.
@@ -203,19 +246,21 @@ pub(crate) async fn delete_orphans(db: &DatabaseConnection) -> Result<u64, Store
     let dialect = Dialect::of(db)?;
     let orphans = "SELECT DISTINCT subscription_id FROM outbox_deliveries
                    WHERE subscription_id NOT IN (SELECT subscription_id FROM outbox_subscriptions)";
-    let page = "SELECT position FROM outbox_deliveries WHERE subscription_id = $1 AND position > $2
-                ORDER BY position LIMIT 2000";
+    let page = format!(
+        "SELECT position, {} AS stamp FROM outbox_deliveries WHERE subscription_id = $1 AND position > $2
+         ORDER BY position LIMIT 2000",
+        stamp(dialect)
+    );
     let mut deleted = 0;
     for orphan in autocommit::query_all(db, || dialect.statement(orphans, [])).await? {
         let (subscription, mut after) = (orphan.try_get_by_index::<i64>(0)?, 0_i64);
         loop {
-            let statement = dialect.statement(page, [subscription.into(), after.into()]);
-            let rows = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
-            let positions = rows.iter().map(|row| row.try_get_by_index(0)).collect::<Result<Vec<i64>, _>>()?;
-            let Some(last) = positions.last() else { break };
-            after = *last;
-            delete(db, subscription, &positions).await?;
-            deleted += positions.len() as u64;
+            let statement = dialect.statement(&page, [subscription.into(), after.into()]);
+            let rows = row_ids(db, &statement).await?;
+            let Some(last) = rows.last() else { break };
+            after = last.position;
+            delete(db, subscription, &rows).await?;
+            deleted += rows.len() as u64;
         }
     }
     Ok(deleted)
