@@ -91,8 +91,7 @@ impl Case {
             short_retention,
             long_holds,
             batching: self.batching,
-            // Subscribing makes the relays repeat unfinished publishes, which a later event can overtake.
-            rejects_early_events: !self.backends.has_broker() && !self.scenario.backfills(),
+            rejects_early_events: !self.backends.has_broker(),
             writes: true,
             scenario_error: None,
         };

@@ -49,7 +49,8 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 ///
 /// A consumer subscribes when it first starts. With [`StartFrom::Beginning`], it receives the events published earlier
 /// as history, which causes no external effects, and then the queued ones. Retention deletes nothing until this
-/// backfill has finished. Creating a subscription can delay publishing by a third of the relay's lease.
+/// backfill has finished. Creating a subscription can delay publishing by a third of the relay's lease, and can take
+/// as long as that lease.
 ///
 /// A subscription lasts until it is [removed](crate::admin::unsubscribe).
 ///

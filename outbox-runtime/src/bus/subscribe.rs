@@ -8,7 +8,7 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         migrations::check_outbox,
-        outbox::{debezium, history, lanes, replays::LogPosition, subscriptions},
+        outbox::{debezium, deliveries, history, joining, lanes, replays::LogPosition, subscriptions},
     },
     transport::{ConsumerInfo, StartFrom},
 };
@@ -34,19 +34,46 @@ pub(super) async fn subscribe(db: &DatabaseConnection, consumer: &ConsumerInfo) 
         return Err(DatabaseBusError::OtherInbox(name.clone()));
     }
     if subscription.is_new {
-        // A pending event may have been published just before the subscription existed. The backfill omits pending
-        // events, so make the relays publish them again.
-        Box::pin(lanes::revoke_busy(db)).await?;
-        let cursor = history::exists(db).await?.then(LogPosition::default);
-        subscriptions::save_backfill(db, name, subscription.id, cursor.as_ref()).await?;
-        if cursor.is_some() {
-            tracing::warn!(
-                consumer = name.as_str(),
-                "a new subscription receives earlier events as history; redeliver them if their effects must run"
-            );
-        }
+        Box::pin(prepare(db, consumer, subscription.id)).await?;
     }
     Ok(subscription.id)
+}
+
+async fn prepare(db: &DatabaseConnection, consumer: &ConsumerInfo, id: i64) -> Result<(), DatabaseBusError> {
+    // A pending event may have been published just before the subscription existed. The backfill omits pending events,
+    // so make the relays publish them again.
+    lanes::revoke_busy(db).await?;
+    joining::wait_for_relays(db, id).await?;
+    Box::pin(joining::restore_order(db, id)).await?;
+    // Retention continued until the subscription existed. It may also have resumed, if another instance was faster.
+    if let Some(error) = find_expired(db, consumer).await?
+        && (subscriptions::cancel(db, id).await? || subscriptions::find(db, &consumer.name).await?.is_none())
+    {
+        Box::pin(deliveries::delete_orphans(db)).await?;
+        return Err(error);
+    }
+    let backfills = consumer.start_from == StartFrom::Beginning && history::exists(db).await?;
+    let cursor = backfills.then(LogPosition::default);
+    subscriptions::save_backfill(db, &consumer.name, id, cursor.as_ref()).await?;
+    if backfills {
+        tracing::warn!(
+            consumer = consumer.name.as_str(),
+            "a new subscription receives earlier events as history; redeliver them if their effects must run"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the error to report if the log lacks history that the consumer needs.
+async fn find_expired(
+    db: &DatabaseConnection,
+    consumer: &ConsumerInfo,
+) -> Result<Option<DatabaseBusError>, StoreError> {
+    if consumer.start_from != StartFrom::Beginning || consumer.accepts_gaps {
+        return Ok(None);
+    }
+    let expired = history::find_expired(db).await?;
+    Ok(expired.map(|(sequence_name, sequence_id)| DatabaseBusError::HistoryExpired { sequence_name, sequence_id }))
 }
 
 async fn create(db: &DatabaseConnection, consumer: &ConsumerInfo) -> Result<(), DatabaseBusError> {
@@ -56,16 +83,12 @@ async fn create(db: &DatabaseConnection, consumer: &ConsumerInfo) -> Result<(), 
     if let Some(relay) = subscriptions::broker_relay(db).await? {
         return Err(DatabaseBusError::OtherTransport(relay));
     }
-    let backfills = consumer.start_from == StartFrom::Beginning;
-    if backfills && !consumer.accepts_gaps {
-        let expired = history::find_expired(db).await?;
-        // Events that expired after another instance had subscribed are in the queue.
-        if let Some((sequence_name, sequence_id)) = expired
-            && subscriptions::find(db, &consumer.name).await?.is_none()
-        {
-            return Err(DatabaseBusError::HistoryExpired { sequence_name, sequence_id });
-        }
+    // Events that expired after another instance had subscribed are in the queue.
+    if let Some(error) = find_expired(db, consumer).await?
+        && subscriptions::find(db, &consumer.name).await?.is_none()
+    {
+        return Err(error);
     }
-    subscriptions::create(db, &consumer.name, backfills).await?;
+    subscriptions::create(db, &consumer.name).await?;
     Ok(reach(FaultPoint::AfterSubscription).await.map_err(StoreError::from)?)
 }

@@ -18,6 +18,8 @@ use crate::db::{
 /// A publication is recorded if it follows the save by more than this, so that a redelivery can select the event.
 pub(crate) const LATE_AFTER_MS: i64 = 5 * 60 * 1000;
 
+const BACKFILLING: &str = "SELECT 1 FROM outbox_subscriptions WHERE state <> 'live'";
+
 /// An event ID and the lease under which the event was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LeasedEvent {
@@ -41,7 +43,7 @@ pub(crate) struct CompletionOptions {
     pub(crate) retention_ms: i64,
     /// Records every publication, instead of only those later than [`LATE_AFTER_MS`] or half the retention.
     pub(crate) record_all: bool,
-    /// Deletes the log rows too, unless another live relay has a retention.
+    /// Deletes the log rows too, unless another live relay has a retention or a subscription is backfilling.
     pub(crate) delete_log: bool,
 }
 
@@ -138,7 +140,8 @@ fn postgres_statement(
                ON CONFLICT (event_id) DO UPDATE SET published_at = excluded.published_at, relay = excluded.relay
              ), log AS (
                DELETE FROM outbox_events e USING completed c, longest
-               WHERE e.event_id = c.event_id AND $7 AND retention = interval '0' RETURNING e.event_id
+               WHERE e.event_id = c.event_id AND $7 AND retention = interval '0'
+                 AND NOT EXISTS ({BACKFILLING}) RETURNING e.event_id
              ), repairs AS (
                DELETE FROM outbox_repairs r USING log WHERE r.event_id = log.event_id
              )
@@ -181,7 +184,8 @@ async fn apply_retention(
     let values = [dialect.uuids(ids), relay.into(), options.record_all.into(), late_after.into()];
     tx.execute_raw(dialect.statement(sql, values)).await?;
 
-    if options.delete_log && retention_ms == 0 {
+    if options.delete_log && retention_ms == 0 && tx.query_one_raw(dialect.statement(BACKFILLING, [])).await?.is_none()
+    {
         // A scalar subquery, because MySQL may turn `EXISTS` into a join that scans and locks the queue.
         let is_pending = "(SELECT 1 FROM outbox_pending p WHERE p.event_id = t.event_id) = 1";
         tx.execute_raw(delete_by_id(dialect, "outbox_events", ids, is_pending)).await?;

@@ -268,8 +268,9 @@ pub(crate) async fn revoke_busy(db: &DatabaseConnection) -> Result<(), StoreErro
     let dialect = Dialect::of(db)?;
     let busy = "SELECT lane, fence FROM outbox_lanes
                 WHERE claimed_by IS NOT NULL AND lane IN (SELECT DISTINCT lane FROM outbox_pending)";
-    // One lane at a time, so that this cannot deadlock with a completion.
-    let revoke = "UPDATE outbox_lanes SET claimed_by = NULL, claim_until = NULL WHERE lane = $1 AND fence = $2";
+    // One lane at a time, so that this cannot deadlock with a completion. `claim_until` remains as the time by
+    // which the former owner stops publishing.
+    let revoke = "UPDATE outbox_lanes SET claimed_by = NULL WHERE lane = $1 AND fence = $2";
     for row in autocommit::query_all(db, || dialect.statement(busy, [])).await? {
         let Lease { lane, fence } = Lease::from_query_result(&row, "")?;
         autocommit::execute(db, &dialect.statement(revoke, [lane.into(), fence.into()])).await?;

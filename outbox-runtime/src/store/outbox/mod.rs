@@ -7,6 +7,7 @@ pub(crate) mod deliveries;
 pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod idempotency;
+pub(crate) mod joining;
 pub(crate) mod lanes;
 pub(crate) mod log;
 pub(crate) mod names;

@@ -15,7 +15,7 @@ const COLUMNS: &str = "s.subscription_id, s.inbox_id, s.state, s.cursor_name AS 
 pub(crate) struct Subscription {
     pub(crate) id: i64,
     pub(crate) inbox_id: String,
-    /// Whether the backfill has yet to be prepared.
+    /// Whether the queue and the backfill have yet to be prepared.
     pub(crate) is_new: bool,
     /// The position after which the backfill continues, or `None` if there is no more history to deliver.
     pub(crate) backfill: Option<LogPosition>,
@@ -40,15 +40,21 @@ pub(crate) async fn find(db: &DatabaseConnection, consumer: &str) -> Result<Opti
 }
 
 /// Creates the consumer's subscription, unless it exists.
-pub(crate) async fn create(db: &DatabaseConnection, consumer: &str, backfills: bool) -> Result<(), StoreError> {
+pub(crate) async fn create(db: &DatabaseConnection, consumer: &str) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
-        "INSERT INTO outbox_subscriptions (consumer_name, subscription_id, state) VALUES ($1, $2, $3) {}",
+        "INSERT INTO outbox_subscriptions (consumer_name, subscription_id, state) VALUES ($1, $2, 'new') {}",
         dialect.upsert("consumer_name", &["consumer_name"])
     );
     let (time, random) = Uuid::now_v7().as_u64_pair();
-    let (id, state) = (((time ^ random) >> 1).cast_signed(), if backfills { "new" } else { "live" });
-    autocommit::execute(db, &dialect.statement(sql, [consumer.into(), id.into(), state.into()])).await.map(drop)
+    let id = ((time ^ random) >> 1).cast_signed();
+    autocommit::execute(db, &dialect.statement(sql, [consumer.into(), id.into()])).await.map(drop)
+}
+
+/// Deletes a subscription that is still new, but not its deliveries. Returns whether it did.
+pub(crate) async fn cancel(db: &DatabaseConnection, id: i64) -> Result<bool, StoreError> {
+    let sql = "DELETE FROM outbox_subscriptions WHERE subscription_id = $1 AND state = 'new'";
+    Ok(autocommit::execute(db, &Dialect::of(db)?.statement(sql, [id.into()])).await? > 0)
 }
 
 /// Assigns the subscription to an inbox, unless it has one.
