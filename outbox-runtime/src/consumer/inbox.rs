@@ -582,6 +582,7 @@ impl<'a> InboxTx<'a> {
         let is_blocked = head.is_some_and(|head| head < sequence);
         let mut standing = store.history.standing(tx, event_id).await?;
         let may_have_expired = former.may_have_expired(event);
+        let was_omitted = instance.config.start_from == StartFrom::Now && sequence < former.joined_at;
         let parked_copy = parked.as_ref().and_then(|entry| entry.envelope.as_ref().ok());
         let mut live_copy = None;
         if let Some(copy) = parked_copy.filter(|copy| !is_history(copy) && standing.mark != Some(Mark::Delivered)) {
@@ -607,8 +608,12 @@ impl<'a> InboxTx<'a> {
                 return Ok(Plan::Commit(Outcome::DUPLICATE));
             };
             live_copy = Some(Box::new((copy, state)));
-        } else if may_have_expired && is_from_log && standing.mark.is_none() && instance.config.is_ordered() {
-            // The event is older than the redelivery window, so its first delivery cannot still be in the broker.
+        } else if (may_have_expired || was_omitted)
+            && is_from_log
+            && standing.mark.is_none()
+            && instance.config.is_ordered()
+        {
+            // No first delivery is owed: the event predates the subscription or the redelivery window.
             standing.mark = Some(Mark::Delivered);
             store.history.set(tx, event_id, standing.mark).await?;
         }

@@ -61,6 +61,8 @@ pub(crate) enum SharedLock {
 pub(crate) struct FormerState {
     /// The position of the event's aggregate.
     position: i64,
+    /// The sequence at which the consumer joined the aggregate.
+    pub(crate) joined_at: i64,
     /// The time before which cleanup has deleted inbox rows, if it has deleted any.
     expired_before: Option<DateTime<Utc>>,
     /// The envelope that the latest repair substituted for the event.
@@ -131,6 +133,8 @@ impl RebuildLock {
             "locked_by,
              (SELECT f.last_sequence FROM consumer_former_positions f
               WHERE f.consumer_name = $1 AND f.ordering_key = $2) AS former_position,
+             (SELECT f.first_sequence FROM consumer_former_positions f
+              WHERE f.consumer_name = $1 AND f.ordering_key = $2) AS joined_at,
              (SELECT c.expired_before FROM consumer_cleanup_leases c WHERE c.task = $1) AS expired_before,
              EXISTS (SELECT 1 FROM consumer_cleanup_leases c
                      WHERE c.task = $1 AND c.expired_before IS NOT NULL) AS has_expired,
@@ -149,6 +153,7 @@ impl RebuildLock {
         let expired_before = has_expired.then(|| self.scope.dialect().get_timestamp(&row, "expired_before"));
         Ok(Some(FormerState {
             position: row.try_get::<Option<i64>>("", "former_position")?.unwrap_or(0),
+            joined_at: row.try_get::<Option<i64>>("", "joined_at")?.unwrap_or(1),
             expired_before: expired_before.transpose()?,
             replacement: replacement
                 .transpose()
@@ -267,8 +272,8 @@ impl RebuildLock {
         let statements = [
             format!("DELETE FROM consumer_former_positions WHERE consumer_name = $1 AND {IS_UNLOCKED}"),
             format!(
-                "INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence)
-                 SELECT consumer_name, ordering_key, last_sequence FROM consumer_positions
+                "INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence, first_sequence)
+                 SELECT consumer_name, ordering_key, last_sequence, first_sequence FROM consumer_positions
                  WHERE consumer_name = $1 AND {IS_UNLOCKED} AND last_sequence > 0"
             ),
             "INSERT INTO consumer_history (consumer_name, event_id)

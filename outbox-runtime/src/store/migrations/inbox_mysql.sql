@@ -150,6 +150,7 @@ CREATE TABLE consumer_former_positions (
   consumer_name varchar(255) NOT NULL,
   ordering_key varchar(385) NOT NULL,
   last_sequence bigint NOT NULL,
+  first_sequence bigint NOT NULL DEFAULT 1,
   PRIMARY KEY (consumer_name, ordering_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

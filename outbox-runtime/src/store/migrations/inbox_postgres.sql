@@ -136,6 +136,7 @@ CREATE TABLE consumer_former_positions (
   consumer_name text NOT NULL,
   ordering_key text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
+  first_sequence bigint NOT NULL DEFAULT 1,
   PRIMARY KEY (consumer_name, ordering_key)
 );
 

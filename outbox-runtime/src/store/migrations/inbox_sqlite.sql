@@ -134,6 +134,7 @@ CREATE TABLE consumer_former_positions (
   consumer_name TEXT NOT NULL,
   ordering_key TEXT NOT NULL,
   last_sequence INTEGER NOT NULL,
+  first_sequence INTEGER NOT NULL DEFAULT 1,
   PRIMARY KEY (consumer_name, ordering_key)
 );
 
