@@ -111,7 +111,7 @@ each_database! {
         let commands =
             ["events list", "quarantine retry --all", "quarantine retry --all --dry-run", "replay --to bus --dry-run"];
         let message = "unknown aggregate type `odrer`; known aggregate types: order\n";
-        for command in commands.into_iter().chain(["replay --to bus --yes"]) {
+        for command in commands.into_iter().chain(["replay --as history --to bus --yes"]) {
             assert_fails(&db, &format!("{command} --aggregate-type odrer"), FAILURE, message).await;
         }
 

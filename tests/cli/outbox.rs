@@ -243,7 +243,7 @@ each_database! {
         relay.stop().await.unwrap();
         let dry_run = outbox_ok(&db, &["replay", "--to", "bus", "--dry-run", "--json"]).await.json();
         assert_eq!(dry_run["events"], 6);
-        let one = ["replay", "--to", "bus", "--aggregate-type", "order", "--aggregate-id", &id];
+        let one = ["replay", "--as", "history", "--to", "bus", "--aggregate-type", "order", "--aggregate-id", &id];
         let dry_run = outbox_ok(&db, &[&one[..], &["--dry-run", "--json"]].concat()).await.json();
         assert_eq!(dry_run["events"], 2);
         let misspelt = ["replay", "--as", "history", "--to", "bus", "--event-type", "order.riased"];

@@ -71,9 +71,13 @@ each_database! {
 async fn replay_publishes_to_the_database_transport() {
     let db = TestDb::new(Kind::Sqlite).await;
     within(start_billing(&db).await.stop()).await.unwrap();
-    let refused = outbox(&db, &["replay", "--to", "database", "--destination", "orders", "--yes"]).await;
+    let refused =
+        outbox(&db, &["replay", "--as", "history", "--to", "database", "--destination", "orders", "--yes"]).await;
     assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("do not apply"), "{refused:?}");
-    assert_eq!(outbox_ok(&db, &["replay", "--to", "database", "--yes", "--json"]).await.json()["events"], 3);
+    assert_eq!(
+        outbox_ok(&db, &["replay", "--as", "history", "--to", "database", "--yes", "--json"]).await.json()["events"],
+        3
+    );
     let backlogs: Vec<_> = admin::subscriptions(&db.conn).await.unwrap().iter().map(|found| found.backlog).collect();
     assert_eq!(backlogs, [3, 6]);
 }

@@ -323,7 +323,7 @@ impl outbox_runtime::transport::Transport for SharedGroups {
 /// Even with separate sources, the shared inbox would make each consumer discard the events that the other applied.
 #[tokio::test]
 async fn repeated_name_of_an_added_consumer_is_rejected() {
-    let (db, bus) = (TestDb::new(Kind::Sqlite).await, LocalBus::default());
+    let (db, bus) = (TestDb::new(Kind::Sqlite).await, LocalBus::new(["first", "second"]).unwrap());
     let billing = || Consumer::builder(db.conn.clone(), "billing").on(accept);
     let builder = ServiceBuilder::default()
         .add_consumer(billing(), bus.source("first").unwrap())
