@@ -528,6 +528,7 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     let condition = match reason {
         Reason::Quarantined => format!("has quarantined {events}"),
         Reason::Failing => format!("is retrying {events}"),
+        Reason::Unavailable => format!("cannot apply {events} until a dependency is available"),
         Reason::Gap => format!("cannot apply {events} until earlier events arrive"),
         Reason::NewerVersion => format!("cannot apply {events} until it is upgraded"),
         Reason::SequenceConflict => format!("has received {events} with a sequence that it has already applied"),
