@@ -497,6 +497,20 @@ mod tests {
     }
 
     #[test]
+    fn deadlines_wait_while_another_instance_reads_the_backlog() {
+        let start = Instant::now();
+        let mut catch_up = CatchUp::new(start);
+        let mut check = |second, lag| {
+            let ready = ConsumerStatus { running: true, source_connected: true, ..ConsumerStatus::default() };
+            catch_up.is_complete(&ConsumerStatus { lag: Some(lag), ..ready }, start + Duration::from_secs(second))
+        };
+        // The lag is measured every ten seconds.
+        assert!((0..100).all(|second| !check(second, 101 - second / 10 * 10)));
+        // A lag that never reaches zero, such as that of a transaction marker, delays deadlines for a limited time.
+        assert!(!check(100, 1) && check(130, 1));
+    }
+
+    #[test]
     fn reply_from_another_trace_changes_only_the_causation_id() {
         let headers = |correlation: &str, causation: &str, trace: &str| -> Headers {
             [("correlationid", correlation), (CAUSATION_HEADER, causation), ("traceparent", trace)]
