@@ -435,12 +435,21 @@ struct CatchUp {
     received: u64,
     /// The value of `received` at which the backlog has been read.
     target: u64,
+    /// The lowest lag so far, and when it was reached. It shows the progress of the other instances.
+    lowest_lag: (u64, Instant),
     is_complete: bool,
 }
 
 impl CatchUp {
     fn new(now: Instant) -> Self {
-        Self { available_since: now, idle_since: now, received: 0, target: 0, is_complete: false }
+        Self {
+            available_since: now,
+            idle_since: now,
+            received: 0,
+            target: 0,
+            lowest_lag: (u64::MAX, now),
+            is_complete: false,
+        }
     }
 
     fn is_complete(&mut self, status: &ConsumerStatus, now: Instant) -> bool {
@@ -455,8 +464,12 @@ impl CatchUp {
         if !has_waited {
             self.target = received.saturating_add(lag);
         }
-        // A source can be silent for a while despite a backlog, such as when it rejoins its group.
-        let is_idle = now - self.idle_since >= QUIET_PERIOD && (lag == 0 || has_waited);
+        if lag < self.lowest_lag.0 {
+            self.lowest_lag = (lag, now);
+        }
+        // A source can be silent despite a backlog, while it rejoins its group or other instances read their share.
+        let is_drained = lag == 0 || now - self.lowest_lag.1 >= MAX_CATCH_UP;
+        let is_idle = now - self.idle_since >= QUIET_PERIOD && is_drained;
         self.is_complete |= is_idle || (has_waited && received >= self.target);
         self.is_complete
     }
