@@ -12,13 +12,13 @@ use std::{
 
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, EventSet, HandlerError, Tx,
+    Consumer, Delivery, Envelope, EventSet, HandlerError, RetryPolicy, Tx,
     admin::{
-        Cleanup,
+        self, Cleanup,
         repair::{self, Audit, Change, Reason, Target},
     },
     aggregate::{Append as _, Schedule as _, ScheduleOutcome, TxPolicy},
-    consumer::{ConsumerBuilder, effects::Effects, permanent},
+    consumer::{ConsumerBuilder, effects::Effects, permanent, unavailable},
     event::SKIPPED_EVENT,
     replay::{Gaps, Replay, Selection},
     transact,
@@ -142,6 +142,8 @@ struct Application {
     calls: Arc<Mutex<Vec<String>>>,
     /// The consumers whose handlers fail.
     broken: Arc<Mutex<BTreeSet<&'static str>>>,
+    /// Whether each consumer's dependency is unavailable.
+    outages: Arc<Mutex<BTreeMap<&'static str, bool>>>,
 }
 
 impl Application {
@@ -157,7 +159,11 @@ impl Application {
             Account::append(tx, bill, Credited { cents: 1 }).await?;
         }
         let is_broken = self.broken.lock().unwrap().contains(consumer);
-        if is_broken { Err(permanent(anyhow::anyhow!("the handler is broken"))) } else { Ok(()) }
+        if is_broken {
+            return Err(permanent(anyhow::anyhow!("the handler is broken")));
+        }
+        let is_unavailable = self.outages.lock().unwrap().get(consumer) == Some(&true);
+        if is_unavailable { Err(unavailable("HTTP 503")) } else { Ok(()) }
     }
 
     async fn call(self, delivery: Delivery, effects: Effects) -> Result<(), HandlerError> {
@@ -244,8 +250,8 @@ impl Snapshot {
 
     /// Removes the differences that do not matter.
     fn normalized(mut self, reference: &Reference) -> Self {
-        // A rebuild may leave events to the consumer, so its tables are only defined while it runs.
-        for (role, _) in reference.subscribers.iter().filter(|(_, subscriber)| !subscriber.is_running) {
+        // A rebuild may leave events to the consumer, so its tables are only defined while it is active.
+        for (role, _) in reference.subscribers.iter().filter(|(_, subscriber)| !subscriber.is_active()) {
             self.parked.retain(|line| !line.starts_with(name(*role)));
             self.read_models.retain(|line| !line.starts_with(name(*role)));
         }
@@ -346,6 +352,10 @@ impl Pipeline {
             }
             Step::Stop(role) => {
                 self.stop(role).await;
+            }
+            Step::SetPaused { role, paused } => Box::pin(self.set_paused(role, paused)).await,
+            Step::SetUnavailable { role, unavailable } => {
+                self.application.outages.lock().unwrap().insert(name(role), unavailable);
             }
             Step::Break(role) => {
                 self.application.broken.lock().unwrap().insert(name(role));
@@ -491,13 +501,28 @@ impl Pipeline {
     }
 
     async fn start(&mut self, reference: &Reference, role: Role, batches: bool) {
-        let builder = self.consumer(reference, role).batch_size(if batches { 16 } else { 1 });
+        // An outage of a few steps lasts longer than all attempts.
+        let retries = RetryPolicy::default().backoff(Duration::from_millis(50), Duration::from_millis(200));
+        let builder = self.consumer(reference, role).retries(retries).batch_size(if batches { 16 } else { 1 });
         let consumer = match &self.publisher.bus {
             Bus::Broker(broker) => builder.start(broker.source()).await.unwrap(),
             Bus::Database(bus) => builder.start(bus.source()).await.unwrap(),
         };
         consumer.status().wait_for(|status| status.source_connected).await.unwrap();
         self.consumers.insert(role, (consumer, batches));
+    }
+
+    /// Pauses or resumes a consumer, and waits until its instance has noticed.
+    async fn set_paused(&self, role: Role, paused: bool) {
+        let is_changed = if paused {
+            admin::pause_consumer(&self.db.conn, name(role), AUDIT).await
+        } else {
+            admin::resume_consumer(&self.db.conn, name(role), AUDIT).await
+        };
+        assert!(is_changed.unwrap());
+        if let Some((consumer, _)) = self.consumers.get(&role) {
+            consumer.status().wait_for(|status| status.paused == paused).await.unwrap();
+        }
     }
 
     /// Stops a consumer, and returns whether it was batching.

@@ -142,6 +142,16 @@ pub enum Step {
         role: Role,
         batches: bool,
     },
+    /// Pauses or resumes a consumer, which may be stopped.
+    SetPaused {
+        role: Role,
+        paused: bool,
+    },
+    /// Sets whether the consumer's handler reports that its dependency is unavailable.
+    SetUnavailable {
+        role: Role,
+        unavailable: bool,
+    },
     /// Makes the consumer's handler fail permanently.
     Break(Role),
     /// Fixes the handler, and retries or skips the consumer's quarantined events.
@@ -228,6 +238,14 @@ pub struct Message {
     origin: Origin,
 }
 
+/// The result of calling a consumer's handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Handler {
+    Succeeds,
+    Unavailable,
+    Broken,
+}
+
 /// A consumer's state for one aggregate. The sets contain sequences.
 #[derive(Clone, Debug, Default)]
 pub struct Inbox {
@@ -256,7 +274,7 @@ impl Inbox {
     }
 
     /// Applies parked events until one is missing or fails.
-    fn advance(&mut self, role: Role, key: Key, events: &[Payload], is_broken: bool) {
+    fn advance(&mut self, role: Role, key: Key, events: &[Payload], handler: Handler) {
         while !self.is_quarantined && self.parked.contains(&(self.position + 1)) {
             let sequence = self.position + 1;
             if let Payload::Cents(cents) = events[sequence - 1]
@@ -265,8 +283,8 @@ impl Inbox {
             {
                 // Effects precede the handler, so they also run if it fails.
                 self.run_effect(role, sequence);
-                if is_broken {
-                    self.is_quarantined = true;
+                if handler != Handler::Succeeds {
+                    self.is_quarantined = handler == Handler::Broken;
                     break;
                 }
                 self.rows.push((sequence, cents));
@@ -296,16 +314,32 @@ pub struct Subscriber {
     /// The messages that wait in the transport.
     pub queue: Vec<Message>,
     pub inboxes: BTreeMap<Key, Inbox>,
+    is_paused: bool,
     is_broken: bool,
+    is_unavailable: bool,
     /// Whether the broker has lost messages that were not redelivered since.
     has_lost: bool,
 }
 
 impl Subscriber {
+    /// Returns whether the consumer processes events.
+    pub fn is_active(&self) -> bool {
+        self.is_running && !self.is_paused
+    }
+
+    fn handler(&self) -> Handler {
+        match (self.is_broken, self.is_unavailable) {
+            (true, _) => Handler::Broken,
+            (false, true) => Handler::Unavailable,
+            (false, false) => Handler::Succeeds,
+        }
+    }
+
     /// Processes the parked events and then the queue.
     fn consume(&mut self, role: Role, streams: &BTreeMap<Key, Stream>) {
+        let handler = self.handler();
         for (key, inbox) in &mut self.inboxes {
-            inbox.advance(role, *key, &streams[key].events, self.is_broken);
+            inbox.advance(role, *key, &streams[key].events, handler);
         }
         for Message { key, sequence, origin } in mem::take(&mut self.queue) {
             let inbox = self.inboxes.entry(key).or_default();
@@ -314,7 +348,7 @@ impl Subscriber {
                 inbox.joined_after = inbox.position;
             }
             inbox.receive(sequence, origin);
-            inbox.advance(role, key, &streams[&key].events, self.is_broken);
+            inbox.advance(role, key, &streams[&key].events, handler);
         }
         for inbox in self.inboxes.values_mut() {
             inbox.completed().into_iter().for_each(|sequence| inbox.run_effect(role, sequence));
@@ -395,6 +429,10 @@ impl Reference {
                 operation(2, &with_flag, |(role, batches)| Step::Join { role, from_now: true, batches }),
                 operation(4, &roles, Step::Stop),
                 operation(4, &with_flag, |(role, batches)| Step::Start { role, batches }),
+                operation(1, &roles, |role| Step::SetPaused { role, paused: true }),
+                operation(4, &roles, |role| Step::SetPaused { role, paused: false }),
+                operation(2, &roles, |role| Step::SetUnavailable { role, unavailable: true }),
+                operation(4, &roles, |role| Step::SetUnavailable { role, unavailable: false }),
                 operation(2, &roles, Step::Break),
                 operation(4, &with_flag, |(role, skips)| Step::Fix { role, skips }),
                 operation(3, &roles, Step::Redeliver),
@@ -432,10 +470,16 @@ impl Reference {
             }
             Step::Stop(role) => is(role, |one| one.is_running),
             Step::Start { role, .. } => is(role, |one| !one.is_running),
-            Step::Break(role) => is(role, |one| one.is_running && !one.is_broken),
-            Step::Fix { role, .. } => is(role, |one| one.is_running && one.is_broken),
-            Step::Redeliver(role) => can_replay && is(role, |one| one.is_running && !one.is_broken),
-            Step::Rebuild(role) => can_replay && is_log_complete && is(role, |one| !one.is_broken),
+            Step::SetPaused { role, paused } => self.subscribers.get(&role).is_some_and(|one| one.is_paused != paused),
+            Step::SetUnavailable { role, unavailable } => {
+                self.subscribers.get(&role).is_some_and(|one| one.is_active() && one.is_unavailable != unavailable)
+            }
+            Step::Break(role) => is(role, |one| one.is_active() && !one.is_broken),
+            Step::Fix { role, .. } => is(role, |one| one.is_active() && one.is_broken),
+            Step::Redeliver(role) => {
+                can_replay && is(role, |one| one.is_active() && one.handler() == Handler::Succeeds)
+            }
+            Step::Rebuild(role) => can_replay && is_log_complete && is(role, |one| one.handler() == Handler::Succeeds),
         }
     }
 
@@ -483,6 +527,8 @@ impl Reference {
             }
             Step::Stop(role) => self.subscriber(role).is_running = false,
             Step::Start { role, .. } => self.subscriber(role).is_running = true,
+            Step::SetPaused { role, paused } => self.subscriber(role).is_paused = paused,
+            Step::SetUnavailable { role, unavailable } => self.subscriber(role).is_unavailable = unavailable,
             Step::Break(role) => self.subscriber(role).is_broken = true,
             Step::Fix { role, skips } => {
                 let subscriber = self.subscriber(role);
@@ -530,7 +576,12 @@ impl Reference {
             steps.push(Step::Join { role: Role::Billing, from_now: true, batches: true });
         }
         for role in Role::ALL {
-            steps.extend([Step::Start { role, batches: true }, Step::Fix { role, skips: false }]);
+            steps.extend([
+                Step::Start { role, batches: true },
+                Step::SetPaused { role, paused: false },
+                Step::SetUnavailable { role, unavailable: false },
+                Step::Fix { role, skips: false },
+            ]);
         }
         steps.push(Step::Relay { lost_for: None });
         steps.extend(self.subscribers.values().any(|one| one.has_lost).then_some(Step::Replay(Origin::Live)));
@@ -609,10 +660,10 @@ impl Reference {
         }
     }
 
-    /// Lets the running consumers process everything that they can.
+    /// Lets the active consumers process everything that they can.
     fn consume(&mut self) {
         for (role, subscriber) in &mut self.subscribers {
-            if subscriber.is_running {
+            if subscriber.is_active() {
                 subscriber.consume(*role, &self.streams);
             }
         }
