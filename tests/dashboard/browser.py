@@ -1,12 +1,15 @@
 """Usage: browser.py QUICKSTART SCREENSHOT_DIRECTORY
 
-Starts `quickstart --dashboard` and repairs its quarantined event with headless Chromium. Saves a screenshot of every page in
-the light theme, the dark theme and at phone width.
+Starts `quickstart --dashboard` and drives it with headless Chromium: repairs its quarantined event, redelivers a trimmed
+message and finds a killed consumer. Saves a screenshot of every page in the light theme, the dark theme and at phone width.
+
+The example runs in one process and has no broker, so the two incidents are staged by writing the rows that they leave.
 """
 
 import base64
 import pathlib
 import shutil
+import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -58,6 +61,34 @@ def shows(text):
     return text in select("main").text
 
 
+def wait_for(address, *texts):
+    """Reloads a page until it shows all texts."""
+    for _ in range(60):
+        browser.get(address)
+        if all(shows(text) for text in texts):
+            return
+        time.sleep(0.5)
+    raise AssertionError(f"{address} does not show {texts}: {select('main').text}")
+
+
+def submit(button, reason):
+    form = browser.find_element(By.XPATH, f"//form[button='{button}']")
+    form.find_element(By.NAME, "reason").send_keys(reason)
+    for checkbox in form.find_elements(By.NAME, "confirm"):
+        checkbox.send_keys(Keys.SPACE)
+    press_enter(form.find_element(By.TAG_NAME, "button"))
+
+
+def add_dead_instance(consumer, has_lost_messages):
+    """Stores the last heartbeat of an instance that was killed a minute ago."""
+    at = int((time.time() - 60) * 1_000_000)
+    db.execute(
+        "INSERT INTO consumer_instances (consumer_name, instance_id, state, started_at, heartbeat_at, progress_at, loss_at)"
+        " VALUES (:name, '00000000-0000-7000-8000-000000000001', 'running', :at, :at, :at, :loss)",
+        {"name": consumer, "at": at, "loss": at if has_lost_messages else None},
+    )
+
+
 def replace_in_payload(old, new):
     editor = select("#replace textarea")
     payload = editor.get_attribute("value")
@@ -68,7 +99,7 @@ def replace_in_payload(old, new):
     press_enter(select("#replace button"))
 
 
-def run(url):
+def repair_quarantined_event(url):
     browser.get(url)
     follow("Pause")
     assert shows("Open the quarantine") and shows("Quarantined\n1")
@@ -90,12 +121,7 @@ def run(url):
     replace_in_payload('"2933"', "2933")
     assert shows("Repaired 1 event")
     # The overview counts the blocked events too.
-    for _ in range(60):
-        browser.get(f"{url}/overview?paused=true")
-        if shows("Parked by consumers\n0"):
-            break
-        time.sleep(0.5)
-    assert shows("Parked by consumers\n0") and shows("Processed by refunds\n3 events"), select("main").text
+    wait_for(f"{url}/overview?paused=true", "Parked by consumers\n0", "Processed by refunds\n3 events")
     for link, name, text in [
         ("Quarantine", "empty-state", "Nothing is quarantined"),
         ("Sagas", "sagas", "No matching sagas"),
@@ -108,8 +134,80 @@ def run(url):
         assert shows(text), name
         capture(name)
     press_enter(select("tbody a"))
-    assert shows("Timeline")
+    assert shows("Timeline") and shows("Consumers in this database") and shows("applied")
     capture("event")
+
+
+def redeliver_trimmed_message(url, last_refund):
+    """The broker has dropped the second refund, so the third is parked behind a gap."""
+    overview = f"{url}/overview?paused=true"
+    row = {**last_refund, "reason": "gap", "retry_at": None}
+    with db:
+        db.execute(
+            "DELETE FROM processed_events WHERE consumer_name = 'refunds' AND event_id IN"
+            " (SELECT event_id FROM outbox_events WHERE event_type = 'refund.requested' AND aggregate_sequence > 1)"
+        )
+        db.execute("UPDATE consumer_positions SET last_sequence = 1 WHERE consumer_name = 'refunds' AND ordering_key = :ordering_key", row)
+        db.execute(f"INSERT INTO consumer_parked ({', '.join(row)}) VALUES (:{', :'.join(row)})", row)
+        add_dead_instance("refunds", has_lost_messages=True)
+    wait_for(overview, "consumer refunds has missed messages", "Parked by consumers\n1")
+    assert not shows("Healthy")
+    capture("overview-trimmed")
+    follow("refunds")
+    assert shows("The broker has dropped unread messages")
+    capture("consumer-trimmed")
+    follow("Show parked events")
+    capture("quarantine-gap")
+    press_enter(select("tbody a"))
+    assert shows("Sequence 2 has not arrived") and shows("still in the log: 1 of 1")
+    capture("gap")
+    press_enter(select("#redeliver button"))
+    assert shows("Events sent: 1.")
+    capture("redelivery")
+    wait_for(overview, "Parked by consumers\n0", "Processed by refunds\n3 events")
+
+
+def pause_and_resume(url):
+    page = f"{url}/consumer?name=refunds"
+    browser.get(page)
+    submit("Pause", "The bank is being replaced")
+    wait_for(page, "Paused for", "paused")
+    capture("consumer-paused")
+    submit("Resume", "The new bank is ready")
+    wait_for(page, "running")
+    assert not shows("Paused for")
+
+
+def retire_killed_consumer(url):
+    """A consumer was killed, and 2,000 events have been queued for it since."""
+    overview = f"{url}/overview?paused=true"
+    with db:
+        db.execute("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ('archive')")
+        db.execute("INSERT INTO outbox_subscriptions (consumer_name, subscription_id, state) VALUES ('archive', 1, 'live')")
+        queue = "INSERT INTO outbox_deliveries (subscription_id, key_hash, size_bytes, envelope) VALUES (1, 0, 2, '{}')"
+        db.executemany(queue, [()] * 2000)
+        add_dead_instance("archive", has_lost_messages=False)
+    wait_for(overview, "Problem: consumer archive has been stopped")
+    capture("overview-killed")
+    follow("Subscriptions")
+    assert shows("stopped") and shows("2,000")
+    capture("subscriptions-killed")
+    browser.get(overview)
+    follow("archive")
+    assert shows("No instance is running")
+    capture("consumer-killed")
+    submit("Retire", "The archive is obsolete")
+    assert shows("The archive is obsolete")
+    wait_for(overview, "Not expected to run")
+    assert not shows("consumer archive has been stopped")
+
+
+def run(url):
+    last_refund = dict(db.execute("SELECT * FROM consumer_parked WHERE aggregate_sequence = 3").fetchone())
+    repair_quarantined_event(url)
+    redeliver_trimmed_message(url, last_refund)
+    pause_and_resume(url)
+    retire_killed_consumer(url)
 
 
 quickstart, screenshots = sys.argv[1], pathlib.Path(sys.argv[2])
@@ -123,6 +221,8 @@ with tempfile.TemporaryDirectory() as directory:
     server = subprocess.Popen([quickstart, "--dashboard"], cwd=directory, stdout=subprocess.PIPE, text=True)
     try:
         address = next(line.split()[1] for line in server.stdout if line.startswith("dashboard: "))
+        db = sqlite3.connect(pathlib.Path(directory) / "quickstart.db", timeout=20)
+        db.row_factory = sqlite3.Row
         with webdriver.Chrome(service=Service(shutil.which("chromedriver")), options=options) as browser:
             run(address)
     finally:
