@@ -118,6 +118,29 @@ async fn killed_consumer_is_reported_and_replaced() {
     assert!(findings(&db, Severity::Problem).await.is_empty());
 }
 
+struct Forbidden;
+
+impl Source for Forbidden {
+    fn next(&mut self) -> impl Future<Output = Result<Option<Incoming>, SourceError>> + Send {
+        ready(Err(SourceError::fatal("access denied")))
+    }
+}
+
+#[tokio::test]
+async fn consumer_that_fails_after_every_restart_is_reported() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let run = || Box::pin(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(Forbidden));
+    within(run()).await.unwrap_err();
+    db.run("UPDATE consumer_instances SET started_at = started_at - 60000000, heartbeat_at = heartbeat_at - 60000000")
+        .await;
+    within(run()).await.unwrap_err();
+    assert!(findings(&db, Severity::Problem).await.concat().contains("`billing` has been stopped"));
+
+    let (_broker, fixed) = start(&db).await;
+    within(fixed.stop()).await.unwrap();
+    assert!(findings(&db, Severity::Problem).await.is_empty());
+}
+
 #[tokio::test]
 async fn replays_and_test_deliveries_register_no_consumer() {
     let db = TestDb::new(Kind::Sqlite).await;
