@@ -55,9 +55,10 @@ impl<'a> Heartbeat<'a> {
     }
 
     /// Records that the instance has stopped.
-    pub(super) fn finish(mut self) -> BoxFuture<'a, ()> {
+    pub(super) fn finish(mut self, has_failed: bool) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let report = Report { state: ConsumerState::Stopped, problem: None, ..self.report(Instant::now()) };
+            let problem = has_failed.then(|| "stopped by an error".to_owned());
+            let report = Report { state: ConsumerState::Stopped, problem, ..self.report(Instant::now()) };
             let _ = timeout(SHUTDOWN_LIMIT.min(self.instance.config.shutdown_timeout), self.write(&report)).await;
         })
     }

@@ -125,7 +125,7 @@ pub(super) async fn run<S: Source>(
     if let Err(error) = &result {
         status.record_error(&chain(error));
     }
-    heartbeat.finish().await;
+    heartbeat.finish(result.is_err()).await;
     result
 }
 

@@ -23,7 +23,8 @@ pub struct ConsumerHealth {
     pub state: ConsumerState,
     /// The instances that have not stopped, oldest first.
     pub instances: Vec<ConsumerInstance>,
-    /// The time since the last heartbeat, if all instances have stopped.
+    /// The time since the last heartbeat, if all instances have stopped. An instance that stops with an error within 30
+    /// seconds of its start does not reset it.
     pub stopped_for: Option<Duration>,
     /// The time since the consumer was paused, if it is. A stopped consumer can be paused too.
     pub paused_for: Option<Duration>,
@@ -103,8 +104,14 @@ fn add_instance(consumer: &mut ConsumerHealth, dialect: Dialect, row: &QueryResu
 
     let silence = age("heartbeat_ms")?.unwrap_or_default();
     let state = ConsumerState::parse(&row.try_get::<String>("", "state")?);
+    let (problem, since_start) =
+        (row.try_get::<Option<String>>("", "problem")?, age("started_ms")?.unwrap_or_default());
     if state == ConsumerState::Stopped || silence >= HEARTBEAT_TIMEOUT {
-        consumer.stopped_for = consumer.stopped_for.map(|other| other.min(silence));
+        // A supervisor that keeps restarting a failing consumer must not hide that it has stopped.
+        let is_failed_start = problem.is_some() && since_start.saturating_sub(silence) < HEARTBEAT_TIMEOUT;
+        if !is_failed_start || consumer.stopped_for == Some(Duration::MAX) {
+            consumer.stopped_for = consumer.stopped_for.map(|other| other.min(silence));
+        }
         return Ok(());
     }
     consumer.stopped_for = None;
@@ -113,8 +120,8 @@ fn add_instance(consumer: &mut ConsumerHealth, dialect: Dialect, row: &QueryResu
     consumer.instances.push(ConsumerInstance {
         id: dialect.get_uuid(row, "instance_id")?,
         state,
-        problem: row.try_get("", "problem")?,
-        age: age("started_ms")?.unwrap_or_default(),
+        problem,
+        age: since_start,
     });
     Ok(())
 }
