@@ -7,3 +7,4 @@ pub mod repair_inbox;
 pub mod repair_outbox;
 mod roles;
 pub mod sampler;
+mod verify;

@@ -26,6 +26,7 @@ mod settings;
 mod sharing;
 mod standalone;
 mod tls;
+mod trimming;
 mod upcasting;
 
 /// Describes a consumer with the default order policy.

@@ -322,7 +322,7 @@ stage_benchmarks() {
   stage_build
   require_tansu
   require_services
-  for suite in producer relay latency cdc growth consumer saga stream upcast brokers database-bus dashboard sample \
+  for suite in producer verify relay latency cdc growth consumer saga stream upcast brokers database-bus dashboard sample \
     overhead memory; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"

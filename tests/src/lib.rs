@@ -124,6 +124,9 @@ struct Retention;
 #[doc = include_str!("../../book/src/replay.md")]
 struct Replay;
 
+#[doc = include_str!("../../book/src/verifying-consumers.md")]
+struct VerifyingConsumers;
+
 #[doc = include_str!("../../book/src/database-privileges.md")]
 struct DatabasePrivileges;
 

@@ -17,8 +17,9 @@ Exit codes:
   0  Success
   1  The command failed; any partial changes are reported
   2  Invalid arguments
-  3  `doctor` or `schema check` found a problem
-  4  Not confirmed; nothing was changed";
+  3  `doctor`, `verify` or `schema check` found a problem
+  4  Not confirmed; nothing was changed
+  5  `verify` found no problem, but could not check everything";
 
 /// The parsed arguments of the `outbox` command.
 ///
@@ -176,6 +177,8 @@ pub(super) enum DatabaseCommand {
     Subscriptions(SubscriptionsCommand),
     /// Publish logged events again, to all subscribers
     Replay(Box<ReplayArgs>),
+    /// Check that a consumer has applied every published event, and redeliver lost ones
+    Verify(Box<VerifyArgs>),
     /// Delete old published events from the log
     Cleanup(CleanupArgs),
     /// Serve a web dashboard on this machine until Ctrl-C
@@ -762,6 +765,32 @@ fn parse_retention(text: &str) -> Result<Retention, &'static str> {
         (_, Ok(duration)) if !duration.is_zero() => Ok(Retention::For(duration)),
         _ => Err("expected a positive duration such as 30d, `forever` or `delete-on-ack`"),
     }
+}
+
+#[derive(derive_more::Debug, Args)]
+#[command(mut_arg("to", |to| to.required(false).default_value("").hide_default_value(true)))]
+pub(super) struct VerifyArgs {
+    /// Consumer to verify; --database-url is its database
+    #[arg(long, value_name = "NAME")]
+    pub(super) consumer: String,
+    /// Database URL of a producer; can be repeated, and defaults to the consumer's database
+    #[arg(long = "outbox", value_name = "URL", env = "OUTBOX_PRODUCER_URL", hide_env_values = true)]
+    #[debug(skip)]
+    pub(super) outboxes: Vec<String>,
+    /// Aggregate type that the consumer reads; can be repeated, and defaults to those that it has received
+    #[arg(long = "aggregate-type", value_name = "NAME")]
+    pub(super) aggregate_types: Vec<String>,
+    /// Time that an event may take to reach the consumer before it counts as missing
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
+    pub(super) grace: Duration,
+    /// Redeliver the missing events to all subscribers of --to
+    #[arg(long)]
+    pub(super) repair: bool,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) broker: BrokerArgs,
 }
 
 #[derive(Debug, Args)]

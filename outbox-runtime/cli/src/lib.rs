@@ -54,6 +54,7 @@ mod schema;
 mod status;
 mod subscriptions;
 mod top;
+mod verify;
 
 pub use args::Cli;
 pub use clap;

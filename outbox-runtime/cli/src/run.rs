@@ -19,7 +19,7 @@ use super::{
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
     events, migrate, names,
     output::{Output, sanitize},
-    producer, quarantine, relay, replay, saga, status, subscriptions, top,
+    producer, quarantine, relay, replay, saga, status, subscriptions, top, verify,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,8 +33,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// | 0 | Success |
 /// | 1 | The command failed |
 /// | 2 | Invalid arguments |
-/// | 3 | `doctor` or `schema check` found a problem |
+/// | 3 | `doctor`, `verify` or `schema check` found a problem |
 /// | 4 | Not confirmed; nothing was changed |
+/// | 5 | `verify` found no problem, but could not check everything |
 pub async fn run(cli: Cli) -> ExitCode {
     run_to(cli, &mut io::stdout(), &mut io::stderr()).await
 }
@@ -85,6 +86,7 @@ fn redact_urls(cli: &Cli, message: String) -> String {
     let broker_url = match &cli.command {
         Command::Database(DatabaseCommand::Relay(args)) => Some(args.broker.to.as_str()),
         Command::Database(DatabaseCommand::Replay(args)) => Some(args.broker.to.as_str()),
+        Command::Database(DatabaseCommand::Verify(args)) => Some(args.broker.to.as_str()),
         _ => None,
     };
     cli.database_url()
@@ -155,6 +157,13 @@ async fn execute_on(
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Subscriptions(command) => Box::pin(subscriptions::run(db, command)).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
+        DatabaseCommand::Verify(args) => {
+            let mut outboxes = if args.outboxes.is_empty() { vec![db.clone()] } else { Vec::new() };
+            for url in &args.outboxes {
+                outboxes.push(connect(Some(url)).await?);
+            }
+            Box::pin(verify::run(db, &outboxes, args, &cli.publishers)).await?
+        }
         DatabaseCommand::Cleanup(args) => cleanup::run(db, args).await?,
         #[cfg(feature = "dashboard")]
         DatabaseCommand::Dashboard(args) => {
@@ -169,12 +178,13 @@ async fn execute_on(
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
     use DatabaseCommand::{
         Cleanup, Debezium, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Saga, Status, Subscriptions,
-        Top,
+        Top, Verify,
     };
 
     Ok(match command {
         Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
-        Saga(_) | DatabaseCommand::Consumers(_) => vec![Schema::Inbox],
+        Verify(args) if args.outboxes.is_empty() => vec![Schema::Inbox, Schema::Outbox],
+        Saga(_) | Verify(_) | DatabaseCommand::Consumers(_) => vec![Schema::Inbox],
         Quarantine(_)
         | Events(_)
         | Relay(_)
@@ -202,6 +212,9 @@ async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema
         (Schema::Outbox, [Schema::Inbox]) if matches!(command, DatabaseCommand::Quarantine(_)) => {
             let known = names::format_list(&admin::consumers(db).await?);
             format!("found only inbox tables in this database; pass --consumer NAME; known consumers: {known}")
+        }
+        (Schema::Outbox, [Schema::Inbox]) if matches!(command, DatabaseCommand::Verify(_)) => {
+            "found only inbox tables in this database; pass the producer's database with --outbox".to_owned()
         }
         (Schema::Outbox, [Schema::Inbox]) => {
             "found only inbox tables in this database; connect to the producer's database".to_owned()

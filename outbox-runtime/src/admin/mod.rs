@@ -24,6 +24,7 @@ pub mod sagas;
 mod sampler;
 mod status;
 mod subscriptions;
+pub mod verify;
 
 pub use activity::{audit_log, throughput};
 pub use cleanup::Cleanup;

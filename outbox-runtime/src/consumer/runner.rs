@@ -32,8 +32,12 @@ use super::{
     types::{AggregateKey, DeliveryOrigin, Halt, Outcome, PriorAttempt, WorkItem},
 };
 use crate::{
+    db::dialect::millis,
     fault::{FaultPoint, reach},
-    store::inbox::ParkReason,
+    store::inbox::{
+        ParkReason,
+        policies::{self, Policy},
+    },
     telemetry::chain,
     transport::{ConsumerInfo, Incoming, Source, SourceError, StartFrom},
 };
@@ -76,6 +80,12 @@ fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<Co
         let inbox_id = inbox::initialize(instance, has_effects).await?;
         heartbeat::register(instance).await?;
         status.set_paused(with_retry(instance, || store.parked.schedule(db)).await?.is_paused);
+        let policy = Policy {
+            is_ordered: config.is_ordered(),
+            joins_mid_stream: config.join_mid_stream,
+            retention_ms: config.retention.duration.map_or(0, |duration| millis(duration).max(1)),
+        };
+        with_retry(instance, || policies::record(db, &instance.name, policy)).await?;
         let has_started = || store.start.is_recorded(db);
         // If the transport has lost the subscription, starting from now again would skip events.
         let is_resuming = config.start_from == StartFrom::Now && with_retry(instance, has_started).await?;

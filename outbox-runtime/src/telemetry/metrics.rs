@@ -201,6 +201,10 @@ define_metrics! {
     OLDEST_PARKED_SECONDS: Gauge("outbox_consumer_oldest_parked_seconds", ["consumer", "reason"]),
         "Time that the oldest parked event has been waiting.";
 
+    /// Set by [`Verify`](crate::admin::verify::Verify) instead of by a sampler.
+    VERIFY_EVENTS: Gauge("outbox_verify_events", ["consumer", "state"]),
+        "Events that the last verification did not find applied.";
+
     STUCK_SAGAS: Gauge("outbox_stuck_sagas", ["saga"]),
         "Saga instances that cannot continue on their own.";
 
@@ -288,6 +292,14 @@ pub(crate) fn count_saga_ignored(saga: &'static str, reason: &'static str) {
     ::metrics::counter!(SAGA_IGNORED, "saga" => saga, "reason" => reason).increment(1);
     #[cfg(not(feature = "metrics"))]
     let _ = (saga, reason);
+}
+
+#[allow(clippy::cast_precision_loss, reason = "gauges are approximate")]
+pub(crate) fn set_verified(consumer: &str, state: &str, events: u64) {
+    #[cfg(feature = "metrics")]
+    ::metrics::gauge!(VERIFY_EVENTS, "consumer" => consumer.to_owned(), "state" => state.to_owned()).set(events as f64);
+    #[cfg(not(feature = "metrics"))]
+    let _ = (consumer, state, events);
 }
 
 pub(crate) fn record_duration(name: &'static str, duration: Duration) {

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 9] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 10] = [
     ("outbox_events", &["recorded_at"]),
     ("outbox_pending", &["available_at"]),
     ("outbox_holds", &["retry_at", "since"]),
@@ -18,6 +18,7 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 9] = [
     ("outbox_idempotency_keys", &["recorded_at"]),
     ("processed_events", &["processed_at"]),
     ("consumer_parked", &["retry_at", "since"]),
+    ("consumer_policies", &["since"]),
     ("consumer_effects", &["started_at", "ended_at"]),
     ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
 ];

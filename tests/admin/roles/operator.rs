@@ -132,6 +132,8 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     }
     until(&mut status, |status| status.quarantined == 4).await;
     assert!(admin::consumers(db).await.unwrap().contains("billing"));
+    let verify = admin::verify::Verify::new(db.clone(), "billing").outbox(db.clone()).aggregate_type("order");
+    assert!(!verify.run().await.unwrap().is_rebuilding);
     assert!(admin::aggregate_types(db, admin::Schema::Inbox).await.unwrap().contains("ledger"));
     let listed = repair::list(db, Target::Consumer("billing"), None, 10).await.unwrap();
     let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);

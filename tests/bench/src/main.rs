@@ -28,6 +28,7 @@ mod sample;
 mod soak;
 mod stream;
 mod upcast;
+mod verify;
 
 use clap::{Parser, Subcommand};
 
@@ -77,6 +78,8 @@ enum Suite {
     Evolution(evolution::EvolutionArguments),
     /// Measures how the dashboard scales with the number of events.
     Dashboard(dashboard::DashboardArguments),
+    /// Measures the time to verify a consumer.
+    Verify(verify::VerifyArguments),
     /// Measures the time to sample all gauges with a large backlog.
     Sample(sample::SampleArguments),
     /// Measures idle CPU use and the delay caused by slow or scheduled events.
@@ -117,6 +120,7 @@ impl Suite {
             Self::Cdc(arguments) => (postgres, arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
             Self::Dashboard(arguments) => (postgres, arguments.options.json),
+            Self::Verify(arguments) => (postgres, arguments.options.json),
             Self::Stream(arguments) => (postgres, arguments.options.json),
             Self::Saga(arguments) => (postgres, arguments.options.json),
             Self::Upcast(arguments) => (None, arguments.options.json),
@@ -156,6 +160,7 @@ async fn main() -> anyhow::Result<()> {
         Suite::Cdc(arguments) => Box::pin(cdc::run(&arguments)).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
         Suite::Dashboard(arguments) => Box::pin(dashboard::run(&arguments)).await,
+        Suite::Verify(arguments) => Box::pin(verify::run(&arguments)).await,
         Suite::Stream(arguments) => Box::pin(stream::run(&arguments)).await,
         Suite::Saga(arguments) => Box::pin(saga::run(&arguments)).await,
         Suite::SagaChild { url, sagas } => Box::pin(saga::run_child(&url, sagas)).await,

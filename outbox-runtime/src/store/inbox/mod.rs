@@ -12,6 +12,7 @@ pub(crate) mod history;
 pub(crate) mod instances;
 pub(crate) mod lookup;
 mod parked;
+pub(crate) mod policies;
 mod positions;
 mod processed;
 pub(crate) mod rebuild;

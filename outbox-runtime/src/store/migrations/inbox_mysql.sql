@@ -155,6 +155,18 @@ CREATE TABLE consumer_former_positions (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- The settings that each consumer has ever run with, which tell a verification what its positions and inbox prove.
+CREATE TABLE consumer_policies (
+  consumer_name varchar(255) NOT NULL,
+  is_ordered boolean NOT NULL,
+  joins_mid_stream boolean NOT NULL,
+  -- 0 if inbox rows do not expire.
+  retention_ms bigint NOT NULL,
+  since datetime(6) NOT NULL,
+  PRIMARY KEY (consumer_name, is_ordered, joins_mid_stream, retention_ms)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- Whether events that are applied as history have had their live delivery.
 CREATE TABLE consumer_history (
   consumer_name varchar(255) NOT NULL,

@@ -140,6 +140,17 @@ CREATE TABLE consumer_former_positions (
   PRIMARY KEY (consumer_name, ordering_key)
 );
 
+-- The settings that each consumer has ever run with, which tell a verification what its positions and inbox prove.
+CREATE TABLE consumer_policies (
+  consumer_name text NOT NULL,
+  is_ordered boolean NOT NULL,
+  joins_mid_stream boolean NOT NULL,
+  -- 0 if inbox rows do not expire.
+  retention_ms bigint NOT NULL,
+  since timestamptz NOT NULL,
+  PRIMARY KEY (consumer_name, is_ordered, joins_mid_stream, retention_ms)
+);
+
 -- Whether events that are applied as history have had their live delivery.
 CREATE TABLE consumer_history (
   consumer_name text NOT NULL,

@@ -54,6 +54,7 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_rebuild_locks",
     "consumer_rebuilds",
     "consumer_former_positions",
+    "consumer_policies",
     "consumer_history",
     "consumer_starts",
     "consumer_effects",

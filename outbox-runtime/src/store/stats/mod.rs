@@ -9,3 +9,4 @@ pub(crate) mod overview;
 mod query;
 pub(crate) mod slots;
 pub(crate) mod subscriptions;
+pub(crate) mod verify;

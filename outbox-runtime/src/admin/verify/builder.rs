@@ -1,0 +1,241 @@
+//! The public API for configuring and running a verification.
+
+use std::{collections::BTreeSet, fmt, time::Duration};
+
+use chrono::TimeDelta;
+use sea_orm::DatabaseConnection;
+
+use super::{
+    classify::{Reader, Transit},
+    error::VerifyError,
+    report::{EventState, Report, VerifyProgress},
+    scan::{Origin, Scan, Subject},
+};
+use crate::{
+    db::{StoreError, dialect::millis},
+    event::FOREIGN_PRODUCER,
+    store::{
+        inbox::policies,
+        migrations::Schema,
+        outbox::{completion::LATE_AFTER_MS, debezium, names, producer},
+        stats::{
+            names::consumers,
+            slots::{self, SlotState},
+            subscriptions, verify as store,
+        },
+    },
+    telemetry::metrics,
+    transport::{BoxPublisher, Publisher},
+};
+
+type ProgressCallback = Box<dyn Fn(VerifyProgress) + Send + Sync>;
+
+/// Configures and runs a verification of one consumer. See the [module documentation](super).
+///
+/// An ordered consumer's position accounts for all earlier events, including gaps that were accepted. If the consumer
+/// has ever been unordered or joined mid-stream, or has applied events only as history, every event is looked up in
+/// the inbox instead, which takes longer.
+#[must_use = "a verification does nothing until `run` is called"]
+#[doc(alias("reconcile", "completeness", "lost events"))]
+pub struct Verify {
+    db: DatabaseConnection,
+    consumer: String,
+    outboxes: Vec<(DatabaseConnection, Option<BoxPublisher>)>,
+    aggregate_types: BTreeSet<String>,
+    grace: Duration,
+    on_progress: Option<ProgressCallback>,
+}
+
+impl Verify {
+    /// Creates a verification of `consumer`, whose inbox is in `db`. Add at least one [outbox](Self::outbox).
+    pub fn new(db: DatabaseConnection, consumer: impl Into<String>) -> Self {
+        Self {
+            db,
+            consumer: consumer.into(),
+            outboxes: Vec::new(),
+            aggregate_types: BTreeSet::new(),
+            grace: Duration::from_mins(10),
+            on_progress: None,
+        }
+    }
+
+    /// Adds an outbox whose events the consumer receives. No side may be read from a replica.
+    pub fn outbox(mut self, db: DatabaseConnection) -> Self {
+        self.outboxes.push((db, None));
+        self
+    }
+
+    /// Adds an outbox, and sends its [missing](EventState::Missing) events to `publisher` as a
+    /// [redelivery](crate::replay::Replay::publish_redelivery), which every subscriber receives.
+    pub fn repair_outbox(mut self, db: DatabaseConnection, publisher: impl Publisher) -> Self {
+        self.outboxes.push((db, Some(publisher.boxed())));
+        self
+    }
+
+    /// Adds an aggregate type that the consumer reads, by any of its names. Only the added types are verified. A member
+    /// of a shared sequence selects the whole sequence.
+    ///
+    /// By default, all types of which the consumer has received an event are verified. The others are listed in
+    /// [`Report::unread_types`], because a topic that it does not read looks like one that was lost completely.
+    pub fn aggregate_type(mut self, name: impl Into<String>) -> Self {
+        self.aggregate_types.insert(name.into());
+        self
+    }
+
+    /// Sets how long an event may take to reach the consumer before it is missing. Defaults to 10 minutes.
+    ///
+    /// This must exceed the lag of a broker's consumer and of Debezium by five minutes, because a publication within
+    /// that time of the save is not recorded. The backlog of the database transport is known and needs no allowance.
+    pub fn grace(mut self, grace: Duration) -> Self {
+        self.grace = grace;
+        self
+    }
+
+    /// Sets a callback that runs after each page of up to 5,000 sequences. It must not block.
+    pub fn on_progress(mut self, callback: impl Fn(VerifyProgress) + Send + Sync + 'static) -> Self {
+        self.on_progress = Some(Box::new(callback));
+        self
+    }
+
+    /// Runs the verification in bounded memory, and sets the gauge `outbox_verify_events`.
+    ///
+    /// # Cancellation
+    /// Cancel safe without a repair. Otherwise see [`Replay::run`](crate::replay::Replay::run).
+    ///
+    /// # Errors
+    /// Returns [`VerifyError`] if a name is unknown, a query fails, or a repair cannot send an event.
+    pub async fn run(self) -> Result<Report, VerifyError> {
+        // Box the large future so that it does not inflate the caller's.
+        let report = Box::pin(self.run_inner()).await?;
+        // A rebuild must not clear an alert.
+        if !report.is_rebuilding {
+            for state in EventState::ALL {
+                metrics::set_verified(&self.consumer, &state.to_string(), report.count(state));
+            }
+        }
+        Ok(report)
+    }
+
+    async fn run_inner(&self) -> Result<Report, VerifyError> {
+        Schema::Inbox.check(&self.db).await?;
+        Schema::Inbox.check_settings(&self.db).await?;
+        let origins = self.origins().await?;
+        let Some(subject) = self.subject().await? else {
+            return Ok(Report { is_rebuilding: true, ..Report::default() });
+        };
+        let mut report = Report::default();
+        let selected = self.select(&origins, &mut report).await?;
+        let mut total = 0;
+        if self.on_progress.is_some() {
+            for (origin, name) in &selected {
+                total += store::count_sequences(&origin.db, name).await?;
+            }
+        }
+        let on_page = |sequences: u64| {
+            if let Some(callback) = &self.on_progress {
+                callback(VerifyProgress { sequences, total });
+            }
+        };
+        for (origin, name) in &selected {
+            Box::pin(Scan::new(&subject, origin, name, &mut report).run(&on_page)).await?;
+        }
+        if subject.was_rebuilt().await? {
+            return Ok(Report { is_rebuilding: true, redelivered: report.redelivered, ..Report::default() });
+        }
+        Ok(report)
+    }
+
+    async fn origins(&self) -> Result<Vec<Origin>, VerifyError> {
+        let mut origins: Vec<Origin> = Vec::new();
+        for (db, publisher) in &self.outboxes {
+            Schema::Outbox.check(db).await?;
+            Schema::Outbox.check_settings(db).await?;
+            let producer_id = producer::id(db).await?;
+            if origins.iter().any(|origin| origin.producer_id == producer_id) {
+                return Err(VerifyError::DuplicateProducer(producer_id));
+            }
+            let transit = self.transit(db).await?;
+            origins.push(Origin { db: db.clone(), producer_id, publisher: publisher.clone(), transit });
+        }
+        if origins.is_empty() { Err(VerifyError::NoOutbox) } else { Ok(origins) }
+    }
+
+    /// Must precede all reads of positions: an event that has left the queue by now has been committed there.
+    async fn transit(&self, db: &DatabaseConnection) -> Result<Transit, StoreError> {
+        let now = store::now(db).await?;
+        let subscription = subscriptions::list(db).await?.into_iter().find(|found| found.consumer == self.consumer);
+        let uses_broker = subscription.is_none();
+        let is_backfilling = subscription.as_ref().is_some_and(|found| found.is_backfilling);
+        let queued_ms = subscription.map_or(0, |found| millis(found.oldest.unwrap_or_default()) + LATE_AFTER_MS);
+        let transit_ms = millis(self.grace).max(queued_ms);
+        let mut is_interrupted = uses_broker && store::is_held_back(&self.db, &self.consumer).await?;
+        if let Some(name) = debezium::slot(db).await? {
+            let slots = slots::list(db, Some(&name)).await?;
+            is_interrupted |= !slots.iter().any(|slot| slot.name == name && slot.state == SlotState::Active);
+        }
+        Ok(Transit {
+            horizon: now.checked_sub_signed(TimeDelta::milliseconds(transit_ms)).unwrap_or_default(),
+            is_backfilling,
+            outlasts_log: store::has_retention_below(db, transit_ms).await?,
+            is_interrupted,
+        })
+    }
+
+    /// Returns `None` during a rebuild.
+    async fn subject(&self) -> Result<Option<Subject>, VerifyError> {
+        let Self { db, consumer, .. } = self;
+        if !consumers(db).await?.contains(consumer) {
+            return Err(VerifyError::UnknownConsumer(consumer.clone()));
+        }
+        let Some(last_rebuild) = store::last_rebuild(db, consumer).await? else { return Ok(None) };
+        let reader = Reader::new(&policies::list(db, consumer).await?);
+        let trusts_positions =
+            reader.is_ordered && reader.joined_at.is_none() && !store::has_history(db, consumer).await?;
+        Ok(Some(Subject { db: db.clone(), name: consumer.clone(), reader, trusts_positions, last_rebuild }))
+    }
+
+    /// Returns the sequence names to verify in each outbox, and reports what that omits.
+    async fn select<'a>(
+        &self,
+        origins: &'a [Origin],
+        report: &mut Report,
+    ) -> Result<Vec<(&'a Origin, String)>, VerifyError> {
+        let received = store::received_names(&self.db, &self.consumer).await?;
+        for (id, _) in &received {
+            if id != FOREIGN_PRODUCER && !origins.iter().any(|origin| origin.producer_id == *id) {
+                report.other_producers.insert(id.clone());
+            }
+        }
+        let (mut selected, mut unknown) = (Vec::new(), self.aggregate_types.clone());
+        for origin in origins {
+            let Origin { db, producer_id, .. } = origin;
+            // A restored outbox may lack a name that the consumer has.
+            let read: BTreeSet<String> =
+                received.iter().filter(|(id, _)| id == producer_id).map(|(_, name)| name.clone()).collect();
+            let stored = names::sequence_names(db).await?;
+            let mut chosen = BTreeSet::new();
+            for aggregate_type in &self.aggregate_types {
+                let name = names::resolve(db, aggregate_type, None).await?;
+                if stored.contains(&name)
+                    || read.contains(&name)
+                    || names::declared(db).await?.contains_key(aggregate_type)
+                {
+                    unknown.remove(aggregate_type);
+                    chosen.insert(name);
+                }
+            }
+            if self.aggregate_types.is_empty() {
+                report.unread_types.extend(stored.difference(&read).map(|name| format!("{producer_id}/{name}")));
+                chosen = read;
+            }
+            selected.extend(chosen.into_iter().map(|name| (origin, name)));
+        }
+        unknown.pop_first().map_or(Ok(selected), |name| Err(VerifyError::UnknownAggregateType(name)))
+    }
+}
+
+impl fmt::Debug for Verify {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Verify").field("consumer", &self.consumer).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,278 @@
+//! Reads both sides of a verification. No statement combines them, because they may be in different databases.
+
+use std::collections::{BTreeSet, HashMap};
+
+use chrono::{DateTime, Utc};
+use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::query::{fetch, fetch_one, get_unsigned};
+use crate::{
+    db::{
+        Dialect, StoreError,
+        autocommit::{self, Plan},
+        dialect::{json_list, millis, mysql},
+    },
+    store::inbox::{after_name, instances::HEARTBEAT_TIMEOUT, parse_key},
+};
+
+/// A sequence ID or an ordering key, and a sequence number.
+pub(crate) type Numbered = (String, i64);
+
+pub(crate) const PAGE_ROWS: usize = 5_000;
+
+pub(crate) async fn now(db: &DatabaseConnection) -> Result<DateTime<Utc>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    Ok(dialect.get_timestamp(&fetch_one(db, &format!("SELECT {} AS clock", dialect.now())).await?, "clock")?)
+}
+
+pub(crate) async fn count_sequences(db: &DatabaseConnection, name: &str) -> Result<u64, StoreError> {
+    count(db, "SELECT count(*) AS total FROM outbox_sequences WHERE sequence_name = $1", &[name.into()]).await
+}
+
+/// Returns the next page of the sequences named `name` with their last numbers, in the database's order.
+pub(crate) async fn sequences(
+    db: &DatabaseConnection,
+    name: &str,
+    after: Option<&str>,
+) -> Result<Vec<Numbered>, StoreError> {
+    let comparison = if after.is_some() { ">" } else { ">=" };
+    let sql = format!(
+        "SELECT sequence_id, last_sequence FROM outbox_sequences
+         WHERE sequence_name = $1 AND sequence_id {comparison} $2 ORDER BY sequence_id LIMIT {PAGE_ROWS}"
+    );
+    page(db, sql, vec![name.into(), after.unwrap_or_default().into()]).await
+}
+
+/// Returns the last number of each of the sequences `ids` that exists.
+pub(crate) async fn last_numbers(
+    db: &DatabaseConnection,
+    name: &str,
+    ids: &[Numbered],
+) -> Result<Vec<Option<i64>>, StoreError> {
+    let join = "outbox_sequences s ON s.sequence_name = $1 AND s.sequence_id = j.k";
+    look_up(db, name, ids, "s.last_sequence", join, |row| row.try_get("", "last_sequence")).await
+}
+
+/// An event in the log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Logged {
+    pub(crate) event_id: Uuid,
+    pub(crate) recorded_at: DateTime<Utc>,
+    /// Equal to `recorded_at` unless the publication was recorded.
+    pub(crate) published_at: DateTime<Utc>,
+    pub(crate) is_pending: bool,
+}
+
+pub(crate) async fn logged(
+    db: &DatabaseConnection,
+    name: &str,
+    events: &[Numbered],
+) -> Result<Vec<Option<Logged>>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let columns = "e.event_id, e.recorded_at,
+        COALESCE((SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id), e.recorded_at)
+          AS published_at,
+        (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT NULL AS is_pending";
+    let join = "outbox_events e ON e.sequence_name = $1 AND e.sequence_id = j.k AND e.aggregate_sequence = j.s";
+    look_up(db, name, events, columns, join, |row| {
+        Ok(Logged {
+            event_id: dialect.get_uuid(row, "event_id")?,
+            recorded_at: dialect.get_timestamp(row, "recorded_at")?,
+            published_at: dialect.get_timestamp(row, "published_at")?,
+            is_pending: row.try_get("", "is_pending")?,
+        })
+    })
+    .await
+}
+
+/// Returns whether a relay may delete events that were published less than `millis` ago.
+pub(crate) async fn has_retention_below(db: &DatabaseConnection, millis: i64) -> Result<bool, StoreError> {
+    Ok(!fetch(db, "SELECT 1 FROM outbox_relays WHERE retention_ms < $1", &[millis.into()]).await?.is_empty())
+}
+
+/// Returns the ID of the consumer's last rebuild, which is empty without one, or `None` during a rebuild.
+pub(crate) async fn last_rebuild(db: &DatabaseConnection, consumer: &str) -> Result<Option<String>, StoreError> {
+    let sql = "SELECT last_rebuild FROM consumer_rebuild_locks WHERE consumer_name = $1 AND locked_by IS NULL
+                 AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)";
+    let rows = fetch(db, sql, &[consumer.into()]).await?;
+    let Some(row) = rows.first() else { return Ok(None) };
+    Ok(Some(row.try_get::<Option<String>>("", "last_rebuild")?.unwrap_or_default()))
+}
+
+/// Returns whether the consumer is paused, or reports that it leaves its messages in the broker for another reason.
+pub(crate) async fn is_held_back(db: &DatabaseConnection, consumer: &str) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (now, timeout) = (dialect.now(), dialect.interval("$2"));
+    let sql = format!(
+        "SELECT 1 FROM consumer_pauses WHERE consumer_name = $1 UNION ALL
+         SELECT 1 FROM consumer_instances
+         WHERE consumer_name = $1 AND state IN ('backing off', 'stalled') AND heartbeat_at > {now} - {timeout}"
+    );
+    Ok(!fetch(db, &sql, &[consumer.into(), millis(HEARTBEAT_TIMEOUT).into()]).await?.is_empty())
+}
+
+/// Returns whether the consumer has applied any event only as history.
+pub(crate) async fn has_history(db: &DatabaseConnection, consumer: &str) -> Result<bool, StoreError> {
+    let sql = "SELECT 1 FROM consumer_history WHERE consumer_name = $1 AND withheld IS NOT NULL LIMIT 1";
+    Ok(!fetch(db, sql, &[consumer.into()]).await?.is_empty())
+}
+
+/// Returns the producer IDs and sequence names of the consumer's positions.
+pub(crate) async fn received_names(
+    db: &DatabaseConnection,
+    consumer: &str,
+) -> Result<BTreeSet<(String, String)>, StoreError> {
+    let sql = "SELECT ordering_key FROM consumer_positions WHERE consumer_name = $1 AND ordering_key >= $2
+               ORDER BY ordering_key LIMIT 1";
+    let (mut names, mut from) = (BTreeSet::new(), String::new());
+    while let Some(row) = fetch(db, sql, &[consumer.into(), from.as_str().into()]).await?.pop() {
+        let text: String = row.try_get("", "ordering_key")?;
+        let key = parse_key("consumer_positions", &text)?;
+        names.insert((key.producer_id.to_owned(), key.name.to_owned()));
+        from = after_name(key);
+    }
+    Ok(names)
+}
+
+/// Returns the first page of positions with a key in `from..=through`. Keys sort by byte on every database.
+pub(crate) async fn positions_between(
+    db: &DatabaseConnection,
+    consumer: &str,
+    from: &str,
+    through: &str,
+) -> Result<Vec<Numbered>, StoreError> {
+    let sql = format!(
+        "SELECT ordering_key, last_sequence FROM consumer_positions
+         WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3 ORDER BY ordering_key LIMIT {PAGE_ROWS}"
+    );
+    page(db, sql, vec![consumer.into(), from.into(), through.into()]).await
+}
+
+/// Counts the positions above 0 with a key in `from..=through`.
+pub(crate) async fn count_positions(
+    db: &DatabaseConnection,
+    consumer: &str,
+    from: &str,
+    through: &str,
+) -> Result<u64, StoreError> {
+    let sql = "SELECT count(*) AS total FROM consumer_positions
+               WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3 AND last_sequence > 0";
+    count(db, sql, &[consumer.into(), from.into(), through.into()]).await
+}
+
+/// Counts the events with a key in `from..=through` that are parked because their sequence number was already used.
+pub(crate) async fn count_conflicts(
+    db: &DatabaseConnection,
+    consumer: &str,
+    from: &str,
+    through: &str,
+) -> Result<u64, StoreError> {
+    // The redundant condition lets SQLite use the index `consumer_parked_heads`.
+    let sql =
+        "SELECT count(*) AS total FROM consumer_parked WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3
+                 AND reason = 'sequence_conflict' AND reason <> 'behind_parked'";
+    count(db, sql, &[consumer.into(), from.into(), through.into()]).await
+}
+
+pub(crate) async fn positions(
+    db: &DatabaseConnection,
+    consumer: &str,
+    keys: &[Numbered],
+) -> Result<Vec<Option<i64>>, StoreError> {
+    let join = "consumer_positions c ON c.consumer_name = $1 AND c.ordering_key = j.k";
+    look_up(db, consumer, keys, "c.last_sequence", join, |row| row.try_get("", "last_sequence")).await
+}
+
+/// Returns whether each event is parked.
+pub(crate) async fn parked(
+    db: &DatabaseConnection,
+    consumer: &str,
+    events: &[Numbered],
+) -> Result<Vec<bool>, StoreError> {
+    // Select the index `consumer_parked_order`.
+    let (hint, collation) = match Dialect::of(db)? {
+        Dialect::Postgres => ("", r#"COLLATE "C""#),
+        Dialect::MySql => ("FORCE INDEX (consumer_parked_order)", ""),
+        Dialect::Sqlite => ("", ""),
+    };
+    let join = format!(
+        "consumer_parked q {hint}
+         ON q.consumer_name = $1 {collation} AND q.ordering_key = j.k AND q.aggregate_sequence = j.s"
+    );
+    let found = look_up(db, consumer, events, "q.aggregate_sequence", &join, |_| Ok(())).await?;
+    Ok(found.iter().map(Option::is_some).collect())
+}
+
+/// Returns the events among `ids` that are in the inbox, and whether each was applied only as history.
+pub(crate) async fn processed(
+    db: &DatabaseConnection,
+    consumer: &str,
+    ids: &[Uuid],
+) -> Result<HashMap<Uuid, bool>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (table, join) = (dialect.uuid_table("$2"), dialect.ordered_join());
+    let sql = format!(
+        "SELECT e.event_id, (SELECT 1 FROM consumer_history h WHERE h.consumer_name = $1 AND h.event_id = e.event_id
+                               AND h.withheld IS NOT NULL) IS NOT NULL AS is_history
+         FROM {table} j {join} processed_events e ON e.consumer_name = $1 AND e.event_id = j.event_id"
+    );
+    let statement = dialect.statement(sql, [consumer.into(), dialect.uuids(ids)]);
+    let mut found = HashMap::new();
+    for row in autocommit::query_all(Plan::Custom(db), || statement.clone()).await? {
+        found.insert(dialect.get_uuid(&row, "event_id")?, row.try_get("", "is_history")?);
+    }
+    Ok(found)
+}
+
+async fn count(db: &DatabaseConnection, sql: &str, values: &[Value]) -> Result<u64, StoreError> {
+    let rows = fetch(db, sql, values).await?;
+    Ok(get_unsigned(rows.first().ok_or(StoreError::NotMigrated)?, "total")?)
+}
+
+async fn page(db: &DatabaseConnection, sql: String, values: Vec<Value>) -> Result<Vec<Numbered>, StoreError> {
+    let statement = Dialect::of(db)?.statement(sql, values);
+    autocommit::query_map(Plan::Custom(db), || statement.clone(), decode_numbered).await
+}
+
+fn decode_numbered(row: &QueryResult) -> Result<Numbered, StoreError> {
+    Ok((row.try_get_by_index(0)?, row.try_get_by_index(1)?))
+}
+
+/// Joins `items`, as the columns `j.k` and `j.s`, with a table. Returns one result per item. `scope` is bound to `$1`.
+async fn look_up<T: Clone>(
+    db: &DatabaseConnection,
+    scope: &str,
+    items: &[Numbered],
+    columns: &str,
+    join: &str,
+    decode: impl Fn(&QueryResult) -> Result<T, DbErr>,
+) -> Result<Vec<Option<T>>, StoreError> {
+    if items.is_empty() {
+        return Ok(Vec::new());
+    }
+    let dialect = Dialect::of(db)?;
+    let table = match dialect {
+        Dialect::Postgres => "json_to_recordset($2::text::json) j (n bigint, k text, s bigint)".to_owned(),
+        Dialect::MySql => format!(
+            "JSON_TABLE($2, '$[*]' COLUMNS (n bigint PATH '$.n', k varchar(385) {} PATH '$.k', s bigint PATH '$.s')) j",
+            mysql::BINARY
+        ),
+        Dialect::Sqlite => {
+            "(SELECT value ->> 'n' AS n, value ->> 'k' AS k, value ->> 's' AS s FROM json_each($2)) j".to_owned()
+        }
+    };
+    let list = json_list(items.iter().enumerate().map(|(n, (k, s))| json!({ "n": n, "k": k, "s": s })));
+    let sql = format!("SELECT j.n, {columns} FROM {table} {} {join}", dialect.ordered_join());
+    let statement = dialect.statement(sql, [scope.into(), list]);
+    let rows = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
+    let mut found = vec![None; items.len()];
+    for row in &rows {
+        let index: i64 = row.try_get_by_index(0)?;
+        if let Some(slot) = usize::try_from(index).ok().and_then(|index| found.get_mut(index)) {
+            *slot = Some(decode(row)?);
+        }
+    }
+    Ok(found)
+}
