@@ -18,7 +18,7 @@ use async_nats::{
     },
 };
 use futures_util::{
-    future::try_join_all,
+    future::{join_all, try_join_all},
     stream::{SelectAll, Stream, StreamExt as _},
 };
 use outbox_runtime::{
@@ -465,8 +465,8 @@ async fn unsubscribe(messages: Messages) -> Vec<Acker> {
     // Polling an unused subscription would request messages.
     let mut messages: Messages = messages.into_iter().filter(|open| open.is_pulling).collect();
     // The response follows the messages that are in transit, however slow the server or this process is.
-    let consumer = messages.iter().next().map(|open| open.consumer.clone());
-    if let Some(consumer) = consumer {
+    let consumers: Vec<_> = messages.iter().map(|open| open.consumer.clone()).collect();
+    if let Some(consumer) = consumers.first() {
         let _ = timeout(RELEASE_TIMEOUT, consumer.get_info()).await;
     }
     let (mut prefetched, deadline) = (Vec::new(), Instant::now() + DRAIN_TIMEOUT);
@@ -474,6 +474,10 @@ async fn unsubscribe(messages: Messages) -> Vec<Acker> {
     while let Ok(Some(message)) = timeout_at(deadline, unconstrained(messages.next())).await {
         prefetched.extend(message.map(|message| message.split().1));
     }
+    drop(messages);
+    // These requests make the server forget our pull requests. NATS 2.9 delays a redelivery until `ack_wait` if the
+    // only pull request that it finds has no subscriber.
+    let _ = timeout(RELEASE_TIMEOUT, join_all(consumers.iter().map(PullConsumer::get_info))).await;
     prefetched
 }
 
