@@ -126,6 +126,20 @@ fn postgres_statement(
     );
     let values = lease_values(dialect, relay, leases).chain([dialect.list(events.iter().map(|event| event.event_id))]);
     if let Some(CompletionOptions { retention_ms, record_all, delete_log }) = options {
+        // Only a relay that deletes log rows has the privilege to do so.
+        let delete_logged = if delete_log {
+            format!(
+                ", log AS (
+                   DELETE FROM outbox_events WHERE event_id = ANY (ARRAY (SELECT event_id FROM completed))
+                     AND (SELECT retention FROM longest) = interval '0' AND NOT EXISTS ({BACKFILLING})
+                   RETURNING event_id
+                 ), repairs AS (
+                   DELETE FROM outbox_repairs WHERE event_id = ANY (ARRAY (SELECT event_id FROM log)))"
+            )
+        } else {
+            String::new()
+        };
+        // With outdated statistics, a join would scan the whole log.
         let sql = format!(
             "{delete} RETURNING event_id
              ), longest AS MATERIALIZED (
@@ -133,18 +147,12 @@ fn postgres_statement(
                FROM outbox_relays WHERE heartbeat_until > clock_timestamp()
              ), recorded AS (
                INSERT INTO outbox_published (event_id, published_at, relay)
-               SELECT c.event_id, clock_timestamp(), $1
-               FROM completed c JOIN outbox_events e ON e.event_id = c.event_id CROSS JOIN longest
-               WHERE $6 OR ((retention > interval '0' OR NOT $7) AND e.recorded_at < clock_timestamp()
-                 - LEAST(NULLIF(retention, interval '0') / 2, interval '{LATE_AFTER_MS} milliseconds'))
+               SELECT c.event_id, clock_timestamp(), $1 FROM completed c CROSS JOIN longest
+               WHERE $6 OR ((retention > interval '0' OR NOT $7)
+                 AND (SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = c.event_id) < clock_timestamp()
+                   - LEAST(NULLIF(retention, interval '0') / 2, interval '{LATE_AFTER_MS} milliseconds'))
                ON CONFLICT (event_id) DO UPDATE SET published_at = excluded.published_at, relay = excluded.relay
-             ), log AS (
-               DELETE FROM outbox_events e USING completed c, longest
-               WHERE e.event_id = c.event_id AND $7 AND retention = interval '0'
-                 AND NOT EXISTS ({BACKFILLING}) RETURNING e.event_id
-             ), repairs AS (
-               DELETE FROM outbox_repairs r USING log WHERE r.event_id = log.event_id
-             )
+             ){delete_logged}
              SELECT lane FROM owned"
         );
         dialect.statement(sql, values.chain([retention_ms.into(), record_all.into(), delete_log.into()]))
