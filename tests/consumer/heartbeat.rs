@@ -83,7 +83,9 @@ each_database! {
         let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
         assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["retire"]);
     }
+}
 
+each_database! {
     async fn heartbeat_has_the_lag_progress_and_last_error(db: TestDb) {
         make_ledger(&db.conn).await;
         let (mut broker, source) = Broker::new();

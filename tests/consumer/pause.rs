@@ -54,7 +54,9 @@ each_database! {
         let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
         assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["resume", "pause"]);
     }
+}
 
+each_database! {
     async fn reply_that_arrives_during_a_pause_precedes_its_deadline(db: TestDb) {
         let mut shop = Orchestrator::start(&db.conn, saga::saga()).await;
         for order in [1, 2] {

@@ -62,7 +62,9 @@ each_database! {
             assert_eq!(effects(&db.conn, &aggregate.to_string()).await, [1, 2, 3]);
         }
     }
+}
 
+each_database! {
     async fn event_that_is_always_unavailable_blocks_only_its_aggregate(db: TestDb) {
         make_ledger(&db.conn).await;
         let builder = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).on(

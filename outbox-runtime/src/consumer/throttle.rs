@@ -73,7 +73,7 @@ impl Throttle {
         match outcome {
             Outcome::Applied { .. } => self.record_success(),
             Outcome::Parked { reason: ParkReason::Unavailable, is_new, .. } => {
-                self.record_outage(*is_new, requested, now)
+                self.record_outage(*is_new, requested, now);
             }
             _ => {}
         }

@@ -42,7 +42,7 @@ pub struct Client {
 impl Client {
     /// Moves the statements recorded by `other` that contain `text` into this client.
     pub fn merge_statements(&self, other: &Self, text: &str) {
-        let statements = std::mem::take(&mut *other.executed.lock().unwrap());
+        let statements = other.executed.lock().unwrap().clone();
         self.executed.lock().unwrap().extend(statements.into_iter().filter(|(sql, _)| sql.contains(text)));
     }
 
