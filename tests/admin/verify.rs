@@ -33,7 +33,7 @@ fn billing(db: &TestDb) -> ConsumerBuilder {
 }
 
 /// Runs the consumer until it has acknowledged `events`.
-async fn consume(consumer: ConsumerBuilder, events: &[Envelope]) {
+async fn run_and_stop(consumer: ConsumerBuilder, events: &[Envelope]) {
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));
     for event in events {
@@ -41,6 +41,12 @@ async fn consume(consumer: ConsumerBuilder, events: &[Envelope]) {
     }
     drop(broker);
     within(running).await.unwrap().unwrap();
+}
+
+/// Also deletes the heartbeats, because a stopped consumer's events may still be in its broker.
+async fn consume(db: &TestDb, consumer: ConsumerBuilder, events: &[Envelope]) {
+    run_and_stop(consumer, events).await;
+    db.run("DELETE FROM consumer_instances").await;
 }
 
 fn numbered(events: &[Envelope], sequences: &[i64]) -> Vec<Envelope> {
@@ -75,7 +81,7 @@ each_database! {
         let (ids, mut live) = shop(&db, 2, 4).await;
         live.retain(|event| event.context.aggregate_id == ids[0].to_string() || event.context.aggregate_sequence < 3);
         let consumer = || Consumer::builder(db.conn.clone(), "billing").on(book);
-        consume(consumer(), &live).await;
+        consume(&db, consumer(), &live).await;
         let recent = Verify::new(db.conn.clone(), "billing").outbox(db.conn.clone()).run().await.unwrap();
         assert_eq!(counts(&recent), ["2 waiting"]);
 
@@ -83,7 +89,7 @@ each_database! {
         assert_eq!((report.verdict(), report.sequences, report.redelivered, sent.len()), (Verdict::Problems, 2, 2, 2));
         assert_eq!(ranges(&report), ["missing 3..=4"]);
         assert!(report.ranges[0].ordering_key.ends_with(&format!("/order/{}", ids[1])));
-        consume(consumer(), &[sent, repair(&db).await.1].concat()).await;
+        consume(&db, consumer(), &[sent, repair(&db).await.1].concat()).await;
         assert_eq!(booked(&db, ids[1]).await, bookings("live", 1..=4));
         let (report, sent) = repair(&db).await;
         assert_eq!((report.verdict(), report.events.len(), sent.len()), (Verdict::Complete, 0, 0));
@@ -93,7 +99,7 @@ each_database! {
 each_database! {
     async fn parked_and_unpublished_events_are_not_missing(db: TestDb) {
         let (ids, live) = shop(&db, 1, 4).await;
-        consume(billing(&db), &numbered(&live, &[1, 3])).await;
+        consume(&db, billing(&db), &numbered(&live, &[1, 3])).await;
         raise(&db.conn, ids[0], 1).await;
         let (report, sent) = repair(&db).await;
         assert_eq!(counts(&report), ["2 missing", "1 parked", "1 waiting"]);
@@ -113,7 +119,7 @@ each_database! {
 each_database! {
     async fn consumer_is_ahead_of_restored_producer(db: TestDb) {
         let (ids, live) = shop(&db, 3, 3).await;
-        consume(billing(&db), &live).await;
+        consume(&db, billing(&db), &live).await;
         db.run(&format!("DELETE FROM outbox_sequences WHERE sequence_id = '{}'", ids[0])).await;
         assert_eq!(ranges(&verify(&db).await), ["ahead 1..=3"]);
         db.run(&format!("UPDATE outbox_sequences SET last_sequence = 1 WHERE sequence_id = '{}'", ids[1])).await;
@@ -121,7 +127,7 @@ each_database! {
         // The producer has used a number again.
         let mut reused = live[0].clone();
         reused.context.event_id = uuid::Uuid::now_v7();
-        consume(billing(&db), &[reused]).await;
+        consume(&db, billing(&db), &[reused]).await;
         assert_eq!(counts(&verify(&db).await), ["5 ahead", "1 conflict"]);
     }
 }
@@ -173,7 +179,7 @@ each_database! {
 each_database! {
     async fn unread_topics_are_listed_but_not_missing(db: TestDb) {
         let (_, live) = shop(&db, 1, 2).await;
-        consume(billing(&db), &live).await;
+        consume(&db, billing(&db), &live).await;
         db.run("INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) VALUES ('memo', '', 2)").await;
         let report = verify(&db).await;
         assert_eq!((report.verdict(), report.events.len(), report.unread_types.len()), (Verdict::Inconclusive, 0, 1));
@@ -192,22 +198,74 @@ each_database! {
         advance_clock(&db.conn, HOUR).await.unwrap();
         let consumer = || billing(&db).start_from(StartFrom::Now);
         raise(&db.conn, ids[0], 1).await;
-        consume(consumer(), &publish(&db).await).await;
+        consume(&db, consumer(), &publish(&db).await).await;
         let report = verify(&db).await;
         assert_eq!((report.verdict(), counts(&report)), (Verdict::Complete, vec!["4 before_start".to_owned()]));
 
         advance_clock(&db.conn, HOUR).await.unwrap();
         raise(&db.conn, ids[1], 1).await;
         save_orders(&db, 1, 2).await;
-        consume(consumer(), &numbered(&publish(&db).await, &[2])).await;
+        consume(&db, consumer(), &numbered(&publish(&db).await, &[2])).await;
         assert_eq!(counts(&verify(&db).await), ["1 missing", "1 passed", "4 before_start"]);
     }
 }
 
 each_database! {
+    async fn event_published_after_the_start_is_missing_however_old(db: TestDb) {
+        let (ids, live) = shop(&db, 1, 1).await;
+        save_orders(&db, 1, 1).await;
+        advance_clock(&db.conn, HOUR).await.unwrap();
+        consume(&db, billing(&db).start_from(StartFrom::Now), &live).await;
+        advance_clock(&db.conn, HOUR).await.unwrap();
+        let lost = publish(&db).await;
+        assert_ne!(lost[0].context.aggregate_id, ids[0].to_string());
+        // The database clock may have a resolution of a millisecond.
+        advance_clock(&db.conn, HOUR).await.unwrap();
+        assert_eq!(counts(&verify(&db).await), ["1 missing"]);
+    }
+}
+
+each_database! {
+    async fn joined_consumer_is_verified_after_its_inbox_has_expired(db: TestDb) {
+        let (ids, _) = shop(&db, 1, 2).await;
+        let consumer = || billing(&db).start_from(StartFrom::Now).inbox_retention(HOUR).redelivery_window(HOUR);
+        consume(&db, consumer(), &[]).await;
+        advance_clock(&db.conn, HOUR).await.unwrap();
+        raise(&db.conn, ids[0], 1).await;
+        consume(&db, consumer(), &publish(&db).await).await;
+        advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+        db.run("DELETE FROM processed_events").await;
+        assert_eq!(counts(&verify(&db).await), ["2 before_start"]);
+    }
+}
+
+each_database! {
+    async fn events_of_stopped_consumer_may_be_in_its_broker(db: TestDb) {
+        let (_, live) = shop(&db, 1, 3).await;
+        run_and_stop(billing(&db), &numbered(&live, &[1])).await;
+        db.run("UPDATE consumer_instances SET state = 'stopped'").await;
+        let (report, sent) = repair(&db).await;
+        assert_eq!((counts(&report), sent.len()), (vec!["2 unverified".to_owned()], 0));
+        let now = db.by_kind("9000000000000000", "now()", "UTC_TIMESTAMP(6)");
+        db.run(&format!("UPDATE consumer_instances SET state = 'running', heartbeat_at = {now}")).await;
+        assert_eq!(counts(&verify(&db).await), ["2 missing"]);
+    }
+}
+
+#[tokio::test]
+async fn omitted_outbox_is_not_a_success() {
+    let (db, inbox) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
+    admin::set_producer_id(&db.conn, "orders").await.unwrap();
+    let (_, live) = shop(&db, 1, 2).await;
+    consume(&inbox, billing(&inbox), &numbered(&live, &[1])).await;
+    let report = verify(&inbox).await;
+    assert_eq!((report.verdict(), report.sequences, report.other_producers.len()), (Verdict::Inconclusive, 0, 1));
+}
+
+each_database! {
     async fn expired_events_are_unrecoverable(db: TestDb) {
         let (_, live) = shop(&db, 1, 4).await;
-        consume(billing(&db), &numbered(&live, &[1])).await;
+        consume(&db, billing(&db), &numbered(&live, &[1])).await;
         db.run("DELETE FROM outbox_events WHERE aggregate_sequence < 4").await;
         let (report, sent) = repair(&db).await;
         assert_eq!(ranges(&report), ["unrecoverable 2..=3", "missing 4..=4"]);
@@ -219,13 +277,13 @@ each_database! {
     async fn position_of_unordered_consumer_proves_nothing(db: TestDb) {
         let (_, live) = shop(&db, 1, 3).await;
         let consumer = || billing(&db).order(OrderPolicy::Ignore);
-        consume(consumer(), &numbered(&live, &[1, 3])).await;
+        consume(&db, consumer(), &numbered(&live, &[1, 3])).await;
         let (report, sent) = repair(&db).await;
         assert_eq!(ranges(&report), ["missing 2..=2"]);
-        consume(consumer(), &sent).await;
+        consume(&db, consumer(), &sent).await;
         assert_eq!(verify(&db).await.verdict(), Verdict::Complete);
 
-        consume(consumer().inbox_retention(HOUR).redelivery_window(HOUR), &[]).await;
+        consume(&db, consumer().inbox_retention(HOUR).redelivery_window(HOUR), &[]).await;
         advance_clock(&db.conn, 2 * HOUR).await.unwrap();
         db.run("DELETE FROM processed_events").await;
         let (report, sent) = repair(&db).await;
@@ -242,13 +300,13 @@ each_database! {
             events
         };
         let (ids, live) = shop(&db, 1, 2).await;
-        consume(billing(&db), &as_history(live)).await;
+        consume(&db, billing(&db), &as_history(live)).await;
         advance_clock(&db.conn, HOUR).await.unwrap();
         raise(&db.conn, ids[0], 1).await;
-        consume(billing(&db), &as_history(publish(&db).await)).await;
+        consume(&db, billing(&db), &as_history(publish(&db).await)).await;
         let (report, sent) = repair(&db).await;
         assert_eq!(counts(&report), ["1 missing", "2 before_start"]);
-        consume(billing(&db), &sent).await;
+        consume(&db, billing(&db), &sent).await;
         assert_eq!(counts(&verify(&db).await), ["2 before_start"]);
     }
 }
@@ -256,7 +314,7 @@ each_database! {
 each_database! {
     async fn outboxes_may_differ_in_database_and_sort_order(db: TestDb) {
         let (inbox, other) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
-        consume(billing(&inbox), &shop(&other, 1, 1).await.1).await;
+        consume(&inbox, billing(&inbox), &shop(&other, 1, 1).await.1).await;
         admin::set_producer_id(&db.conn, "notes").await.unwrap();
         if db.kind == Kind::MariaDb {
             db.run("ALTER TABLE outbox_sequences MODIFY sequence_id varchar(255) COLLATE utf8mb4_general_ci NOT NULL").await;
@@ -267,7 +325,8 @@ each_database! {
         let sequences = rows(|id| format!("('memo', '{id}', 1)"));
         db.run(&format!("INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) VALUES {sequences}")).await;
         let positions = rows(|id| format!("('billing', 'notes/memo/{id}', 1)"));
-        inbox.run(&format!("INSERT INTO consumer_positions VALUES {positions}, ('billing', 'notes/memo/z', 1)")).await;
+        let into = "consumer_positions (consumer_name, ordering_key, last_sequence)";
+        inbox.run(&format!("INSERT INTO {into} VALUES {positions}, ('billing', 'notes/memo/z', 1)")).await;
         inbox.run("DELETE FROM consumer_positions WHERE ordering_key = 'notes/memo/c2'").await;
 
         let one = || verification(&inbox).outbox(db.conn.clone());
@@ -288,14 +347,14 @@ async fn command_reports_through_json_and_exit_codes() {
         Box::pin(outbox(&inbox, &[&args[..], extra].concat())).await
     };
     assert_eq!(run(&[]).await.code, ExitCode::FAILURE);
-    consume(billing(&inbox), &[]).await;
+    consume(&inbox, billing(&inbox), &[]).await;
     assert_eq!(run(&[]).await.code, ExitCode::from(5));
-    consume(billing(&inbox), &numbered(&live, &[1])).await;
+    consume(&inbox, billing(&inbox), &numbered(&live, &[1])).await;
     let found = run(&[]).await;
     assert_eq!((found.code, &found.json()["events"]), (ExitCode::from(3), &json!({ "missing": 2 })));
     assert_eq!(run(&["--repair"]).await.code, ExitCode::from(2));
     assert_eq!(run(&["--repair", "--to", "bus"]).await.code, ExitCode::from(4));
     assert_eq!(run(&["--repair", "--to", "bus", "--yes"]).await.json()["redelivered"], 2);
-    consume(billing(&inbox), &live).await;
+    consume(&inbox, billing(&inbox), &live).await;
     assert_eq!(run(&[]).await.code, ExitCode::SUCCESS);
 }
