@@ -43,6 +43,7 @@ async fn events_trimmed_while_consumer_was_stopped_are_repaired() {
     let mut status = consumer.status();
     tokio::spawn(consumer.run(broker.source("billing").await.unwrap()));
     until(&mut status, |status| status.applied == 20).await;
+    db.until("SELECT count(*) FROM consumer_instances WHERE state = 'running'", 1).await;
 
     let verify = || Verify::new(db.conn.clone(), "billing").grace(Duration::ZERO);
     let report = within(verify().repair_outbox(db.conn.clone(), publisher).run()).await.unwrap();

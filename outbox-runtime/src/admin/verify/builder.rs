@@ -202,7 +202,10 @@ impl Verify {
     ) -> Result<Vec<(&'a Origin, String)>, VerifyError> {
         let received = store::received_names(&self.db, &self.consumer).await?;
         for (id, _) in &received {
-            if id != FOREIGN_PRODUCER && !origins.iter().any(|origin| origin.producer_id == *id) {
+            if self.aggregate_types.is_empty()
+                && id != FOREIGN_PRODUCER
+                && !origins.iter().any(|origin| origin.producer_id == *id)
+            {
                 report.other_producers.insert(id.clone());
             }
         }

@@ -49,15 +49,15 @@ pub(super) struct Evidence {
     pub(super) logged: Option<Logged>,
     /// `None` without an inbox row. Otherwise whether the event was applied only as history.
     pub(super) is_history: Option<bool>,
-    /// Whether an earlier event of the sequence has an inbox row.
-    pub(super) follows_applied: bool,
+    /// The number at which the consumer has joined the sequence, or 1.
+    pub(super) first: i64,
     /// Inbox rows from before this time may have been deleted.
     pub(super) inbox_cutoff: Option<DateTime<Utc>>,
 }
 
 /// Returns `None` if the event counts as applied.
 pub(super) fn classify(reader: &Reader, transit: &Transit, evidence: &Evidence) -> Option<EventState> {
-    let Evidence { sequence, position, logged, is_history, follows_applied, inbox_cutoff } = *evidence;
+    let Evidence { sequence, position, logged, is_history, first, inbox_cutoff } = *evidence;
     let is_passed = sequence <= position;
     // An ordered consumer needs every event after its first one of the aggregate, however old.
     let may_skip = reader.joined_at.is_some() && (position == 0 || is_passed || !reader.is_ordered);
@@ -70,14 +70,14 @@ pub(super) fn classify(reader: &Reader, transit: &Transit, evidence: &Evidence) 
             Some(EventState::Unrecoverable)
         };
     };
-    let predates = |start: Option<DateTime<Utc>>| start.is_none_or(|at| event.recorded_at - at < START_MARGIN);
+    let predates = |start: Option<DateTime<Utc>>| start.is_none_or(|at| event.published_at - at < START_MARGIN);
     let may_have_expired = is_passed && inbox_cutoff.is_some_and(|cutoff| event.recorded_at < cutoff);
     let is_in_transit = event.is_pending || event.published_at > transit.horizon || transit.is_backfilling;
     Some(match is_history {
         Some(false) => return None,
         Some(true) if predates(reader.started_at) => EventState::BeforeStart,
         // The inbox row has expired, or an operator or a reconciler has accepted the gap.
-        None if is_passed && reader.is_ordered && (follows_applied || !may_skip) => return None,
+        None if is_passed && reader.is_ordered && (sequence >= first || !may_skip) => return None,
         _ if may_skip && predates(reader.joined_at) => EventState::BeforeStart,
         None if may_have_expired => EventState::Unverified,
         None if is_passed && reader.is_ordered => EventState::Passed,

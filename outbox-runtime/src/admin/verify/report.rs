@@ -23,7 +23,7 @@ pub enum EventState {
     /// The consumer has parked it because another event has used its sequence number.
     Conflict,
     /// The log or the inbox no longer shows whether it was applied. Or it may still arrive, because Debezium is not
-    /// running, or a broker's consumer is paused, backing off or stalled.
+    /// running, or a broker's consumer is stopped, paused, backing off or stalled.
     Unverified,
     /// The consumer has parked it.
     Parked,
@@ -88,7 +88,7 @@ pub struct EventRange {
 pub enum Verdict {
     /// Nothing is lost. Events may still be waiting or parked.
     Complete,
-    /// No problem was found, but some events or aggregate types could not be verified.
+    /// No problem was found, but some events, aggregate types or producers could not be verified.
     Inconclusive,
     /// Some events have a [problem](EventState::is_problem).
     Problems,
@@ -108,7 +108,8 @@ pub struct Report {
     /// The aggregate types, as `<producer ID>/<name>`, that were not verified because the consumer has received none
     /// of their events. See [`Verify::aggregate_type`](super::Verify::aggregate_type).
     pub unread_types: BTreeSet<String>,
-    /// The producers whose events the consumer has received, but whose outboxes were not added.
+    /// The producers whose events the consumer has received, but whose outboxes were not added. Empty if aggregate
+    /// types were added, because they define what to verify.
     pub other_producers: BTreeSet<String>,
     /// Whether nothing was verified because the consumer was being rebuilt.
     pub is_rebuilding: bool,
@@ -126,7 +127,11 @@ impl Report {
     pub fn verdict(&self) -> Verdict {
         if self.events.keys().any(|state| state.is_problem()) {
             Verdict::Problems
-        } else if self.is_rebuilding || !self.unread_types.is_empty() || self.count(EventState::Unverified) > 0 {
+        } else if self.is_rebuilding
+            || !self.unread_types.is_empty()
+            || !self.other_producers.is_empty()
+            || self.count(EventState::Unverified) > 0
+        {
             Verdict::Inconclusive
         } else {
             Verdict::Complete

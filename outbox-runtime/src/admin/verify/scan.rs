@@ -55,8 +55,6 @@ pub(super) struct Scan<'a> {
     report: &'a mut Report,
     /// Precedes the sequence ID in each ordering key.
     prefix: String,
-    /// The ID of the sequence in which an inbox row was last found.
-    last_applied: Option<String>,
     /// The ranges that a repair has yet to send.
     missing: Vec<(String, i64, i64)>,
 }
@@ -64,7 +62,7 @@ pub(super) struct Scan<'a> {
 impl<'a> Scan<'a> {
     pub(super) fn new(subject: &'a Subject, origin: &'a Origin, name: &'a str, report: &'a mut Report) -> Self {
         let prefix = format!("{}/{name}/", origin.producer_id);
-        Self { subject, origin, name, report, prefix, last_applied: None, missing: Vec::new() }
+        Self { subject, origin, name, report, prefix, missing: Vec::new() }
     }
 
     /// Calls `on_page` with the number of sequences in the report.
@@ -138,7 +136,8 @@ impl<'a> Scan<'a> {
             }
             found.push(position);
         }
-        let mut looked_up = store::positions(db, consumer, &others).await?.into_iter();
+        let mut looked_up =
+            store::spans(db, consumer, &others).await?.into_iter().map(|span| span.map(|(_, last)| last));
         Ok(found.into_iter().map(|position| position.or_else(|| looked_up.next().flatten()).unwrap_or(0)).collect())
     }
 
@@ -149,21 +148,18 @@ impl<'a> Scan<'a> {
         // These reads follow the path of an event, so that it cannot slip between them.
         let logged = store::logged(&self.origin.db, self.name, events).await?;
         let parked = store::parked(db, consumer, &keys).await?;
-        let positions = store::positions(db, consumer, &keys).await?;
+        let spans = store::spans(db, consumer, &keys).await?;
         let ids: Vec<_> = logged.iter().flatten().map(|event| event.event_id).collect();
         let processed = store::processed(db, consumer, &ids).await?;
         let inbox_cutoff = match reader.retention_ms.and_then(TimeDelta::try_milliseconds) {
             Some(retention) => store::now(db).await?.checked_sub_signed(retention),
             None => None,
         };
-        let found = logged.into_iter().zip(parked).zip(positions);
-        for (((id, _), (key, sequence)), ((logged, is_parked), position)) in events.iter().zip(keys).zip(found) {
+        let found = logged.into_iter().zip(parked).zip(spans);
+        for (((id, _), (key, sequence)), ((logged, is_parked), span)) in events.iter().zip(keys).zip(found) {
             let is_history = logged.and_then(|event| processed.get(&event.event_id).copied());
-            let (position, follows_applied) = (position.unwrap_or(0), self.last_applied.as_ref() == Some(id));
-            if is_history.is_some() && !follows_applied {
-                self.last_applied = Some(id.clone());
-            }
-            let evidence = Evidence { sequence, position, logged, is_history, follows_applied, inbox_cutoff };
+            let (first, position) = span.unwrap_or((1, 0));
+            let evidence = Evidence { sequence, position, logged, is_history, first, inbox_cutoff };
             let state =
                 if is_parked { Some(EventState::Parked) } else { classify(reader, &self.origin.transit, &evidence) };
             let Some(state) = state else { continue };

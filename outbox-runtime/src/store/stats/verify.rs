@@ -101,14 +101,17 @@ pub(crate) async fn last_rebuild(db: &DatabaseConnection, consumer: &str) -> Res
     Ok(Some(row.try_get::<Option<String>>("", "last_rebuild")?.unwrap_or_default()))
 }
 
-/// Returns whether the consumer is paused, or reports that it leaves its messages in the broker for another reason.
+/// Returns whether the consumer is paused or stopped, or leaves its messages in the broker for another reason.
 pub(crate) async fn is_held_back(db: &DatabaseConnection, consumer: &str) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
     let (now, timeout) = (dialect.now(), dialect.interval("$2"));
     let sql = format!(
         "SELECT 1 FROM consumer_pauses WHERE consumer_name = $1 UNION ALL
          SELECT 1 FROM consumer_instances
-         WHERE consumer_name = $1 AND state IN ('backing off', 'stalled') AND heartbeat_at > {now} - {timeout}"
+         WHERE consumer_name = $1 AND state IN ('backing off', 'stalled') AND heartbeat_at > {now} - {timeout} UNION ALL
+         SELECT 1 FROM consumer_instances WHERE consumer_name = $1 AND NOT EXISTS (
+           SELECT 1 FROM consumer_instances r
+           WHERE r.consumer_name = $1 AND r.state = 'running' AND r.heartbeat_at > {now} - {timeout})"
     );
     Ok(!fetch(db, &sql, &[consumer.into(), millis(HEARTBEAT_TIMEOUT).into()]).await?.is_empty())
 }
@@ -176,13 +179,17 @@ pub(crate) async fn count_conflicts(
     count(db, sql, &[consumer.into(), from.into(), through.into()]).await
 }
 
-pub(crate) async fn positions(
+/// Returns the number at which the consumer has joined each sequence, and its position.
+pub(crate) async fn spans(
     db: &DatabaseConnection,
     consumer: &str,
     keys: &[Numbered],
-) -> Result<Vec<Option<i64>>, StoreError> {
+) -> Result<Vec<Option<(i64, i64)>>, StoreError> {
     let join = "consumer_positions c ON c.consumer_name = $1 AND c.ordering_key = j.k";
-    look_up(db, consumer, keys, "c.last_sequence", join, |row| row.try_get("", "last_sequence")).await
+    look_up(db, consumer, keys, "c.first_sequence, c.last_sequence", join, |row| {
+        Ok((row.try_get("", "first_sequence")?, row.try_get("", "last_sequence")?))
+    })
+    .await
 }
 
 /// Returns whether each event is parked.
