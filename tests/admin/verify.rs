@@ -21,7 +21,11 @@ use crate::{
         fixture::{Broker, event, until, within},
         shop::{book, booked, bookings, publish, raise, shop},
     },
-    fixtures::{self, order::OrderEvent},
+    fixtures::{
+        self,
+        ledger::{self, Booked, Wallet},
+        order::OrderEvent,
+    },
     relay::save_orders,
     support::{Kind, TestDb, each_database, publisher::Recorder},
 };
@@ -219,8 +223,6 @@ each_database! {
         advance_clock(&db.conn, HOUR).await.unwrap();
         let lost = publish(&db).await;
         assert_ne!(lost[0].context.aggregate_id, ids[0].to_string());
-        // The database clock may have a resolution of a millisecond.
-        advance_clock(&db.conn, HOUR).await.unwrap();
         assert_eq!(counts(&verify(&db).await), ["1 missing"]);
     }
 }
@@ -260,6 +262,22 @@ async fn omitted_outbox_is_not_a_success() {
     consume(&inbox, billing(&inbox), &numbered(&live, &[1])).await;
     let report = verify(&inbox).await;
     assert_eq!((report.verdict(), report.sequences, report.other_producers.len()), (Verdict::Inconclusive, 0, 1));
+}
+
+each_database! {
+    async fn shared_sequence_is_verified_and_repaired_as_a_whole(db: TestDb) {
+        db.create_table(ledger::Entity).await;
+        for id in 1..=3 {
+            Wallet::open(id).book(5).save(&db.conn).await.unwrap();
+        }
+        let consumer = || billing(&db).on(async |_: Booked, _: Delivery, _: &Tx| Ok(()));
+        consume(&db, consumer(), &numbered(&publish(&db).await, &[1])).await;
+        let report = verification(&db).outbox(db.conn.clone()).aggregate_type("wallet").run().await.unwrap();
+        assert_eq!((report.sequences, ranges(&report)), (1, vec!["missing 2..=3".to_owned()]));
+        consume(&db, consumer(), &repair(&db).await.1).await;
+        let report = verify(&db).await;
+        assert_eq!((report.verdict(), report.events.len()), (Verdict::Complete, 0));
+    }
 }
 
 each_database! {
