@@ -127,7 +127,8 @@ pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(Log
 /// Returns the JSON text of a payload that [`find`] or [`repair::envelope`](super::repair::envelope) did not parse.
 ///
 /// A parsed payload can take 130 times the size of its text. These functions therefore return a payload with more than
-/// 20,000 values as one string, which must not be shown unless redacted fields may be revealed.
+/// 200,000 values or about 10,000 objects as one string, which must not be shown unless redacted fields may be
+/// revealed.
 pub fn unparsed(payload: &serde_json::Value) -> Option<&str> {
     payload.as_str().filter(|text| preview::is_too_large(text))
 }

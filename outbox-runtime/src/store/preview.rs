@@ -7,7 +7,9 @@ use serde_json::Value;
 use crate::db::Dialect;
 
 /// Limits a parsed payload to about 13 MB, in addition to its strings.
-const MAX_VALUES: usize = 20_000;
+const MAX_VALUES: usize = 200_000;
+/// The number of values that take as much memory as one object.
+const OBJECT_WEIGHT: usize = 20;
 
 /// Returns SQL for the text of a JSON column.
 pub(super) fn as_text(dialect: Dialect, column: &str) -> String {
@@ -27,7 +29,8 @@ pub(crate) fn is_too_large(json: &str) -> bool {
             _ if is_escaped => is_escaped = false,
             b'\\' => is_escaped = true,
             b'"' => is_quoted = !is_quoted,
-            b'{' | b'[' | b',' if !is_quoted => values += 1,
+            b'{' if !is_quoted => values += OBJECT_WEIGHT,
+            b'[' | b',' if !is_quoted => values += 1,
             _ => {}
         }
     }

@@ -20,8 +20,7 @@ use crate::{
 /// longer pending, so pass all consumers in the same call, and do not run a relay on `db`.
 ///
 /// A scheduled event and the later events of its aggregate stay pending until it is due; see
-/// [`advance_clock`](super::advance_clock). Saga deadlines are not processed. By default, a saga ignores events that
-/// were emitted before its first run, so call this once before emitting them.
+/// [`advance_clock`](super::advance_clock). Saga deadlines are not processed.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
