@@ -120,13 +120,13 @@ each_database! {
 async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     let db = TestDb::new(crate::support::Kind::Sqlite).await;
     let bus = outbox_runtime::transport::DatabaseBus::new(db.conn.clone());
-    bus.subscribe("billing", outbox_runtime::transport::StartFrom::Now).await.unwrap();
     append(&db, "a", 1).await;
     let id = append(&db, "a", 2).await;
     let (live, mut billing) = (Recorder::new(), Billing::start(&db));
     let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
+    bus.subscribe("billing", outbox_runtime::transport::StartFrom::Now).await.unwrap();
     billing.broker.settle(&live.log()[1]).await;
     let (site, fields) = (Site::start(&db.conn).await, [("consumer", "billing"), ("id", id.as_str())]);
     Page::fetch(site.form("reader", "redeliver", &fields)).await.assert(403, "");

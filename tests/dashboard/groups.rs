@@ -136,7 +136,8 @@ each_database! {
         for target in [Target::Outbox, BILLING] {
             let listed = repair::list(&pool, target, None, 10).await.unwrap();
             let groups = repair::groups(&pool, target, &RepairFilter::default(), 10).await.unwrap();
-            let found = repair::find(&pool, target, id).await.unwrap();
+            // Looking up one event of the outbox also checks whether it is corrupt, which needs a bounded payload.
+            let found = repair::find(if target == BILLING { &pool } else { &db.conn }, target, id).await.unwrap();
             assert_eq!(found.is_some(), target == BILLING);
             assert!(format!("{listed:?} {groups:?} {found:?}").len() < 10_000);
         }

@@ -11,8 +11,8 @@ async fn stopped_subscription_is_listed_and_removed() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (site, service) = (Site::start(&db.conn).await, start_billing(&db).await);
     let page = site.get("reader", "subscriptions").await;
-    page.assert(200, "stopped</span></td><td>0</td><td>3</td>");
-    page.assert(200, "running</span></td><td>1</td><td>0</td>");
+    page.assert(200, r#"stopped</span></td><td data-label="Instances">0</td><td data-label="Backlog">3</td>"#);
+    page.assert(200, r#"running</span></td><td data-label="Instances">1</td><td data-label="Backlog">0</td>"#);
     assert!(!page.body.contains("<form"), "{page:?}");
     assert_eq!(site.get("operator", "subscriptions").await.input("consumer"), "retired");
 
