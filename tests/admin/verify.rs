@@ -1,6 +1,14 @@
 //! Verifying that a consumer has every event, and redelivering the missing ones.
 
-use std::{cell::Cell, process::ExitCode, time::Duration};
+use std::{
+    cell::Cell,
+    process::ExitCode,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
@@ -8,7 +16,7 @@ use outbox_runtime::{
         self,
         verify::{EventState, Report, Verdict, Verify, VerifyError},
     },
-    consumer::{ConsumerBuilder, OrderPolicy},
+    consumer::{ConsumerBuilder, OrderPolicy, effects::Effects},
     event::REPLAY_HEADER,
     testing::advance_clock,
     transport::{DatabaseBus, Publisher as _, StartFrom},
@@ -97,6 +105,36 @@ each_database! {
         assert_eq!(booked(&db, ids[1]).await, bookings("live", 1..=4));
         let (report, sent) = repair(&db).await;
         assert_eq!((report.verdict(), report.events.len(), sent.len()), (Verdict::Complete, 0, 0));
+    }
+}
+
+each_database! {
+    async fn repair_does_not_affect_other_consumers(db: TestDb) {
+        let (ids, live) = shop(&db, 1, 3).await;
+        let calls = Arc::new(AtomicUsize::new(0));
+        let mail = || {
+            let calls = Arc::clone(&calls);
+            let consumer = Consumer::builder(db.conn.clone(), "mail").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+            consumer.effects(async move |_: OrderEvent, _: Delivery, _: Effects| {
+                calls.fetch_add(1, Ordering::Relaxed);
+                Ok(())
+            })
+        };
+        let mut history = live.clone();
+        for event in &mut history {
+            event.context.headers.insert(REPLAY_HEADER.to_owned(), uuid::Uuid::nil().to_string());
+        }
+        consume(&db, mail(), &history).await;
+        let booking = |name: &str| Consumer::builder(db.conn.clone(), name).on(book);
+        consume(&db, booking("billing"), &numbered(&live, &[1])).await;
+
+        let (_, sent) = repair(&db).await;
+        consume(&db, mail(), &sent).await;
+        assert_eq!(calls.load(Ordering::Relaxed), 0);
+        consume(&db, booking("late"), &sent).await;
+        assert_eq!(db.rows("consumer_parked").await, 0);
+        consume(&db, booking("billing"), &sent).await;
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=3));
     }
 }
 
