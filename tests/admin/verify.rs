@@ -114,7 +114,8 @@ each_database! {
         let calls = Arc::new(AtomicUsize::new(0));
         let mail = || {
             let calls = Arc::clone(&calls);
-            let consumer = Consumer::builder(db.conn.clone(), "mail").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+            let consumer = Consumer::builder(db.conn.clone(), "mail");
+            let consumer = consumer.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
             consumer.effects(async move |_: OrderEvent, _: Delivery, _: Effects| {
                 calls.fetch_add(1, Ordering::Relaxed);
                 Ok(())

@@ -109,6 +109,7 @@ each_database! {
         assert_eq!(redelivered.sequences("a"), [2, 3]);
         for event in redelivered.log() {
             assert!(event.context.headers.contains_key(outbox_runtime::event::REDELIVERY_HEADER));
+            assert_eq!(event.context.headers[outbox_runtime::event::RECIPIENT_HEADER], "billing");
             billing.broker.settle(&event).await;
         }
         until(&mut billing.status, |status| status.applied == 4).await;

@@ -175,7 +175,7 @@ pub(super) enum DatabaseCommand {
     /// Inspect and remove subscriptions to the database transport
     #[command(subcommand)]
     Subscriptions(SubscriptionsCommand),
-    /// Publish logged events again, to all subscribers
+    /// Publish logged events again
     Replay(Box<ReplayArgs>),
     /// Check that a consumer has applied every published event, and redeliver lost ones
     Verify(Box<VerifyArgs>),
@@ -783,7 +783,7 @@ pub(super) struct VerifyArgs {
     /// Time that an event may take to reach the consumer before it counts as missing
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
     pub(super) grace: Duration,
-    /// Redeliver the missing events to all subscribers of --to
+    /// Redeliver the missing events to the consumer through --to
     #[arg(long)]
     pub(super) repair: bool,
     /// Do not prompt for confirmation
@@ -801,6 +801,9 @@ pub(super) struct ReplayArgs {
     #[arg(long = "as", value_enum, value_name = "KIND")]
     #[arg(required_unless_present_any = ["resume", "dry_run"], conflicts_with = "resume")]
     pub(super) kind: Option<ReplayKind>,
+    /// Address the events to this consumer instead of all subscribers
+    #[arg(long, value_name = "NAME", conflicts_with = "resume")]
+    pub(super) consumer: Option<String>,
     /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     pub(super) aggregate_type: Option<String>,

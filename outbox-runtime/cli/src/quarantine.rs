@@ -184,7 +184,7 @@ async fn retry(
     let event = find(db, target, event_id).await?;
     if event.reason == Reason::Gap {
         let cause = explain(&event).unwrap_or_default();
-        let remedy = "resend with `outbox replay --as redelivery`, or run `outbox quarantine accept-gap`";
+        let remedy = "resend with `outbox verify --repair`, or run `outbox quarantine accept-gap`";
         return Err(format!("cannot retry event {event_id}: {cause}; {remedy}").into());
     }
     if dry_run {

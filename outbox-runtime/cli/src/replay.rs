@@ -48,8 +48,9 @@ pub(super) async fn run(
         let text = format!("{} would be replayed.", plural(total, "event", "events"));
         return Ok(Output::new(text, json!({ "events": total, "dry_run": true })));
     }
+    let recipient = args.consumer.as_deref().unwrap_or("all subscribers of the destination");
     let question = match args.resume {
-        None => format!("Replay {} to all subscribers of the destination?", plural(total, "event", "events")),
+        None => format!("Replay {} to {recipient}?", plural(total, "event", "events")),
         Some(id) => format!("Resume replay {id}?"),
     };
     confirm(&question, args.yes)?;
@@ -182,6 +183,9 @@ fn build_selection(args: &ReplayArgs) -> Selection {
     }
     if let Some(event_type) = &args.event_type {
         selection = selection.event_type(event_type);
+    }
+    if let Some(consumer) = &args.consumer {
+        selection = selection.recipient(consumer);
     }
     let mut recorded_from = args.from;
     if let Some(from) = recorded_from.take_if(|_| args.kind == Some(ReplayKind::Redelivery)) {

@@ -38,7 +38,7 @@ pub(super) async fn run(
             return Ok(describe(&args.consumer, &report));
         }
         let events = plural(missing, "missing event", "missing events");
-        confirm(&format!("Redeliver {events} to all subscribers of the destination?"), false)?;
+        confirm(&format!("Redeliver {events} to the consumer?"), false)?;
     }
     let mut repair = configure(db, args);
     for outbox in outboxes {

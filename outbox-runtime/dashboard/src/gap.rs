@@ -66,16 +66,16 @@ impl<'a> Gap<'a> {
 
     fn selection(&self) -> Selection {
         let (first, last) = self.range();
-        Selection::of(self.key.name).aggregate(self.key.id).sequences(first, last)
+        Selection::of(self.key.name).aggregate(self.key.id).sequences(first, last).recipient(self.consumer)
     }
 
     fn command(&self) -> String {
         // The sender of the message has chosen these names.
-        let [name, id] = [self.key.name, self.key.id].map(|text| text.replace('\'', r"'\''"));
+        let [consumer, name, id] = [self.consumer, self.key.name, self.key.id].map(|text| text.replace('\'', r"'\''"));
         let (first, last) = self.range();
         format!(
             "outbox replay --to \"$BROKER_URL\" --as redelivery --from 1970-01-01T00:00:00Z \\\n  \
-             --aggregate-type='{name}' --aggregate-id='{id}' --sequences {first} {last}"
+             --consumer='{consumer}' --aggregate-type='{name}' --aggregate-id='{id}' --sequences {first} {last}"
         )
     }
 
@@ -92,7 +92,7 @@ impl<'a> Gap<'a> {
                 @if self.available.is_some_and(|available| available > 0) && self.publisher.is_some() {
                     input type="hidden" name="consumer" value=(self.consumer);
                     input type="hidden" name="id" value=(self.event.event_id);
-                    p.muted { "Nothing is lost. Consumers that have already processed the events ignore them." }
+                    p.muted { "Nothing is lost. Other consumers ignore the redelivery." }
                     button { "Redeliver" }
                 } @else if self.available != Some(0) {
                     pre tabindex="0" { (self.command()) }

@@ -25,7 +25,7 @@ use super::{
     timeout::{timed_out, with_pool_hint},
     types::{
         AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Handling, Mode, Outcome, PriorAttempt,
-        WorkItem, is_history,
+        WorkItem, is_for_another, is_history,
     },
 };
 use crate::{
@@ -418,13 +418,15 @@ impl Processor {
         Ok(outcomes)
     }
 
-    /// Returns the leading events that are consecutive, are neither history nor markers and have no external effects.
+    /// Returns the leading events that are consecutive, are meant for this consumer, are neither history nor markers
+    /// and have no external effects.
     fn batchable_prefix(&self, events: &[Arc<Envelope>]) -> Vec<Arc<Envelope>> {
         let mut previous = None;
         let is_batchable = |event: &&Arc<Envelope>| {
             let sequence = event.context.aggregate_sequence;
             previous.replace(sequence).is_none_or(|previous| ordering::is_next(previous, sequence))
                 && !is_history(event)
+                && !is_for_another(event, &self.instance.name)
                 && event.event_type != SKIPPED_EVENT
                 && matches!(self.handlers.effect_mode(&self.decoder, event), Ok(EffectMode::None))
         };

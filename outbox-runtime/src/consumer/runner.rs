@@ -29,7 +29,7 @@ use super::{
     retry::{ProcessError, Retry, UNRESPONSIVE_AFTER, rejection_backoff, with_retry},
     scheduler::{AggregateBatch, Job, Scheduler, Task, UnackedDelivery},
     throttle::Throttle,
-    types::{AggregateKey, DeliveryOrigin, Halt, Outcome, PriorAttempt, WorkItem},
+    types::{AggregateKey, DeliveryOrigin, Halt, Outcome, PriorAttempt, WorkItem, is_for_another},
 };
 use crate::{
     db::dialect::millis,
@@ -367,6 +367,10 @@ async fn run_task(
     // The throttle has admitted the job's first attempt.
     let mut is_admitted = matches!(task, Task::RetryParked);
     if let Task::Deliver(delivery) = task {
+        if is_for_another(&delivery.event(), &instance.name) {
+            delivery.acknowledge(&instance.status).await;
+            return Ok(None);
+        }
         let item = WorkItem::Delivery(delivery.event(), DeliveryOrigin::Source);
         let outcome = process_until_committed(context, permit, &item).await?;
         if reach(FaultPoint::AfterApply).await.is_ok() {

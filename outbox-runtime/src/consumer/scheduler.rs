@@ -15,7 +15,7 @@ use super::{
     types::{AggregateKey, Outcome, is_history},
 };
 use crate::{
-    event::Envelope,
+    event::{Envelope, RECIPIENT_HEADER},
     telemetry::chain,
     transport::{Acknowledge, Incoming},
 };
@@ -128,6 +128,8 @@ impl Scheduler {
                 && original.event.context.event_id == context.event_id
                 // History does not do the work of a live copy.
                 && (is_history(&envelope) || !is_history(&original.event))
+                // The original may be addressed to another consumer, and would then be ignored.
+                && original.event.context.headers.get(RECIPIENT_HEADER) == context.headers.get(RECIPIENT_HEADER)
             {
                 original.duplicates.push(acknowledger);
                 return;

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay};
 use crate::{
     db::StoreError,
-    event::{BoxError, DecodeError, Envelope, EventContext, REPLAY_HEADER},
+    event::{BoxError, DecodeError, Envelope, EventContext, RECIPIENT_HEADER, REPLAY_HEADER},
     store::inbox::{ParkReason, ParkedEntry},
     telemetry::chain,
 };
@@ -23,6 +23,11 @@ pub(super) fn key_of(event: &Envelope) -> AggregateKey {
 /// Returns whether this copy of an event is history, as opposed to a live delivery or a redelivery.
 pub(super) fn is_history(event: &Envelope) -> bool {
     event.context.headers.contains_key(REPLAY_HEADER)
+}
+
+/// Returns whether this copy of an event is addressed to a consumer other than `consumer`.
+pub(super) fn is_for_another(event: &Envelope, consumer: &str) -> bool {
+    event.context.headers.get(RECIPIENT_HEADER).is_some_and(|recipient| recipient != consumer)
 }
 
 /// What a copy of an event has to do.

@@ -59,6 +59,10 @@ pub(crate) const BACKFILL: &str = "backfill";
 /// The header with the replay ID on events that are published again to replace lost messages. They are not history.
 pub const REDELIVERY_HEADER: &str = "outbox-redelivery";
 
+/// The header with the name of the only consumer that a replayed event is meant for. All others must acknowledge the
+/// message without processing or recording it.
+pub const RECIPIENT_HEADER: &str = "outbox-recipient";
+
 /// The header on events from a router that may send the events of one aggregate to different destinations.
 pub(crate) const SPLIT_HEADER: &str = "outbox-split";
 

@@ -36,7 +36,7 @@ pub(crate) use envelope::BACKFILL;
 pub(crate) use envelope::SPLIT_HEADER;
 pub use envelope::{
     COMPATIBLE_VERSION_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
-    MAX_PRODUCER_ID, OrderingKey, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
+    MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
 };
 pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
 pub(crate) use error::chain;

@@ -61,7 +61,8 @@ impl<P: Publisher> Replay<P> {
     /// [`REDELIVERY_HEADER`](crate::event::REDELIVERY_HEADER).
     ///
     /// Consumers treat them like live deliveries: every subscriber runs the external effects of each event that it has
-    /// not received live before. Select no more than what was lost, with [`Selection::published_since`].
+    /// not received live before. Select no more than what was lost, with [`Selection::published_since`]. If only one
+    /// consumer has lost the events, name it with [`Selection::recipient`].
     pub fn publish_redelivery(db: DatabaseConnection, selection: Selection, publisher: P) -> Self {
         Self::new(db, StartMode::New(Selection(ReplaySpec { is_redelivery: true, ..selection.0 })), |_| publisher)
     }

@@ -86,6 +86,17 @@ impl Selection {
         self
     }
 
+    /// Addresses the published events to the consumer with this name, in a
+    /// [`RECIPIENT_HEADER`](crate::event::RECIPIENT_HEADER). Every other consumer acknowledges them without processing
+    /// or recording them. A resumed replay keeps its recipient.
+    ///
+    /// The name is not checked, because the consumer may use another database. This has no effect on a rebuild or a
+    /// direct redelivery, which reach only one consumer anyway.
+    pub fn recipient(mut self, consumer: impl Into<String>) -> Self {
+        self.0.recipient = Some(consumer.into());
+        self
+    }
+
     /// Counts the selected events currently in the log. The count is exact, so it can be slow on a large log.
     ///
     /// # Errors

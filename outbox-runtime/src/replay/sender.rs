@@ -14,7 +14,9 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    event::{self, DecodeError, Envelope, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, UpcasterError},
+    event::{
+        self, DecodeError, Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, UpcasterError,
+    },
     rate_limiter::RateLimiter,
     store::outbox::replays::LogRow,
     telemetry,
@@ -70,6 +72,9 @@ impl EventSender {
         if spec.target.is_none() {
             let header = if spec.is_redelivery { REDELIVERY_HEADER } else { REPLAY_HEADER };
             event.context.headers.insert(header.to_owned(), id.to_string());
+            if let Some(recipient) = &spec.recipient {
+                event.context.headers.insert(RECIPIENT_HEADER.to_owned(), recipient.clone());
+            }
         }
         let options = self.options(id);
         let mut backoff = Backoff::new(self.config.initial_backoff, self.config.max_backoff);

@@ -66,7 +66,7 @@ impl Verify {
     }
 
     /// Adds an outbox, and sends its [missing](EventState::Missing) events to `publisher` as a
-    /// [redelivery](crate::replay::Replay::publish_redelivery), which every subscriber receives.
+    /// [redelivery](crate::replay::Replay::publish_redelivery), which other consumers ignore.
     pub fn repair_outbox(mut self, db: DatabaseConnection, publisher: impl Publisher) -> Self {
         self.outboxes.push((db, Some(publisher.boxed())));
         self

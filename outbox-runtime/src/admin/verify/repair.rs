@@ -16,16 +16,18 @@ pub(super) const MAX_RANGES: usize = 100;
 /// A replay waits for its broker indefinitely, but a scheduled job must end.
 const STALL_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Redelivers ranges of the sequences named `name`, and returns the number of events.
+/// Redelivers ranges of the sequences named `name` to `consumer`, and returns the number of events.
 pub(super) async fn redeliver(
     db: &DatabaseConnection,
     publisher: &BoxPublisher,
+    consumer: &str,
     name: &str,
     ranges: Vec<(String, i64, i64)>,
 ) -> Result<u64, VerifyError> {
     let (sent, mut progress) = watch::channel(0_u64);
+    let selection = Selection::ranges(name, ranges).recipient(consumer);
     // Like the relay, this leaves it to consumers to reject a payload.
-    let replay = Replay::publish_redelivery(db.clone(), Selection::ranges(name, ranges), publisher.clone())
+    let replay = Replay::publish_redelivery(db.clone(), selection, publisher.clone())
         .gaps(Gaps::Accept)
         .on_undecodable(OnBadEvent::Continue)
         .on_progress(move |progress| {

@@ -191,7 +191,7 @@ impl<'a> Scan<'a> {
         let Origin { db, publisher: Some(publisher), .. } = self.origin else { return Ok(()) };
         // A rebuild clears the positions, after which every event appears to be missing.
         if !ranges.is_empty() && !self.subject.was_rebuilt().await? {
-            let sent = Box::pin(repair::redeliver(db, publisher, self.name, ranges)).await?;
+            let sent = Box::pin(repair::redeliver(db, publisher, &self.subject.name, self.name, ranges)).await?;
             self.report.redelivered += sent;
         }
         Ok(())

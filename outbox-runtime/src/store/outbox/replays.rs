@@ -55,6 +55,9 @@ pub(crate) struct ReplaySpec {
     /// Whether a publisher receives the events as a redelivery instead of as history.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_redelivery: bool,
+    /// The only consumer that processes the published events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) recipient: Option<String>,
 }
 
 impl ReplaySpec {
