@@ -71,7 +71,7 @@ fn run_seed(kind: Kind, transport: Transport, seed: u64, shrinks: bool) -> Resul
         report(&format!("OUTBOX_TEST_SEED={seed}"));
         // Shrinking first removes the steps that were never started.
         let on_step = move || {
-            if let Some(started) = &started {
+            if let Some(started) = started.as_ref().filter(|_| shrinks) {
                 started.fetch_add(1, Ordering::SeqCst);
             }
         };
