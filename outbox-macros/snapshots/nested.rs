@@ -34,12 +34,12 @@ pub struct Model;
 #[derive(::core::clone::Clone, ::core::fmt::Debug)]
 #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
 pub struct Cart {
-    __outbox_row: ::outbox_runtime::__private::RootRow<ActiveModelEx>,
+    __outbox_row: __OutboxCartRow,
     __outbox_state: ::outbox_runtime::__private::RootState<ModelEx>,
 }
 #[automatically_derived]
 impl ::core::ops::Deref for Cart {
-    type Target = ::outbox_runtime::__private::RootRow<ActiveModelEx>;
+    type Target = __OutboxCartRow;
     fn deref(&self) -> &Self::Target {
         &self.__outbox_row
     }
@@ -54,8 +54,10 @@ impl ::core::ops::DerefMut for Cart {
 impl ::core::convert::From<ModelEx> for Cart {
     fn from(model: ModelEx) -> Self {
         ::outbox_runtime::__private::record_unloaded(Self {
-            __outbox_row: ::outbox_runtime::__private::RootRow::new(
-                ::core::convert::Into::into(model),
+            __outbox_row: __OutboxCartRow(
+                ::outbox_runtime::__private::RootRow::new(
+                    ::core::convert::Into::into(model),
+                ),
             ),
             __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         })
@@ -73,7 +75,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
     fn __parts(
         &self,
     ) -> (&Self::Row, &::outbox_runtime::__private::RootState<Self::SavedModel>) {
-        (&*self.__outbox_row, &self.__outbox_state)
+        (&**self.__outbox_row, &self.__outbox_state)
     }
     fn __parts_mut(
         &mut self,
@@ -81,7 +83,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
         &mut Self::Row,
         &mut ::outbox_runtime::__private::RootState<Self::SavedModel>,
     ) {
-        (&mut *self.__outbox_row, &mut self.__outbox_state)
+        (&mut **self.__outbox_row, &mut self.__outbox_state)
     }
     #[allow(unused_mut, clippy::all, clippy::pedantic)]
     fn __load<__C: ::outbox_runtime::__private::ConnectionTrait>(
@@ -146,6 +148,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
         let saved: Self::SavedModel = match write {
             ::outbox_runtime::__private::Write::Insert => {
                 let __before = Self::__relations(&row);
+                let __counts = ::outbox_runtime::__private::RelatedCounts::of(&row);
                 let __written = ::std::boxed::Box::pin(
                         row
                             .action(
@@ -158,6 +161,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
                     __before,
                     Self::__relations(&__written),
                 )?;
+                __counts.check_saved(&__written)?;
                 <Self::SavedModel as ::core::convert::TryFrom<
                     Self::Row,
                 >>::try_from(__written)?
@@ -171,6 +175,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
                 __has_new |= !__new_0.is_empty();
                 let __stored = {
                     let __before = Self::__relations(&row);
+                    let __counts = ::outbox_runtime::__private::RelatedCounts::of(&row);
                     let __written = ::std::boxed::Box::pin(
                             row
                                 .action(
@@ -183,6 +188,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
                         __before,
                         Self::__relations(&__written),
                     )?;
+                    __counts.check_saved(&__written)?;
                     <Self::SavedModel as ::core::convert::TryFrom<
                         Self::Row,
                     >>::try_from(__written)?
@@ -197,6 +203,9 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
                     );
                     {
                         let __before = Self::__relations(&row);
+                        let __counts = ::outbox_runtime::__private::RelatedCounts::of(
+                            &row,
+                        );
                         let __written = ::std::boxed::Box::pin(
                                 row
                                     .action(
@@ -209,6 +218,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
                             __before,
                             Self::__relations(&__written),
                         )?;
+                        __counts.check_saved(&__written)?;
                         <Self::SavedModel as ::core::convert::TryFrom<
                             Self::Row,
                         >>::try_from(__written)?
@@ -262,6 +272,51 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
     ::outbox_runtime::event::AggregateDescriptor::__new("cart", "cart",
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Cart)),)
 }
+#[doc(hidden)]
+#[derive(::core::clone::Clone)]
+#[allow(unreachable_pub, clippy::all, clippy::pedantic)]
+pub struct __OutboxCartRow(::outbox_runtime::__private::RootRow<ActiveModelEx>);
+#[doc(hidden)]
+#[allow(dead_code, non_snake_case, unreachable_pub, clippy::all, clippy::pedantic)]
+impl __OutboxCartRow {
+    pub fn action<__A0, __A1>(&self, _: __A0, _: __A1) -> ActiveModelEx
+    where
+        for<'__a> &'__a Self: ::outbox_runtime::__private::BuilderWithoutEvents,
+    {
+        <&Self as ::outbox_runtime::__private::BuilderWithoutEvents>::impossible()
+    }
+    pub fn add_lin<__A0>(&self, _: __A0) -> ActiveModelEx
+    where
+        for<'__a> &'__a Self: ::outbox_runtime::__private::BuilderWithoutEvents,
+    {
+        <&Self as ::outbox_runtime::__private::BuilderWithoutEvents>::impossible()
+    }
+    pub fn add_line<__A0>(&self, _: __A0) -> ActiveModelEx
+    where
+        for<'__a> &'__a Self: ::outbox_runtime::__private::BuilderWithoutEvents,
+    {
+        <&Self as ::outbox_runtime::__private::BuilderWithoutEvents>::impossible()
+    }
+}
+#[automatically_derived]
+impl ::core::ops::Deref for __OutboxCartRow {
+    type Target = ::outbox_runtime::__private::RootRow<ActiveModelEx>;
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+#[automatically_derived]
+impl ::core::ops::DerefMut for __OutboxCartRow {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+#[automatically_derived]
+impl ::core::fmt::Debug for __OutboxCartRow {
+    fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+        ::core::fmt::Debug::fmt(&self.0, f)
+    }
+}
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
 impl Cart {
@@ -270,7 +325,9 @@ impl Cart {
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModelEx>) -> Self {
         ::outbox_runtime::__private::record_unloaded(Self {
-            __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
+            __outbox_row: __OutboxCartRow(
+                ::outbox_runtime::__private::RootRow::new(row.into()),
+            ),
             __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
         })
     }

@@ -266,12 +266,12 @@ impl ::core::convert::From<crate::nested::LineAdded> for CartLineEvent {
 #[derive(::core::clone::Clone, ::core::fmt::Debug)]
 #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
 pub struct Trolley {
-    __outbox_row: ::outbox_runtime::__private::RootRow<crate::nested::ActiveModelEx>,
+    __outbox_row: __OutboxTrolleyRow,
     __outbox_state: ::outbox_runtime::__private::RootState<crate::nested::ModelEx>,
 }
 #[automatically_derived]
 impl ::core::ops::Deref for Trolley {
-    type Target = ::outbox_runtime::__private::RootRow<crate::nested::ActiveModelEx>;
+    type Target = __OutboxTrolleyRow;
     fn deref(&self) -> &Self::Target {
         &self.__outbox_row
     }
@@ -286,8 +286,10 @@ impl ::core::ops::DerefMut for Trolley {
 impl ::core::convert::From<crate::nested::ModelEx> for Trolley {
     fn from(model: crate::nested::ModelEx) -> Self {
         ::outbox_runtime::__private::record_unloaded(Self {
-            __outbox_row: ::outbox_runtime::__private::RootRow::new(
-                ::core::convert::Into::into(model),
+            __outbox_row: __OutboxTrolleyRow(
+                ::outbox_runtime::__private::RootRow::new(
+                    ::core::convert::Into::into(model),
+                ),
             ),
             __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         })
@@ -305,7 +307,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
     fn __parts(
         &self,
     ) -> (&Self::Row, &::outbox_runtime::__private::RootState<Self::SavedModel>) {
-        (&*self.__outbox_row, &self.__outbox_state)
+        (&**self.__outbox_row, &self.__outbox_state)
     }
     fn __parts_mut(
         &mut self,
@@ -313,7 +315,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
         &mut Self::Row,
         &mut ::outbox_runtime::__private::RootState<Self::SavedModel>,
     ) {
-        (&mut *self.__outbox_row, &mut self.__outbox_state)
+        (&mut **self.__outbox_row, &mut self.__outbox_state)
     }
     #[allow(unused_mut, clippy::all, clippy::pedantic)]
     fn __load<__C: ::outbox_runtime::__private::ConnectionTrait>(
@@ -375,6 +377,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
         let saved: Self::SavedModel = match write {
             ::outbox_runtime::__private::Write::Insert => {
                 let __before = Self::__relations(&row);
+                let __counts = ::outbox_runtime::__private::RelatedCounts::of(&row);
                 let __written = ::std::boxed::Box::pin(
                         row
                             .action(
@@ -387,6 +390,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
                     __before,
                     Self::__relations(&__written),
                 )?;
+                __counts.check_saved(&__written)?;
                 <Self::SavedModel as ::core::convert::TryFrom<
                     Self::Row,
                 >>::try_from(__written)?
@@ -410,6 +414,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
                 }
                 let __stored = {
                     let __before = Self::__relations(&row);
+                    let __counts = ::outbox_runtime::__private::RelatedCounts::of(&row);
                     let __written = ::std::boxed::Box::pin(
                             row
                                 .action(
@@ -422,6 +427,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
                         __before,
                         Self::__relations(&__written),
                     )?;
+                    __counts.check_saved(&__written)?;
                     <Self::SavedModel as ::core::convert::TryFrom<
                         Self::Row,
                     >>::try_from(__written)?
@@ -445,6 +451,9 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
                     );
                     {
                         let __before = Self::__relations(&row);
+                        let __counts = ::outbox_runtime::__private::RelatedCounts::of(
+                            &row,
+                        );
                         let __written = ::std::boxed::Box::pin(
                                 row
                                     .action(
@@ -457,6 +466,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
                             __before,
                             Self::__relations(&__written),
                         )?;
+                        __counts.check_saved(&__written)?;
                         <Self::SavedModel as ::core::convert::TryFrom<
                             Self::Row,
                         >>::try_from(__written)?
@@ -504,6 +514,53 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
     ::outbox_runtime::event::AggregateDescriptor::__new("trolley", "trolley",
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Trolley)),)
 }
+#[doc(hidden)]
+#[derive(::core::clone::Clone)]
+#[allow(unreachable_pub, clippy::all, clippy::pedantic)]
+pub struct __OutboxTrolleyRow(
+    ::outbox_runtime::__private::RootRow<crate::nested::ActiveModelEx>,
+);
+#[doc(hidden)]
+#[allow(dead_code, non_snake_case, unreachable_pub, clippy::all, clippy::pedantic)]
+impl __OutboxTrolleyRow {
+    pub fn action<__A0, __A1>(&self, _: __A0, _: __A1) -> crate::nested::ActiveModelEx
+    where
+        for<'__a> &'__a Self: ::outbox_runtime::__private::BuilderWithoutEvents,
+    {
+        <&Self as ::outbox_runtime::__private::BuilderWithoutEvents>::impossible()
+    }
+    pub fn add_lin<__A0>(&self, _: __A0) -> crate::nested::ActiveModelEx
+    where
+        for<'__a> &'__a Self: ::outbox_runtime::__private::BuilderWithoutEvents,
+    {
+        <&Self as ::outbox_runtime::__private::BuilderWithoutEvents>::impossible()
+    }
+    pub fn add_line<__A0>(&self, _: __A0) -> crate::nested::ActiveModelEx
+    where
+        for<'__a> &'__a Self: ::outbox_runtime::__private::BuilderWithoutEvents,
+    {
+        <&Self as ::outbox_runtime::__private::BuilderWithoutEvents>::impossible()
+    }
+}
+#[automatically_derived]
+impl ::core::ops::Deref for __OutboxTrolleyRow {
+    type Target = ::outbox_runtime::__private::RootRow<crate::nested::ActiveModelEx>;
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+#[automatically_derived]
+impl ::core::ops::DerefMut for __OutboxTrolleyRow {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+#[automatically_derived]
+impl ::core::fmt::Debug for __OutboxTrolleyRow {
+    fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+        ::core::fmt::Debug::fmt(&self.0, f)
+    }
+}
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
 impl Trolley {
@@ -512,7 +569,9 @@ impl Trolley {
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<crate::nested::ActiveModelEx>) -> Self {
         ::outbox_runtime::__private::record_unloaded(Self {
-            __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
+            __outbox_row: __OutboxTrolleyRow(
+                ::outbox_runtime::__private::RootRow::new(row.into()),
+            ),
             __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
         })
     }
