@@ -32,7 +32,7 @@ use crate::{
 const MAX_LEASE: Duration = Duration::from_hours(24);
 
 enum StartMode {
-    New(Selection),
+    New(Box<Selection>),
     Resume(Uuid),
 }
 
@@ -54,7 +54,7 @@ impl<P: Publisher> Replay<P> {
     /// Creates a replay that publishes the selected events as [history](crate::Delivery::is_replay), for example to
     /// backfill a new topic. Each event has a [`REPLAY_HEADER`](crate::event::REPLAY_HEADER).
     pub fn publish_history(db: DatabaseConnection, selection: Selection, publisher: P) -> Self {
-        Self::new(db, StartMode::New(selection), |_| publisher)
+        Self::new(db, StartMode::New(selection.into()), |_| publisher)
     }
 
     /// Creates a replay that publishes the selected events in place of messages that were lost. Each event has a
@@ -64,7 +64,8 @@ impl<P: Publisher> Replay<P> {
     /// not received live before. Select no more than what was lost, with [`Selection::published_since`]. If only one
     /// consumer has lost the events, name it with [`Selection::recipient`].
     pub fn publish_redelivery(db: DatabaseConnection, selection: Selection, publisher: P) -> Self {
-        Self::new(db, StartMode::New(Selection(ReplaySpec { is_redelivery: true, ..selection.0 })), |_| publisher)
+        let selection = Selection(ReplaySpec { is_redelivery: true, ..selection.0 });
+        Self::new(db, StartMode::New(selection.into()), |_| publisher)
     }
 
     /// Resumes a replay that was stopped or failed. After a crash, its [lease](Self::lease) must expire first.
@@ -121,7 +122,7 @@ impl Replay<Redelivery> {
     /// }
     /// ```
     pub fn redeliver(db: DatabaseConnection, selection: Selection, consumer: ConsumerBuilder) -> Self {
-        Self::for_consumer(db, StartMode::New(selection), |shutdown| Redelivery::new(consumer, shutdown))
+        Self::for_consumer(db, StartMode::New(selection.into()), |shutdown| Redelivery::new(consumer, shutdown))
     }
 
     /// Resumes an interrupted redelivery. See [`Replay::resume`].
@@ -180,7 +181,7 @@ where
     /// [`on_rejected`](Replay::on_rejected) apply.
     #[doc(alias("projection", "read model"))]
     pub fn rebuild(db: DatabaseConnection, selection: Selection, consumer: ConsumerBuilder, reset: R) -> Self {
-        Self::for_consumer(db, StartMode::New(selection), |shutdown| Rebuild::new(consumer, reset, shutdown))
+        Self::for_consumer(db, StartMode::New(selection.into()), |shutdown| Rebuild::new(consumer, reset, shutdown))
     }
 
     /// Resumes an interrupted rebuild. See [`Replay::resume`].
@@ -202,7 +203,7 @@ where
 impl<T: ReplayTarget> Replay<T> {
     fn new(db: DatabaseConnection, mode: StartMode, make_target: impl FnOnce(CancellationToken) -> T) -> Self {
         let (id, selection) = match mode {
-            StartMode::New(selection) => (Uuid::now_v7(), Some(selection)),
+            StartMode::New(selection) => (Uuid::now_v7(), Some(*selection)),
             StartMode::Resume(id) => (id, None),
         };
         let shutdown = CancellationToken::new();
