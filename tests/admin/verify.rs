@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use chrono::Utc;
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{
@@ -18,6 +19,7 @@ use outbox_runtime::{
     },
     consumer::{ConsumerBuilder, OrderPolicy, effects::Effects},
     event::REPLAY_HEADER,
+    replay::Selection,
     testing::advance_clock,
     transport::{DatabaseBus, Publisher as _, StartFrom},
 };
@@ -257,12 +259,18 @@ each_database! {
     async fn event_published_after_the_start_is_missing_however_old(db: TestDb) {
         let (ids, live) = shop(&db, 1, 1).await;
         save_orders(&db, 1, 1).await;
+        // `advance_clock` does not change the time in an ID, which the relay reads too.
+        let old_id = "'01900000-0000-7000-8000-000000000000'";
+        let is_pending = "event_id IN (SELECT event_id FROM outbox_pending)";
+        db.run(&format!("UPDATE outbox_events SET event_id = {old_id} WHERE {is_pending}")).await;
+        db.run(&format!("UPDATE outbox_pending SET event_id = {old_id}")).await;
         advance_clock(&db.conn, HOUR).await.unwrap();
         consume(&db, billing(&db).start_from(StartFrom::Now), &live).await;
         advance_clock(&db.conn, HOUR).await.unwrap();
         let lost = publish(&db).await;
         assert_ne!(lost[0].context.aggregate_id, ids[0].to_string());
         assert_eq!(counts(&verify(&db).await), ["1 missing"]);
+        assert_eq!(Selection::all().published_since(Utc::now()).count(&db.conn).await.unwrap(), 1);
     }
 }
 
