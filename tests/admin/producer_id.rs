@@ -6,17 +6,18 @@ use outbox_runtime::{
     admin::{self, AdminError, producer_id, set_producer_id},
     aggregate::NotCancelSafe,
 };
-use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
+use sea_orm::TransactionTrait as _;
 
 use crate::{
     cli::outbox::{outbox, outbox_ok},
+    consumer::shop::raise,
     fixtures,
     fixtures::order::Order,
     relay::fast_relay,
-    support::{Kind, TestDb, each_database, publisher::Recorder},
+    support::{TestDb, each_database, publisher::Recorder},
 };
 
-const LOGGED_IDS: &str = "SELECT DISTINCT producer_id FROM outbox_events";
+const LOGGED_IDS: &str = "SELECT DISTINCT producer_id FROM outbox_events ORDER BY producer_id";
 
 each_database! {
     async fn each_outbox_gets_its_own_id(db: TestDb) {
@@ -28,7 +29,7 @@ each_database! {
 }
 
 each_database! {
-    async fn id_is_published_and_cannot_change_after_first_event(db: TestDb) {
+    async fn id_is_published_and_stays_with_its_sequence(db: TestDb) {
         fixtures::create_tables(&db).await;
         for id in ["", "a/b", "a b", "é", &"a".repeat(65)] {
             assert!(matches!(set_producer_id(&db.conn, id).await, Err(AdminError::InvalidProducerId(_))), "{id}");
@@ -47,52 +48,29 @@ each_database! {
         // Consumers keep their positions after the log has been cleaned up.
         db.run("DELETE FROM outbox_events").await;
         set_producer_id(&db.conn, "shop").await.unwrap();
-        let error = set_producer_id(&db.conn, "store").await.unwrap_err();
-        assert!(matches!(&error, AdminError::ProducerIdInUse { current, .. } if current == "shop"), "{error}");
+        set_producer_id(&db.conn, "store").await.unwrap();
+        raise(&db.conn, saved.id, 1).await;
+        assert_eq!(db.texts(LOGGED_IDS).await, ["shop"]);
+        Order::place(1).save(&db.conn).await.unwrap();
+        assert_eq!(db.texts(LOGGED_IDS).await, ["shop", "store"]);
     }
 }
 
 each_database! {
-    async fn uncommitted_first_save_prevents_change(db: TestDb) {
+    async fn change_during_first_save_does_not_split_its_sequence(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let (other, statements) = db.connect_recording().await;
+        let (other, previous) = (db.connect().await, producer_id(&db.conn).await.unwrap());
         let txn = db.conn.begin().await.unwrap();
-        Order::place(1).save(&NotCancelSafe(&txn)).await.unwrap();
-        let commit_after_unlocked_check = async {
-            while !statements.try_iter().any(|statement| statement.sql.contains("outbox_sequences")) {
-                tokio::task::yield_now().await;
-            }
+        let saved = Order::place(1).save(&NotCancelSafe(&txn)).await.unwrap();
+        let commit = async {
             // Give a change that does not wait the time to finish.
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             txn.commit().await.unwrap();
         };
-        let (result, ()) = tokio::join!(set_producer_id(&other, "shop"), commit_after_unlocked_check);
-        assert!(matches!(result, Err(AdminError::ProducerIdInUse { .. })), "{result:?}");
-        assert_eq!(db.texts(LOGGED_IDS).await, [producer_id(&db.conn).await.unwrap()]);
-    }
-}
-
-each_database! {
-    async fn save_with_older_snapshot_never_uses_previous_id(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let other = db.connect().await;
-        let levels = [IsolationLevel::ReadCommitted, IsolationLevel::RepeatableRead, IsolationLevel::Serializable];
-        for (level, id) in levels.into_iter().zip(["first", "second", "third"]) {
-            let txn = db.conn.begin_with_config((db.kind != Kind::Sqlite).then_some(level), None).await.unwrap();
-            txn.execute_unprepared("SELECT count(*) FROM orders").await.unwrap();
-            set_producer_id(&other, id).await.unwrap();
-            let is_saved = Order::place(1).save(&NotCancelSafe(&txn)).await.is_ok();
-            if is_saved {
-                txn.commit().await.unwrap();
-            } else {
-                drop(txn);
-                Order::place(1).save(&db.conn).await.unwrap();
-            }
-            assert_eq!(db.texts(LOGGED_IDS).await, [id]);
-            for table in ["outbox_pending", "outbox_events", "outbox_sequences"] {
-                db.run(&format!("DELETE FROM {table}")).await;
-            }
-        }
+        let (result, ()) = tokio::join!(set_producer_id(&other, "shop"), commit);
+        result.unwrap();
+        raise(&db.conn, saved.id, 1).await;
+        assert_eq!(db.texts(LOGGED_IDS).await, [previous]);
     }
 }
 
@@ -102,7 +80,6 @@ each_database! {
         assert_eq!(outbox(&db, &["producer-id", "--set", "a/b"]).await.code, ExitCode::from(2));
         outbox_ok(&db, &["producer-id", "--set", "shop"]).await;
         Order::place(1).save(&db.conn).await.unwrap();
-        assert_eq!(outbox(&db, &["producer-id", "--set", "store"]).await.code, ExitCode::FAILURE);
         assert_eq!(outbox_ok(&db, &["producer-id"]).await.stdout, "shop\n");
         assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["producer_id"], "shop");
     }

@@ -117,8 +117,8 @@ pub async fn fill(db: &TestDb, spec: FillSpec) {
         _ => format!("SELECT n FROM ({numbers}) numbers WHERE n < {aggregates}"),
     };
     db.run(&format!(
-        "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) \
-         SELECT 'tally', {name}, {events} FROM ({first}) numbers"
+        "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence, producer_id) \
+         SELECT 'tally', {name}, {events}, (SELECT producer_id FROM outbox_meta) FROM ({first}) numbers"
     ))
     .await;
     if db.kind == Kind::Postgres {

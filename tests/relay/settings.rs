@@ -26,6 +26,7 @@ fn every_key_has_the_effect_of_its_method() {
     let seconds = Duration::from_secs;
     let expected = builder()
         .relay_id("a")
+        .outbox_name("shop")
         .expect_lanes(8)
         .lease(seconds(90))
         .publish_timeout(seconds(2))
@@ -45,6 +46,7 @@ fn every_key_has_the_effect_of_its_method() {
         .cdc(true);
     let settings = json!({
         "relay_id": "a",
+        "outbox_name": "shop",
         "expect_lanes": 8,
         "lease": "1m 30s",
         "publish_timeout": "2s",

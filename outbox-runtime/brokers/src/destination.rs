@@ -25,6 +25,14 @@ impl Destination {
         Self::PerKey(Arc::new(name))
     }
 
+    #[cfg(feature = "_source")]
+    pub(super) fn fixed_name(&self) -> Option<&str> {
+        match self {
+            Self::Fixed(name) => Some(&**name),
+            Self::PerKey(_) => None,
+        }
+    }
+
     pub(super) fn resolve(&self, event: &Envelope) -> Cow<'_, str> {
         match self {
             Self::Fixed(name) => Cow::Borrowed(name),

@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use outbox_runtime::{
     BoxError, Envelope,
     event::{CloudEventMessage, CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher},
+    transport::{PublishError, Publisher, Routes},
 };
 use reqwest::{
     Certificate, Client, ClientBuilder, Identity, Response, StatusCode,
@@ -161,6 +161,10 @@ impl Publisher for HttpPublisher {
 
     fn client_timeout(&self) -> Option<Duration> {
         Some(TIMEOUT)
+    }
+
+    fn routes(&self) -> Routes {
+        Routes::broker("HTTP", None)
     }
 }
 

@@ -140,7 +140,7 @@ pub(super) enum DatabaseCommand {
     },
     /// Show or set the ID that identifies this outbox to consumers
     ProducerId {
-        /// New ID; cannot be changed after the first event is saved
+        /// New ID; existing sequences keep theirs
         #[arg(long, value_name = "ID")]
         set: Option<String>,
     },

@@ -48,8 +48,11 @@ impl<'a> Gap<'a> {
         let Some(envelope) = envelope.filter(|_| event.missing_events() > 0) else { return Ok(None) };
         let (db, key) = (&context.db, envelope.context.ordering_key());
         let mut gap = Self { event, consumer, key, available: None, publisher: context.publisher.clone() };
-        // Another service may use the same aggregate names and IDs.
-        if context.has(Schema::Outbox).await? && admin::producer_id(db).await? == key.producer_id {
+        // Another service may use the same aggregate names and IDs. A sequence that was moved here keeps its producer.
+        if context.has(Schema::Outbox).await?
+            && (admin::producer_id(db).await? == key.producer_id
+                || Box::pin(admin::events::find(db, envelope.context.event_id)).await?.is_some())
+        {
             gap.available = Some(gap.selection().count(db).await?);
             if admin::subscriptions(db).await?.iter().any(|subscription| subscription.consumer == consumer) {
                 gap.publisher = Some(DatabaseBus::new(db.clone()).boxed());

@@ -9,7 +9,7 @@ use crate::{
     telemetry,
 };
 
-/// An error from a repair, or from changing the producer ID or the Debezium mode. A rejected request changes nothing.
+/// An error from a repair or another administrative change. A rejected request changes nothing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
@@ -131,15 +131,14 @@ pub enum AdminError {
     /// The producer ID is empty or too long, or contains an unsupported character.
     #[error("invalid producer ID {0:?}; use 1 to {max} ASCII letters, digits, `.`, `_` or `-`", max = MAX_PRODUCER_ID)]
     InvalidProducerId(String),
-    /// The outbox has stored events under another producer ID.
-    #[error(
-        "cannot change the producer ID: events were stored under `{current}`, and consumers would see a gap in each of \
-         their sequences"
-    )]
+    /// The aggregate's sequence cannot continue in the other outbox.
+    #[error("cannot copy the sequence of aggregate `{aggregate}`: {reason}")]
     #[non_exhaustive]
-    ProducerIdInUse {
-        /// The ID that remains in effect.
-        current: String,
+    SequenceNotCopied {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// Why the copy was refused.
+        reason: String,
     },
     /// Debezium cannot be used, because the database is not PostgreSQL.
     #[error("publishing with Debezium requires PostgreSQL")]

@@ -35,7 +35,7 @@ pub use error::AdminError;
 pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys};
 pub use migrations::{check_schema, drop_tables, installed_schemas};
 pub use names::{aggregate_types, consumers};
-pub use producer::{producer_id, set_producer_id};
+pub use producer::{copy_sequence, producer_id, set_producer_id};
 pub use publication::wait_for_publication;
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;

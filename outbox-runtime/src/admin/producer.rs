@@ -1,11 +1,18 @@
-//! The ID that distinguishes an outbox's sequences from those of other services.
+//! The ID that distinguishes an outbox's sequences from those of others, and moving sequences between outboxes.
 
 use sea_orm::DatabaseConnection;
 
 use super::error::AdminError;
-use crate::{db::StoreError, event::MAX_PRODUCER_ID, store::outbox::producer};
+use crate::{
+    aggregate::{Append, OutboxTransaction, key},
+    db::StoreError,
+    event::{MAX_PRODUCER_ID, is_shared_sequence},
+    store::outbox::producer,
+    telemetry::propagation,
+};
 
-/// Returns the outbox's producer ID, which is part of every event's [`OrderingKey`](crate::event::OrderingKey).
+/// Returns the outbox's producer ID, which is part of the [`OrderingKey`](crate::event::OrderingKey) of every
+/// sequence that starts in this outbox.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the outbox tables are missing or the query fails.
@@ -15,14 +22,11 @@ pub async fn producer_id(db: &DatabaseConnection) -> Result<String, StoreError> 
 
 /// Replaces the random producer ID that the migration generated. No two outboxes of a consumer may have the same ID.
 ///
-/// The ID can only change before the first event is saved, and changing it requires the privileges of the tables'
-/// owner. Setting the current ID does nothing, so you can call this after `migrate` at every startup.
-///
-/// A concurrent first save either commits first, in which case this call fails, or uses the new ID. The save can also
-/// fail if its transaction's snapshot is older than the change.
+/// Existing sequences keep their ID, so consumers see no gap. A change requires the privileges of the tables' owner.
+/// Setting the current ID does nothing, so you can call this after `migrate` at every startup.
 ///
 /// # Errors
-/// Returns [`AdminError`] if `id` is invalid, the outbox has ever stored an event, or a statement fails.
+/// Returns [`AdminError`] if `id` is invalid or a statement fails.
 pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), AdminError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if !(1..=MAX_PRODUCER_ID).contains(&id.len()) || !id.bytes().all(is_allowed) {
@@ -31,13 +35,44 @@ pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), Ad
     if producer::id(db).await? == id {
         return Ok(());
     }
-    // Check without locks first, so that a misconfigured instance cannot block the saves of other instances.
-    let result = if producer::is_used(db).await? { Ok(()) } else { producer::set_if_unused(db, id).await };
-    // Another instance may have set the same ID meanwhile.
-    let current = producer::id(db).await?;
-    if current == id {
-        return Ok(());
+    Ok(producer::set_id(db, id).await?)
+}
+
+/// Copies the sequence of the aggregate `id` to another outbox, where its next event continues that sequence. Returns
+/// the last sequence number, or `None` if the aggregate has no events.
+///
+/// Call this while moving the aggregate's rows to another shard. Commit `to` first, direct the aggregate's requests
+/// there, and then commit `from`, which blocks its saves until then. The copy can be repeated after a failure, and an
+/// aggregate can move back. For a tenant's aggregate, call it inside [`with_tenant`](crate::aggregate::with_tenant).
+///
+/// Stored events stay in the first outbox, whose relay publishes them. Consumers park the events that overtake them.
+///
+/// # Errors
+/// Returns [`AdminError::SequenceNotCopied`] if the aggregate belongs to a shared sequence, or if the target has later
+/// events of it or another aggregate with this ID. Returns [`AdminError::Store`] if a statement fails.
+#[doc(alias("shard", "move"))]
+pub async fn copy_sequence<A: Append>(
+    from: &impl OutboxTransaction,
+    to: &impl OutboxTransaction,
+    id: A::Key,
+) -> Result<Option<i64>, AdminError> {
+    let name = A::__SEQUENCE_NAME;
+    let refuse = |reason: String| AdminError::SequenceNotCopied { aggregate: A::__NAME, reason };
+    if is_shared_sequence(name) {
+        return Err(refuse("other aggregates share it, and it can continue in only one outbox".to_owned()));
     }
-    result?;
-    Err(AdminError::ProducerIdInUse { current })
+    let id = key::encode(A::__NAME, id.into()).map_err(|error| refuse(error.to_string()))?;
+    let id = propagation::tenant_sequence_id(&id);
+    let Some(source) = producer::lock_sequence(from, name, &id).await? else { return Ok(None) };
+    let target = producer::lock_sequence(to, name, &id).await?;
+    if let Some(target) = &target {
+        if target.producer_id != source.producer_id {
+            return Err(refuse(format!("the target has another aggregate with the ID `{id}`")));
+        }
+        if target.last_sequence > source.last_sequence {
+            return Err(refuse(format!("the target has later events of `{id}`, so it has already moved")));
+        }
+    }
+    producer::write_sequence(to, name, &id, &source, target.is_some()).await?;
+    Ok(Some(source.last_sequence))
 }

@@ -33,7 +33,7 @@ pub use save::{Deleted, Saved, StoredEvent, save_all};
 pub use schedule::{Schedule, ScheduleOutcome};
 pub use transact::{FromTxError, TxPolicy, transact};
 
-pub use crate::store::outbox::schedule::ScheduledEvent;
+pub use crate::{store::outbox::schedule::ScheduledEvent, telemetry::propagation::with_tenant};
 
 /// Items used by the code that `#[aggregate]` generates.
 pub(crate) mod generated {

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     db::{ConnectionRef, HistoryScope},
-    event::is_shared_sequence,
+    event::{MAX_AGGREGATE_ID, is_shared_sequence},
     store::{
         inbox::history::{Withheld, withhold},
         outbox::append::{NewEvent, append, append_after, is_duplicate_event, lock_shared_sequence},
@@ -330,7 +330,7 @@ pub(super) fn build_events<M>(
                 .build(model)
                 .ok_or(SaveError::NoRow { event_type })?
                 .map_err(|source| SaveError::Payload { event_type, event_id, source })?;
-            Ok(NewEvent {
+            let new_event = NewEvent {
                 event_id,
                 sequence_name,
                 aggregate_type: aggregate,
@@ -341,7 +341,13 @@ pub(super) fn build_events<M>(
                 headers: event.build_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?,
                 occurred_at: event.occurred_at(),
                 available_at: event.available_at(),
-            })
+            };
+            let length = new_event.sequence_id().chars().count();
+            if length > MAX_AGGREGATE_ID {
+                let problem = format!("tenant and key have {length} characters, but the limit is {MAX_AGGREGATE_ID}");
+                return Err(SaveError::Key { aggregate, problem });
+            }
+            Ok(new_event)
         })
         .collect()
 }

@@ -21,6 +21,7 @@ use crate::{
         inbox::history::{Withheld, withhold},
         outbox::schedule::{self, ScheduleChange, ScheduledEvent},
     },
+    telemetry::propagation,
 };
 
 /// The result of cancelling or rescheduling an event.
@@ -125,6 +126,7 @@ async fn list<C: OutboxTransaction>(
     if note_history(tx, aggregate).await? {
         return Ok(Vec::new());
     }
+    let id = propagation::tenant_sequence_id(&id);
     schedule::list(tx, dialect, sequence_name, &id).await.map_err(|source| SaveError::Db { aggregate, source })
 }
 

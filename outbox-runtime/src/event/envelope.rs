@@ -86,15 +86,16 @@ pub struct EventContext {
     /// The event's number in the sequence that [`ordering_key`](Self::ordering_key) identifies. Sequences start at 1
     /// and have no gaps.
     pub aggregate_sequence: i64,
-    /// The ID of the outbox that stored the event. `outbox:foreign` for a [foreign](Self::is_foreign) event, and
-    /// empty if unknown.
+    /// The ID of the outbox in which the event's sequence started. `outbox:foreign` for a [foreign](Self::is_foreign)
+    /// event, and empty if unknown.
     #[serde(default)]
     pub producer_id: String,
     /// The name of the event's sequence, if it differs from `aggregate_type`, as it does after a rename or in a
     /// shared sequence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence_name: Option<String>,
-    /// The ID of the event's sequence, if it differs from `aggregate_id`, as it does in a shared sequence.
+    /// The ID of the event's sequence, if it differs from `aggregate_id`, as it does in a shared sequence or for
+    /// a tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence_id: Option<String>,
     /// The time the event was emitted, by the producer's clock, with microsecond precision.
@@ -129,11 +130,11 @@ impl EventContext {
 /// names. It is displayed as `<producer ID>/<name>/<ID>`, where only the ID can contain a slash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct OrderingKey<'a> {
-    /// The ID of the outbox that numbers the sequence.
+    /// The ID of the outbox in which the sequence started.
     pub producer_id: &'a str,
     /// The aggregate's original name, or `outbox.shared.<name>` if the aggregate belongs to a shared sequence.
     pub name: &'a str,
-    /// The aggregate's ID, or `all` in a shared sequence.
+    /// The aggregate's ID, `<tenant>/<ID>` for a tenant's aggregate, or `all` in a shared sequence.
     pub id: &'a str,
 }
 

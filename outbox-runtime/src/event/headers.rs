@@ -1,5 +1,7 @@
 //! Validation of the headers that an application attaches to its events.
 
+use std::borrow::Cow;
+
 use uuid::Uuid;
 
 use super::{
@@ -14,6 +16,8 @@ use super::{
 pub const CORRELATION_HEADER: &str = "correlationid";
 /// The header with the ID of the event whose handler emitted this one, named after the CloudEvents extension attribute.
 pub const CAUSATION_HEADER: &str = "causationid";
+/// The header with the tenant of the event's aggregate. Set it with `outbox_runtime::aggregate::with_tenant`.
+pub const TENANT_HEADER: &str = "outbox-tenant";
 /// The header with the ID of the saga command from which an event results. A command has its own ID here. Unlike the
 /// causation ID, it is inherited along a chain of handlers.
 pub(crate) const COMMAND_HEADER: &str = "outbox-saga-command";
@@ -172,6 +176,11 @@ impl HeaderBuilder {
 /// Returns the ID of the command that an event with these headers answers, if it is a reply.
 pub(crate) fn reply_to(headers: &Headers) -> Option<Uuid> {
     headers.get(COMMAND_HEADER).or_else(|| headers.get(CAUSATION_HEADER))?.parse().ok()
+}
+
+/// Returns the sequence ID of an aggregate whose event has these headers. Must match `outbox_append`.
+pub(crate) fn with_tenant_prefix<'a>(aggregate_id: &'a str, headers: &Headers) -> Cow<'a, str> {
+    headers.get(TENANT_HEADER).map_or(Cow::Borrowed(aggregate_id), |tenant| format!("{tenant}/{aggregate_id}").into())
 }
 
 fn is_valid_value(value: &str) -> bool {

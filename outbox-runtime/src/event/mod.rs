@@ -41,8 +41,8 @@ pub use envelope::{
 pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
 pub(crate) use error::chain;
 pub use error::{BoxError, DecodeError};
-pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError};
-pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, SCHEDULED_HEADER, reply_to};
+pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};
+pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, SCHEDULED_HEADER, reply_to, with_tenant_prefix};
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
 pub use redact::redacted;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};

@@ -16,6 +16,7 @@ type QuarantineCallback = Arc<dyn Fn(&Quarantined) + Send + Sync>;
 #[derive(Clone, derive_more::Debug)]
 pub(super) struct RelayConfig {
     pub(super) relay_id: Option<String>,
+    pub(super) outbox_name: Option<String>,
     pub(super) expected_lanes: Option<u16>,
     pub(super) lease: Duration,
     pub(super) publish_timeout: Duration,
@@ -42,6 +43,7 @@ impl Default for RelayConfig {
     fn default() -> Self {
         Self {
             relay_id: None,
+            outbox_name: None,
             expected_lanes: None,
             lease: Duration::from_secs(15),
             publish_timeout: Duration::from_secs(10),

@@ -13,7 +13,7 @@ use tracing::{Instrument as _, Span};
 
 use super::{
     config::RelayConfig,
-    error::TRANSPORT_REMEDY,
+    error::{SERVICE_REMEDY, TRANSPORT_REMEDY},
     status::Quarantined,
     types::{Batch, Confirmation, Input, LeaseRenewal, Operation, Routed},
 };
@@ -28,9 +28,10 @@ use crate::{
         outbox::{
             completion::{self, LeasedEvent},
             holds::{self, DueHold, Head},
-            lanes::{Lanes, Lease, RelayReport, transport_conflict},
+            lanes::{Conflict, Lanes, Lease, RelayReport, find_conflict},
             payloads::Page,
             pending::{self, PendingRow},
+            profile::RelayProfile,
         },
     },
     telemetry::{metrics, quiet, span},
@@ -44,6 +45,7 @@ pub(super) struct Executor {
     config: RelayConfig,
     lanes: Lanes,
     routes: Routes,
+    profile: RelayProfile,
     /// When the database's settings last passed their check.
     settings_checked_at: Mutex<Option<Instant>>,
 }
@@ -54,10 +56,11 @@ impl Executor {
         relay_id: String,
         config: RelayConfig,
         routes: Routes,
+        profile: RelayProfile,
     ) -> Result<Self, StoreError> {
         let retention_ms = config.retention.map(Retention::retention_ms);
-        let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms, routes.transport())?;
-        Ok(Self { db, relay_id, config, lanes, routes, settings_checked_at: Mutex::new(None) })
+        let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms, routes.transport(), &profile)?;
+        Ok(Self { db, relay_id, config, lanes, routes, profile, settings_checked_at: Mutex::new(None) })
     }
 
     pub(super) fn relay_id(&self) -> &str {
@@ -156,10 +159,13 @@ impl Executor {
         let peers = self.lanes.heartbeat(report).await?;
         if is_check_due {
             // This follows the heartbeat, so two relays that start together cannot overlook each other.
-            let conflict = transport_conflict(&self.db, &self.relay_id, self.routes.transport()).await?;
-            if let Some(problem) = conflict {
+            let conflict = find_conflict(&self.db, &self.relay_id, self.routes.transport(), &self.profile).await?;
+            if let Some(conflict) = conflict {
                 self.lanes.deregister().await?;
-                return Err(StoreError::Setting { problem, remedy: TRANSPORT_REMEDY });
+                return Err(match conflict {
+                    Conflict::Transport(problem) => StoreError::Setting { problem, remedy: TRANSPORT_REMEDY },
+                    Conflict::Service(problem) => StoreError::Setting { problem, remedy: SERVICE_REMEDY },
+                });
             }
             *checked_at() = Some(Instant::now());
         }

@@ -28,7 +28,13 @@ use crate::{
     notify::ListenerState,
     retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, Retention, SharedSink, policy::is_forever},
     settings::apply_settings,
-    store::{migrations::check_outbox, outbox::lanes::transport_conflict},
+    store::{
+        migrations::check_outbox,
+        outbox::{
+            lanes::{Conflict, find_conflict},
+            profile::RelayProfile,
+        },
+    },
     telemetry::Health,
     transport::Publisher,
 };
@@ -192,6 +198,7 @@ impl<P: Publisher> RelayBuilder<P> {
             settings,
             [
                 relay_id,
+                outbox_name,
                 expect_lanes,
                 lease,
                 publish_timeout,
@@ -223,6 +230,16 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Sets the ID under which the relay owns lanes. It must be unique among running relays. Defaults to a new UUID.
     pub fn relay_id(mut self, id: impl Into<String>) -> Self {
         self.config.relay_id = Some(id.into());
+        self
+    }
+
+    /// Names the outbox that this relay expects to publish, usually after its service. Defaults to none.
+    ///
+    /// Relays divide an outbox's events among themselves, so a relay refuses to run beside one of another service. If
+    /// both have a name, only the names are compared. Otherwise they conflict if they have no kind of broker and topic
+    /// in common, or if their programs define aggregates but share none. Addresses and credentials are not compared.
+    pub fn outbox_name(mut self, name: impl Into<String>) -> Self {
+        self.config.outbox_name = Some(name.into());
         self
     }
 
@@ -445,7 +462,8 @@ impl<P: Publisher> RelayBuilder<P> {
     /// is unreachable or its schema is missing or has another version. With CDC, returns `RelayError::Cdc` if the
     /// server or role does not allow it. Once started, the relay retries database errors.
     ///
-    /// Returns [`RelayError::OtherTransport`] if this relay would mix the database transport with a broker.
+    /// Returns [`RelayError::OtherTransport`] if this relay would mix the database transport with a broker, and
+    /// [`RelayError::OtherService`] if a relay of another service is running.
     ///
     /// A setting that would silently stop the relay, such as row-level security, makes it [not ready](Relay::health)
     /// until the setting is corrected. The relay checks again after every four lease durations.
@@ -470,9 +488,12 @@ impl<P: Publisher> RelayBuilder<P> {
                 "expected {expected} lanes, but the outbox was created with {lanes} lanes"
             )));
         }
-        let transport = publisher.routes().transport();
-        if let Some(problem) = Box::pin(transport_conflict(&db, &id, transport)).await? {
-            return Err(RelayError::OtherTransport(problem));
+        let routes = publisher.routes();
+        let profile = RelayProfile::new(config.outbox_name.clone(), routes.brokers());
+        match Box::pin(find_conflict(&db, &id, routes.transport(), &profile)).await? {
+            Some(Conflict::Transport(problem)) => return Err(RelayError::OtherTransport(problem)),
+            Some(Conflict::Service(problem)) => return Err(RelayError::OtherService(problem)),
+            None => {}
         }
         let cleanup = Box::pin(cleanup_runner(&db, &id, &config)).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());
@@ -491,10 +512,10 @@ impl<P: Publisher> RelayBuilder<P> {
         }
         drop(listener);
 
-        let (routes, max_batch_size) = (publisher.routes(), publisher.max_batch_size());
+        let max_batch_size = publisher.max_batch_size();
         let topology = Topology { dialect: Dialect::of(&db)?, lanes, routes: routes.count(), max_batch_size };
         let state = RelayState::new(id.clone(), config.clone(), topology, Instant::now());
-        let executor = Executor::new(db.clone(), id.clone(), config.clone(), routes)?;
+        let executor = Executor::new(db.clone(), id.clone(), config.clone(), routes, profile)?;
         let (sender, status) = watch::channel(state.status(Instant::now()));
         let driver = Box::pin(Driver::register(state, executor, sender.clone(), gate.is_some())).await?;
 

@@ -31,6 +31,7 @@ use crate::{
 #[serde(default, deny_unknown_fields)]
 pub struct RelaySettings {
     pub(super) relay_id: Option<String>,
+    pub(super) outbox_name: Option<String>,
     pub(super) expect_lanes: Option<u16>,
     #[serde(deserialize_with = "optional_duration")]
     pub(super) lease: Option<Duration>,

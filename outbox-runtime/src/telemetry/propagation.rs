@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use crate::event::{COMMAND_HEADER, CORRELATION_HEADER, HeaderBuilder, Headers};
+use crate::event::{COMMAND_HEADER, CORRELATION_HEADER, HeaderBuilder, Headers, TENANT_HEADER, with_tenant_prefix};
 
 tokio::task_local! {
     static SCOPE: HeaderBuilder;
@@ -26,7 +26,7 @@ tokio::task_local! {
 /// assert_eq!(order.pending()[0].headers()["tenant"], "acme");
 /// # }
 /// ```
-#[doc(alias("metadata", "tenant"))]
+#[doc(alias = "metadata")]
 pub async fn with_headers<F: Future>(
     headers: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
     future: F,
@@ -69,6 +69,26 @@ pub async fn in_reply_to<F: Future>(command: Uuid, future: F) -> F::Output {
     let mut scope = read_scope(HeaderBuilder::clone);
     scope.insert(COMMAND_HEADER.to_owned(), command.to_string());
     SCOPE.scope(scope, future).await
+}
+
+/// Runs `future` and assigns every event that it emits, saves or appends to a sequence of `tenant`.
+///
+/// Use this if tenants share an outbox and their primary keys can be equal. The sequence's ID becomes
+/// `<tenant>/<aggregate ID>`, which is limited to 255 characters, and the event gets the
+/// [`TENANT_HEADER`]. Its aggregate ID does not change. A shared sequence still covers all
+/// tenants.
+///
+/// Wrap every change of a tenant's aggregate: an event outside the scope belongs to another sequence, and is not
+/// ordered with the others. The tenant is scoped like [`with_headers`], so handlers do not inherit it.
+pub async fn with_tenant<F: Future>(tenant: impl Into<String>, future: F) -> F::Output {
+    let mut scope = read_scope(HeaderBuilder::clone);
+    scope.insert(TENANT_HEADER.to_owned(), tenant.into());
+    SCOPE.scope(scope, future).await
+}
+
+/// Returns the sequence ID of an aggregate of the current scope's tenant, if there is one.
+pub(crate) fn tenant_sequence_id(aggregate_id: &str) -> String {
+    read_scope(|scope| with_tenant_prefix(aggregate_id, scope.headers()).into_owned())
 }
 
 /// Runs `future` in a new scope that records the given event as the cause of every event that it emits.

@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 
 use crate::{
     db::PROBE,
-    event::{Envelope, EventContext, sequence_id},
+    event::{Envelope, EventContext, Headers, sequence_id, with_tenant_prefix},
 };
 
 /// Records the events that are saved or appended on a SeaORM [`MockDatabase`].
@@ -109,7 +109,9 @@ impl Driver {
         let [event_id, name, aggregate_type, id, event_type, version, payload, headers] =
             layout.map(|position| values.get(position));
         let (name, aggregate_type, id): (String, String, String) = (read(name)?, read(aggregate_type)?, read(id)?);
-        let sequence_id = sequence_id(&name, &id);
+        let headers: Headers = read_json(headers)?;
+        let prefixed = with_tenant_prefix(&id, &headers).into_owned();
+        let sequence_id = sequence_id(&name, &prefixed);
         let context = EventContext {
             event_id: read(event_id)?,
             aggregate_sequence: self.last_sequence(&name, sequence_id) + 1,
@@ -117,7 +119,7 @@ impl Driver {
             sequence_name: (name != aggregate_type).then_some(name),
             aggregate_type,
             aggregate_id: id,
-            headers: read_json(headers)?,
+            headers,
             ..EventContext::default()
         };
         let row = Row::from([

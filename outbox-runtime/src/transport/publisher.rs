@@ -79,7 +79,8 @@ pub trait Publisher: Send + Sync + 'static {
         1
     }
 
-    /// Returns the destinations that can fail independently. Defaults to a single one.
+    /// Returns the destinations that can fail independently. Defaults to a single one. An adapter can describe it
+    /// with [`Routes::broker`].
     ///
     /// A wrapper should forward this, in case it contains a [`Router`](crate::transport::Router). Otherwise every event
     /// still reaches the right broker, but an outage of one broker can delay the others. A wrapper of the

@@ -9,7 +9,7 @@ use std::{
 use outbox_runtime::{
     Envelope,
     event::{CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher},
+    transport::{PublishError, Publisher, Routes},
 };
 use rdkafka::{
     ClientConfig,
@@ -109,6 +109,11 @@ impl KafkaPublisher {
         self
     }
 
+    pub(super) fn fixed_topic(mut self, name: String) -> Self {
+        self.topic = Destination::Fixed(name.into());
+        self
+    }
+
     /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
     pub fn format(mut self, format: CloudEvents) -> Self {
         self.format = format;
@@ -177,6 +182,10 @@ impl Publisher for KafkaPublisher {
 
     fn client_timeout(&self) -> Option<Duration> {
         Some(self.timeout)
+    }
+
+    fn routes(&self) -> Routes {
+        Routes::broker("Kafka", self.topic.fixed_name())
     }
 }
 

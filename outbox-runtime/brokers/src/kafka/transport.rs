@@ -33,8 +33,7 @@ impl Transport for KafkaTransport {
     type Source = KafkaSource;
 
     fn publisher(&self) -> Result<KafkaPublisher, BoxError> {
-        let topic = self.topic.clone();
-        Ok(KafkaPublisher::new(self.config.clone())?.topic(move |_| topic.clone()))
+        Ok(KafkaPublisher::new(self.config.clone())?.fixed_topic(self.topic.clone()))
     }
 
     fn source(&self, _: &str) -> Result<KafkaSource, BoxError> {

@@ -15,7 +15,7 @@ use async_nats::{
 use outbox_runtime::{
     Envelope,
     event::{CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher},
+    transport::{PublishError, Publisher, Routes},
 };
 
 use super::stream::{CREATE_TIMEOUT, LazyStream};
@@ -68,6 +68,11 @@ impl NatsPublisher {
         Self { client, context, subject: Destination::default(), format: CloudEvents::default(), lazy_stream: None }
     }
 
+    pub(super) fn fixed_subject(mut self, name: String) -> Self {
+        self.subject = Destination::Fixed(name.into());
+        self
+    }
+
     pub(super) fn creating(mut self, stream: Option<Arc<LazyStream>>) -> Self {
         self.lazy_stream = stream;
         self
@@ -116,6 +121,10 @@ impl Publisher for NatsPublisher {
 
     fn client_timeout(&self) -> Option<Duration> {
         Some(2 * TIMEOUT + if self.lazy_stream.is_some() { CREATE_TIMEOUT } else { Duration::ZERO })
+    }
+
+    fn routes(&self) -> Routes {
+        Routes::broker("NATS", self.subject.fixed_name())
     }
 }
 

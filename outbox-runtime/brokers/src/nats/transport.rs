@@ -72,8 +72,7 @@ impl Transport for NatsTransport {
     type Source = NatsSource;
 
     fn publisher(&self) -> Result<NatsPublisher, BoxError> {
-        let prefix = self.stream.clone();
-        Ok(NatsPublisher::new(self.client.clone()).subject(move |_| prefix.clone()).creating(self.lazy_stream()))
+        Ok(NatsPublisher::new(self.client.clone()).fixed_subject(self.stream.clone()).creating(self.lazy_stream()))
     }
 
     fn source(&self, _: &str) -> Result<NatsSource, BoxError> {

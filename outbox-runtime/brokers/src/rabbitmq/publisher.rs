@@ -16,7 +16,7 @@ use lapin::{
 use outbox_runtime::{
     BoxError, Envelope,
     event::{CloudEventMessage, CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher},
+    transport::{PublishError, Publisher, Routes},
 };
 
 use super::connection::{RabbitConnector, is_precondition_failed};
@@ -226,6 +226,10 @@ impl Publisher for RabbitPublisher {
 
     fn max_in_flight(&self) -> Option<usize> {
         Some(MAX_CHANNELS)
+    }
+
+    fn routes(&self) -> Routes {
+        Routes::broker("RabbitMQ", self.exchange.fixed_name())
     }
 }
 

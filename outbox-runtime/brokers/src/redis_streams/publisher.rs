@@ -9,7 +9,7 @@ use std::{
 use outbox_runtime::{
     BoxError, Envelope,
     event::{CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher},
+    transport::{PublishError, Publisher, Routes},
 };
 use redis::{
     Client, Cmd, RedisError, RedisResult,
@@ -272,6 +272,10 @@ impl Publisher for RedisPublisher {
     /// Limits concurrency when waiting for replicas, because each `WAIT` blocks the shared connection.
     fn max_in_flight(&self) -> Option<usize> {
         (self.min_replicas > 0).then_some(16)
+    }
+
+    fn routes(&self) -> Routes {
+        Routes::broker("Redis", self.stream.fixed_name())
     }
 }
 

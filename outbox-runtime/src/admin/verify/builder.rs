@@ -1,6 +1,10 @@
 //! The public API for configuring and running a verification.
 
-use std::{collections::BTreeSet, fmt, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
 
 use chrono::TimeDelta;
 use sea_orm::DatabaseConnection;
@@ -9,7 +13,7 @@ use super::{
     classify::{Reader, Transit},
     error::VerifyError,
     report::{EventState, Report, VerifyProgress},
-    scan::{Origin, Scan, Subject},
+    scan::{Origin, Prefix, Scan, Subject},
 };
 use crate::{
     db::{StoreError, dialect::millis},
@@ -60,6 +64,8 @@ impl Verify {
     }
 
     /// Adds an outbox whose events the consumer receives. No side may be read from a replica.
+    ///
+    /// If aggregates have moved between shards, add all of those shards.
     pub fn outbox(mut self, db: DatabaseConnection) -> Self {
         self.outboxes.push((db, None));
         self
@@ -126,18 +132,16 @@ impl Verify {
         let mut report = Report::default();
         let selected = self.select(&origins, &mut report).await?;
         let mut total = 0;
-        if self.on_progress.is_some() {
-            for (origin, name) in &selected {
-                total += store::count_sequences(&origin.db, name).await?;
-            }
+        for prefix in &selected {
+            total += origins.iter().filter_map(|origin| origin.stored.get(prefix)).sum::<u64>();
         }
         let on_page = |sequences: u64| {
             if let Some(callback) = &self.on_progress {
                 callback(VerifyProgress { sequences, total });
             }
         };
-        for (origin, name) in &selected {
-            Box::pin(Scan::new(&subject, origin, name, &mut report).run(&on_page)).await?;
+        for prefix in &selected {
+            Box::pin(Scan::new(&subject, &origins, prefix, &mut report).run(&on_page)).await?;
         }
         if subject.was_rebuilt().await? {
             return Ok(Report { is_rebuilding: true, redelivered: report.redelivered, ..Report::default() });
@@ -155,7 +159,16 @@ impl Verify {
                 return Err(VerifyError::DuplicateProducer(producer_id));
             }
             let transit = self.transit(db).await?;
-            origins.push(Origin { db: db.clone(), producer_id, publisher: publisher.clone(), transit });
+            let mut stored = BTreeMap::new();
+            for name in names::sequence_names(db).await? {
+                let mut counts = store::count_sequences(db, &name).await?;
+                // The name is only in the log.
+                if counts.is_empty() {
+                    counts.insert(producer_id.clone(), 0);
+                }
+                stored.extend(counts.into_iter().map(|(id, count)| ((id, name.clone()), count)));
+            }
+            origins.push(Origin { db: db.clone(), producer_id, publisher: publisher.clone(), transit, stored });
         }
         if origins.is_empty() { Err(VerifyError::NoOutbox) } else { Ok(origins) }
     }
@@ -194,44 +207,34 @@ impl Verify {
         Ok(Some(Subject { db: db.clone(), name: consumer.clone(), reader, trusts_positions, last_rebuild }))
     }
 
-    /// Returns the sequence names to verify in each outbox, and reports what that omits.
-    async fn select<'a>(
-        &self,
-        origins: &'a [Origin],
-        report: &mut Report,
-    ) -> Result<Vec<(&'a Origin, String)>, VerifyError> {
-        let received = store::received_names(&self.db, &self.consumer).await?;
-        for (id, _) in &received {
-            if self.aggregate_types.is_empty()
-                && id != FOREIGN_PRODUCER
-                && !origins.iter().any(|origin| origin.producer_id == *id)
-            {
-                report.other_producers.insert(id.clone());
+    /// Returns the producer IDs and sequence names to verify, and reports what that omits.
+    async fn select(&self, origins: &[Origin], report: &mut Report) -> Result<BTreeSet<Prefix>, VerifyError> {
+        let stored: BTreeSet<Prefix> = origins.iter().flat_map(|origin| origin.stored.keys().cloned()).collect();
+        // A restored outbox may lack a name that the consumer has.
+        let (mut read, mut others) = (BTreeSet::new(), BTreeSet::new());
+        for (id, name) in store::received_names(&self.db, &self.consumer).await? {
+            if origins.iter().any(|origin| origin.producer_id == id) || stored.iter().any(|(known, _)| *known == id) {
+                read.insert((id, name));
+            } else if id != FOREIGN_PRODUCER {
+                others.insert(id);
             }
         }
-        let (mut selected, mut unknown) = (Vec::new(), self.aggregate_types.clone());
+        if self.aggregate_types.is_empty() {
+            report.other_producers = others;
+            report.unread_types = stored.difference(&read).map(|(id, name)| format!("{id}/{name}")).collect();
+            return Ok(read);
+        }
+        let (mut selected, mut unknown) = (BTreeSet::new(), self.aggregate_types.clone());
         for origin in origins {
-            let Origin { db, producer_id, .. } = origin;
-            // A restored outbox may lack a name that the consumer has.
-            let read: BTreeSet<String> =
-                received.iter().filter(|(id, _)| id == producer_id).map(|(_, name)| name.clone()).collect();
-            let stored = names::sequence_names(db).await?;
-            let mut chosen = BTreeSet::new();
+            let declared = names::declared(&origin.db).await?;
             for aggregate_type in &self.aggregate_types {
-                let name = names::resolve(db, aggregate_type, None).await?;
-                if stored.contains(&name)
-                    || read.contains(&name)
-                    || names::declared(db).await?.contains_key(aggregate_type)
-                {
+                let name = names::resolve(&origin.db, aggregate_type, None).await?;
+                let found: Vec<Prefix> = stored.union(&read).filter(|(_, other)| *other == name).cloned().collect();
+                if !found.is_empty() || declared.contains_key(aggregate_type) {
                     unknown.remove(aggregate_type);
-                    chosen.insert(name);
                 }
+                selected.extend(found);
             }
-            if self.aggregate_types.is_empty() {
-                report.unread_types.extend(stored.difference(&read).map(|name| format!("{producer_id}/{name}")));
-                chosen = read;
-            }
-            selected.extend(chosen.into_iter().map(|name| (origin, name)));
         }
         unknown.pop_first().map_or(Ok(selected), |name| Err(VerifyError::UnknownAggregateType(name)))
     }

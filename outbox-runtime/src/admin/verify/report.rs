@@ -168,6 +168,6 @@ impl Report {
 pub struct VerifyProgress {
     /// The number of sequences that have been compared.
     pub sequences: u64,
-    /// The number of sequences at the start. New ones may be compared too.
+    /// The number of sequences at the start, including each copy of a moved one. New ones may be compared too.
     pub total: u64,
 }

@@ -43,7 +43,7 @@ CREATE OR REPLACE FUNCTION outbox_append(aggregate_type text, aggregate_id text,
 RETURNS uuid LANGUAGE plpgsql AS $$
 DECLARE
   library_headers CONSTANT text[] COLLATE "C" :=
-    ARRAY['correlationid', 'causationid', 'traceparent', 'tracestate', 'compatibleversion'];
+    ARRAY['correlationid', 'causationid', 'traceparent', 'tracestate', 'compatibleversion', 'outbox-tenant'];
   attributes CONSTANT text[] COLLATE "C" :=
     ARRAY['specversion', 'id', 'source', 'type', 'subject', 'time', 'datacontenttype', 'dataschema', 'data',
           'aggregatetype', 'producerid', 'sequencename', 'sequenceid', 'sequence', 'schemaversion', 'headers'];
@@ -57,6 +57,7 @@ DECLARE
   custom_bytes integer := 0;
   meta record;
   next_sequence bigint;
+  key_producer text;
   appended_at timestamptz;
   micros bigint;
   new_id uuid;
@@ -71,6 +72,8 @@ BEGIN
       format('aggregate type %L is not declared; call outbox_runtime::migrate in the Rust service that defines it, '
              'or outbox_declare_aggregate', aggregate_type)
     WHEN length(aggregate_id) > 255 THEN 'aggregate_id is longer than 255 characters'
+    WHEN length(headers ->> 'outbox-tenant') + length(aggregate_id) > 254 THEN
+      'the tenant and aggregate_id are longer than 254 characters'
     WHEN length(event_type) > 128 OR event_type COLLATE "C" !~ '^[A-Za-z][A-Za-z0-9._-]*$' THEN
       'event_type must start with a letter and have at most 128 ASCII letters, digits, ".", "_" or "-"'
     WHEN event_type COLLATE "C" LIKE 'outbox.%' THEN 'the event_type prefix "outbox." is reserved'
@@ -122,11 +125,13 @@ BEGIN
     RAISE object_not_in_prerequisite_state USING
       MESSAGE = 'cannot append event: outbox_meta is empty; finish the migration and retry the transaction';
   END IF;
-  key_id := CASE WHEN original LIKE 'outbox.shared.%' THEN 'all' ELSE aggregate_id END;
+  key_id := CASE WHEN original LIKE 'outbox.shared.%' THEN 'all'
+                 ELSE concat_ws('/', headers ->> 'outbox-tenant', aggregate_id) END;
   -- This row stays locked until the transaction ends, as it does after a save.
-  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) VALUES (original, key_id, 1)
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence, producer_id)
+  VALUES (original, key_id, 1, meta.producer_id)
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1
-  RETURNING s.last_sequence INTO next_sequence;
+  RETURNING s.last_sequence, s.producer_id INTO next_sequence, key_producer;
 
   -- Rebuilds compare event IDs by age. This is a UUIDv7 with a sub-millisecond fraction (RFC 9562, section 6.2).
   appended_at := clock_timestamp();
@@ -136,7 +141,7 @@ BEGIN
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
                              payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
   VALUES (new_id, aggregate_type, aggregate_id, next_sequence, event_type, schema_version,
-          payload, headers, appended_at, meta.producer_id, original, key_id);
+          payload, headers, appended_at, key_producer, original, key_id);
 
   -- Must match outbox_runtime::lane_of.
   digest := sha256(convert_to(original, 'UTF8') || decode('00', 'hex') || convert_to(key_id, 'UTF8'));

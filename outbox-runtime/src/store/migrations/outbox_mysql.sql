@@ -10,7 +10,7 @@
 CREATE TABLE outbox_meta (
   only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
-  -- Identifies this outbox to consumers. Must not change once a sequence exists.
+  -- The producer ID of new sequences.
   producer_id varchar(64) NOT NULL,
   schema_version integer NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
@@ -56,6 +56,8 @@ CREATE TABLE outbox_sequences (
   sequence_name varchar(64) NOT NULL,
   sequence_id varchar(255) NOT NULL,
   last_sequence bigint NOT NULL,
+  -- Never changes, so a copy of this row continues the sequence in another outbox.
+  producer_id varchar(64) NOT NULL,
   PRIMARY KEY (sequence_name, sequence_id)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
@@ -86,6 +88,8 @@ CREATE TABLE outbox_relays (
   unavailable_routes bigint NOT NULL DEFAULT 0,
   -- Where the relay publishes: `database`, `broker` or `both`.
   transport varchar(64) NOT NULL DEFAULT 'broker',
+  -- JSON with the relay's outbox name, brokers and aggregates, which reveal a relay of another service.
+  profile text,
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.

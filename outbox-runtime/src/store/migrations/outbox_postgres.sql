@@ -4,7 +4,7 @@
 CREATE TABLE outbox_meta (
   only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
   lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
-  -- Identifies this outbox to consumers. Must not change once a sequence exists.
+  -- The producer ID of new sequences.
   producer_id text NOT NULL,
   -- The connector's replication slot, if Debezium publishes the log instead of a relay.
   debezium_slot text,
@@ -51,6 +51,8 @@ CREATE TABLE outbox_sequences (
   sequence_name text NOT NULL,
   sequence_id text NOT NULL,
   last_sequence bigint NOT NULL,
+  -- Never changes, so a copy of this row continues the sequence in another outbox.
+  producer_id text NOT NULL,
   PRIMARY KEY (sequence_name, sequence_id)
 );
 
@@ -78,6 +80,8 @@ CREATE TABLE outbox_relays (
   unavailable_routes bigint NOT NULL DEFAULT 0,
   -- Where the relay publishes: `database`, `broker` or `both`.
   transport text NOT NULL DEFAULT 'broker',
+  -- JSON with the relay's outbox name, brokers and aggregates, which reveal a relay of another service.
+  profile text,
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.

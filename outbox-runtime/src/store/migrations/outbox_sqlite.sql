@@ -6,7 +6,7 @@
 CREATE TABLE outbox_meta (
   only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   lanes INTEGER NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
-  -- Identifies this outbox to consumers. Must not change once a sequence exists.
+  -- The producer ID of new sequences.
   producer_id TEXT NOT NULL,
   schema_version INTEGER NOT NULL
 );
@@ -49,6 +49,8 @@ CREATE TABLE outbox_sequences (
   sequence_name TEXT NOT NULL,
   sequence_id TEXT NOT NULL,
   last_sequence INTEGER NOT NULL,
+  -- Never changes, so a copy of this row continues the sequence in another outbox.
+  producer_id TEXT NOT NULL,
   PRIMARY KEY (sequence_name, sequence_id)
 );
 
@@ -76,6 +78,8 @@ CREATE TABLE outbox_relays (
   unavailable_routes INTEGER NOT NULL DEFAULT 0,
   -- Where the relay publishes: `database`, `broker` or `both`.
   transport TEXT NOT NULL DEFAULT 'broker',
+  -- JSON with the relay's outbox name, brokers and aggregates, which reveal a relay of another service.
+  profile TEXT,
   -- Why the relay cannot publish. NULL while it can.
   error TEXT,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.

@@ -1,6 +1,6 @@
 //! Assigns sequence numbers to events and inserts them into the log and the pending queue.
 
-use std::collections::HashMap;
+use std::{borrow::Cow, collections::HashMap};
 
 use chrono::{DateTime, Datelike as _, Utc};
 use sea_orm::{ConnectionTrait, DbBackend, DbErr, QueryResult, Statement, Value};
@@ -17,8 +17,12 @@ use crate::{
         },
         mysql_number,
     },
-    event::{Headers, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id},
+    event::{Headers, SHARED_SEQUENCE_ID, is_shared_sequence, with_tenant_prefix},
 };
+
+const INSERT_SEQUENCE: &str = "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence, producer_id)";
+/// The producer ID of a new sequence. An event takes its sequence's ID, which may be that of another outbox.
+const OWN_ID: &str = "(SELECT producer_id FROM outbox_meta)";
 
 /// An event that is ready to be stored.
 #[derive(Clone, Debug)]
@@ -39,16 +43,19 @@ pub(crate) struct NewEvent {
 
 impl NewEvent {
     fn sequence_key(&self) -> (String, String) {
-        (self.sequence_name.to_owned(), self.sequence_id().to_owned())
+        (self.sequence_name.to_owned(), self.sequence_id().into_owned())
     }
 
-    fn sequence_id(&self) -> &str {
-        sequence_id(self.sequence_name, &self.aggregate_id)
+    pub(crate) fn sequence_id(&self) -> Cow<'_, str> {
+        if is_shared_sequence(self.sequence_name) {
+            return Cow::Borrowed(SHARED_SEQUENCE_ID);
+        }
+        with_tenant_prefix(&self.aggregate_id, &self.headers)
     }
 
     /// Depends only on the sequence, so that a renamed aggregate stays in its lane and a shared sequence has one lane.
     fn lane_hash(&self) -> i64 {
-        lane_hash(self.sequence_name, self.sequence_id())
+        lane_hash(self.sequence_name, &self.sequence_id())
     }
 
     fn missing_sequence(&self) -> DbErr {
@@ -98,9 +105,7 @@ pub(crate) async fn lock_shared_sequence(tx: &impl ConnectionTrait, sequence_nam
         // SQLite allows one writer at a time.
         Dialect::Sqlite => return Ok(()),
     };
-    let sql = format!(
-        "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) VALUES ($1, $2, 0) {on_conflict}"
-    );
+    let sql = format!("{INSERT_SEQUENCE} VALUES ($1, $2, 0, {OWN_ID}) {on_conflict}");
     tx.execute_raw(dialect.statement(sql, [sequence_name.into(), SHARED_SEQUENCE_ID.into()])).await.map(drop)
 }
 
@@ -138,14 +143,15 @@ fn append_one_sql(condition: &str) -> String {
     format!(
         "\
 seq AS (
-  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) SELECT $1, $12, 1 {condition}
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence, producer_id)
+  SELECT $1, $12, 1, {OWN_ID} {condition}
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1
-  RETURNING s.last_sequence
+  RETURNING s.last_sequence, s.producer_id
 ), log AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
                              payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
   SELECT $3::uuid, $4, $2, seq.last_sequence, $5, $6::integer, $7::jsonb, $8::jsonb, $9::timestamptz,
-         (SELECT producer_id FROM outbox_meta), $1, $12 FROM seq
+         seq.producer_id, $1, $12 FROM seq
   RETURNING event_id
 ), queue AS (
   INSERT INTO outbox_pending (lane, event_id, available_at)
@@ -167,7 +173,7 @@ fn append_one_values(event: &NewEvent) -> [Value; 12] {
         event.occurred_at.into(),
         event.lane_hash().into(),
         event.available_at.into(),
-        event.sequence_id().into(),
+        event.sequence_id().into_owned().into(),
     ]
 }
 
@@ -191,16 +197,16 @@ input AS (
          count(*) OVER (PARTITION BY sequence_name, sequence_id) AS of
   FROM input
 ), seq AS (
-  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence)
-  SELECT sequence_name, sequence_id, count(*) FROM input GROUP BY 1, 2 ORDER BY 1, 2
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence, producer_id)
+  SELECT sequence_name, sequence_id, count(*), {OWN_ID} FROM input GROUP BY 1, 2 ORDER BY 1, 2
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + excluded.last_sequence
-  RETURNING s.sequence_name, s.sequence_id, s.last_sequence
+  RETURNING s.sequence_name, s.sequence_id, s.last_sequence, s.producer_id
 ), log AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
                              payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
   SELECT n.event_id, n.aggregate_type, n.aggregate_id, seq.last_sequence - n.of + n.nth, n.event_type,
          n.schema_version, n.payload, n.headers, n.occurred_at,
-         (SELECT producer_id FROM outbox_meta), seq.sequence_name, seq.sequence_id
+         seq.producer_id, seq.sequence_name, seq.sequence_id
   FROM numbered n JOIN seq ON seq.sequence_name = n.sequence_name AND seq.sequence_id = n.sequence_id ORDER BY n.ord
   RETURNING event_id, aggregate_sequence
 ), queue AS (
@@ -227,7 +233,7 @@ fn append_values(events: &[NewEvent]) -> [Value; 12] {
         dialect.list(events.iter().map(|event| event.occurred_at)),
         // Arrays of optional timestamps cannot be bound, so 0 stands for null.
         dialect.list(events.iter().map(|event| event.available_at.map_or(0, |at| at.timestamp_micros()))),
-        dialect.list(events.iter().map(|event| event.sequence_id().to_owned())),
+        dialect.list(events.iter().map(|event| event.sequence_id().into_owned())),
     ]
 }
 
@@ -288,8 +294,6 @@ async fn advance_sequences(
     dialect: Dialect,
     events: &[NewEvent],
 ) -> Result<LastSequences, DbErr> {
-    const INSERT: &str = "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence)";
-
     // MySQL has no `RETURNING`, but `LAST_INSERT_ID` returns the number of a single aggregate without another query.
     if let (Dialect::MySql, [first, rest @ ..]) = (dialect, events)
         && rest
@@ -297,11 +301,11 @@ async fn advance_sequences(
             .all(|event| event.sequence_name == first.sequence_name && event.sequence_id() == first.sequence_id())
     {
         let sql = format!(
-            "{INSERT} VALUES ($1, $2, LAST_INSERT_ID($3))
+            "{INSERT_SEQUENCE} VALUES ($1, $2, LAST_INSERT_ID($3), {OWN_ID})
              ON DUPLICATE KEY UPDATE last_sequence = LAST_INSERT_ID(last_sequence + $3)"
         );
         let count = i64::try_from(events.len()).unwrap_or(i64::MAX);
-        let values = [first.sequence_name.into(), first.sequence_id().into(), count.into()];
+        let values = [first.sequence_name.into(), first.sequence_id().into_owned().into(), count.into()];
         let last = tx.execute_raw(dialect.statement(sql, values)).await?.last_insert_id();
         return Ok(HashMap::from([(first.sequence_key(), last.cast_signed())]));
     }
@@ -313,7 +317,7 @@ async fn advance_sequences(
                                             sequence_id varchar(255) {BINARY} PATH '$[1]'))"
         );
         let advance = format!(
-            "{INSERT} SELECT j.sequence_name, j.sequence_id, count(*) FROM {input} j
+            "{INSERT_SEQUENCE} SELECT j.sequence_name, j.sequence_id, count(*), {OWN_ID} FROM {input} j
              GROUP BY j.sequence_name, j.sequence_id ORDER BY j.sequence_name, j.sequence_id
              ON DUPLICATE KEY UPDATE last_sequence = outbox_sequences.last_sequence + VALUES(last_sequence)"
         );
@@ -325,7 +329,8 @@ async fn advance_sequences(
     } else {
         // Without `WHERE`, SQLite would parse `ON` as part of a join.
         format!(
-            "{INSERT} SELECT value ->> 0, value ->> 1, count(*) FROM json_each($1) WHERE true GROUP BY 1, 2
+            "{INSERT_SEQUENCE} SELECT value ->> 0, value ->> 1, count(*), {OWN_ID}
+             FROM json_each($1) WHERE true GROUP BY 1, 2
              ON CONFLICT (sequence_name, sequence_id)
              DO UPDATE SET last_sequence = last_sequence + excluded.last_sequence
              RETURNING sequence_name, sequence_id, last_sequence"
@@ -365,15 +370,18 @@ async fn insert_log(
                aggregate_id varchar(255) {BINARY} PATH '$[2]', aggregate_sequence bigint PATH '$[3]',
                event_type varchar(128) {BINARY} PATH '$[4]', schema_version int PATH '$[5]',
                payload longtext CHARACTER SET utf8mb4 PATH '$[6]', headers longtext CHARACTER SET utf8mb4 PATH '$[7]',
-               occurred_at datetime(6) PATH '$[8]', sequence_name varchar(64) {BINARY} PATH '$[9]',
-               sequence_id varchar(255) {BINARY} PATH '$[10]')) j
-             CROSS JOIN (SELECT producer_id FROM outbox_meta) m ORDER BY ord"
+               occurred_at datetime(6) PATH '$[8]', key_name varchar(64) {BINARY} PATH '$[9]',
+               key_id varchar(255) {BINARY} PATH '$[10]')) j
+             STRAIGHT_JOIN outbox_sequences s FORCE INDEX (PRIMARY)
+               ON s.sequence_name = j.key_name AND s.sequence_id = j.key_id ORDER BY ord"
         )
     } else {
         format!(
             "INSERT INTO outbox_events ({COLUMNS})
              SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, value ->> 4, value ->> 5, value ->> 6,
-                    value ->> 7, value ->> 8, value ->> 9, value ->> 10, (SELECT producer_id FROM outbox_meta)
+                    value ->> 7, value ->> 8, value ->> 9, value ->> 10,
+                    (SELECT producer_id FROM outbox_sequences
+                     WHERE sequence_name = value ->> 9 AND sequence_id = value ->> 10)
              FROM json_each($1)"
         )
     };

@@ -377,7 +377,10 @@ pub(crate) async fn due(
            COALESCE(e.aggregate_id, h.sequence_id), h.aggregate_sequence,
            CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
            COALESCE(r.schema_version, e.schema_version), {content},
-           COALESCE(e.occurred_at, h.since), COALESCE(e.producer_id, (SELECT producer_id FROM outbox_meta)),
+           COALESCE(e.occurred_at, h.since),
+           COALESCE(e.producer_id, (SELECT s.producer_id FROM outbox_sequences s
+                                    WHERE s.sequence_name = h.sequence_name AND s.sequence_id = h.sequence_id),
+                    (SELECT producer_id FROM outbox_meta)),
            h.sequence_name AS hold_name, h.sequence_id AS hold_id, false, {delay}, {omitted},
            e.schema_version AS stored_version, h.state, h.attempt_count, h.retry_at,
            p.event_id IS NOT NULL AS is_pending

@@ -9,6 +9,7 @@ use sea_orm::{ConnectionTrait, DatabaseConnection, FromQueryResult, QueryResult,
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
+use super::profile::RelayProfile;
 use crate::{
     db::{
         ConnectionRef, Dialect, StoreError, TxError, autocommit, begin,
@@ -79,6 +80,8 @@ pub(crate) struct Lanes {
     retention_ms: Option<i64>,
     /// Where this relay publishes: `database`, `broker` or `both`.
     transport: &'static str,
+    /// A [`RelayProfile`] as JSON.
+    profile: String,
     /// Whether the last attempt to claim lanes may have committed without returning them.
     has_unconfirmed_claim: AtomicBool,
 }
@@ -90,6 +93,7 @@ impl Lanes {
         ttl: Duration,
         retention_ms: Option<i64>,
         transport: &'static str,
+        profile: &RelayProfile,
     ) -> Result<Self, StoreError> {
         Ok(Self {
             dialect: Dialect::of(&db)?,
@@ -98,6 +102,7 @@ impl Lanes {
             ttl,
             retention_ms,
             transport,
+            profile: json!(profile).to_string(),
             has_unconfirmed_claim: AtomicBool::new(false),
         })
     }
@@ -108,11 +113,11 @@ impl Lanes {
         let (now, ttl) = (dialect.now(), dialect.interval("$2"));
         let heartbeat = format!(
             "INSERT INTO outbox_relays
-               (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error, transport)
-             VALUES ($1, {now} + {ttl}, $3, $4, $5, $6, $7) {}",
+               (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error, transport, profile)
+             VALUES ($1, {now} + {ttl}, $3, $4, $5, $6, $7, $8) {}",
             dialect.upsert(
                 "relay_id",
-                &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error", "transport"]
+                &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error", "transport", "profile"]
             )
         );
         let count = format!(
@@ -128,6 +133,7 @@ impl Lanes {
             report.unavailable_routes.into(),
             report.error.into(),
             self.transport.into(),
+            self.profile.as_str().into(),
         ];
         let query = if *dialect == Dialect::Postgres {
             dialect.statement(format!("WITH beat AS ({heartbeat}) {count}"), values)
@@ -240,26 +246,45 @@ impl Lanes {
     }
 }
 
-/// Returns why a relay with this ID and transport must not publish: some consumers would miss its events.
-pub(crate) async fn transport_conflict(
+/// Why a relay must not publish: some consumers would miss its events.
+#[derive(Debug)]
+pub(crate) enum Conflict {
+    Transport(String),
+    Service(String),
+}
+
+/// Compares a relay with the other live relays and the subscriptions.
+pub(crate) async fn find_conflict(
     db: &DatabaseConnection,
     relay_id: &str,
     transport: &str,
-) -> Result<Option<String>, StoreError> {
+    profile: &RelayProfile,
+) -> Result<Option<Conflict>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
-        "SELECT (SELECT min(relay_id) FROM outbox_relays
-                 WHERE heartbeat_until > {} AND relay_id <> $1 AND transport <> $2) AS relay,
-                (SELECT min(consumer_name) FROM outbox_subscriptions) AS consumer",
+        "SELECT r.relay_id, r.transport, r.profile, s.consumer
+         FROM (SELECT min(consumer_name) AS consumer FROM outbox_subscriptions) s
+         LEFT JOIN outbox_relays r ON r.heartbeat_until > {} AND r.relay_id <> $1 ORDER BY r.relay_id",
         dialect.now()
     );
-    let statement = dialect.statement(sql, [relay_id.into(), transport.into()]);
-    let row = autocommit::query_one(db, &statement).await?.ok_or(StoreError::NotMigrated)?;
-    if let Some(relay) = row.try_get::<Option<String>>("", "relay")? {
-        return Ok(Some(format!("relay `{relay}` publishes this outbox through another transport")));
+    let statement = dialect.statement(sql, [relay_id.into()]);
+    let mut consumer = None;
+    for row in autocommit::query_all(db, || statement.clone()).await? {
+        let text = |column: &str| row.try_get::<Option<String>>("", column);
+        consumer = text("consumer")?.filter(|_| transport == "broker");
+        let Some(relay) = text("relay_id")? else { continue };
+        if text("transport")?.as_deref() != Some(transport) {
+            let problem = format!("relay `{relay}` publishes this outbox through another transport");
+            return Ok(Some(Conflict::Transport(problem)));
+        }
+        let other: Option<RelayProfile> = text("profile")?.and_then(|json| serde_json::from_str(&json).ok());
+        if let Some(problem) = other.and_then(|other| profile.conflict(&other, transport != "database")) {
+            return Ok(Some(Conflict::Service(format!("relay `{relay}` {problem}"))));
+        }
     }
-    let consumer = row.try_get::<Option<String>>("", "consumer")?.filter(|_| transport == "broker");
-    Ok(consumer.map(|name| format!("consumer `{name}` subscribes to the database transport, which this relay omits")))
+    Ok(consumer.map(|name| {
+        Conflict::Transport(format!("consumer `{name}` subscribes to the database transport, which this relay omits"))
+    }))
 }
 
 /// Ends the leases of the lanes that have pending events. Each event that is still pending afterwards is published

@@ -14,6 +14,7 @@ pub(crate) mod names;
 pub(crate) mod payloads;
 pub(crate) mod pending;
 pub(crate) mod producer;
+pub(crate) mod profile;
 pub(crate) mod repair;
 pub(crate) mod replays;
 #[cfg(feature = "cdc")]

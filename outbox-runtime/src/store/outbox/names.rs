@@ -33,7 +33,7 @@ pub(crate) async fn declare(db: &DatabaseConnection, names: &BTreeMap<&str, &str
 
 /// Returns the names of all sequences.
 pub(crate) async fn sequence_names(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    // Sequences outlive the events that cleanup deletes, but a relay's role cannot read them.
+    // Sequences outlive the events that cleanup deletes, but the role may be unable to read them.
     let mut names = StoreError::unless_denied(distinct_names(db, "outbox_sequences").await)?.unwrap_or_default();
     for table in ["outbox_events", "outbox_holds"] {
         names.extend(distinct_names(db, table).await?);

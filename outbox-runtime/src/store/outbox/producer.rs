@@ -1,64 +1,58 @@
-//! The producer ID, which every append copies from `outbox_meta` into the log.
-//!
-//! All events of an outbox must have the same ID. A change therefore excludes concurrent appends, using only locks
-//! that an append takes anyway.
+//! Producer IDs. A new sequence copies the ID in `outbox_meta` and keeps it, even in another outbox.
 
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, IsolationLevel};
+use sea_orm::{ConnectionTrait, DatabaseConnection, FromQueryResult};
 
-use crate::db::{Dialect, StoreError, TxError, autocommit, begin, read_committed};
+use crate::db::{Dialect, StoreError, autocommit};
 
-const ANY_SEQUENCE: &str = "SELECT 1 FROM outbox_sequences LIMIT 1";
-
+/// Returns the ID of new sequences.
 pub(crate) async fn id(db: &DatabaseConnection) -> Result<String, StoreError> {
     let select = Dialect::of(db)?.statement("SELECT producer_id FROM outbox_meta", []);
-    // On PostgreSQL, the table is empty to a snapshot that was taken during a change.
-    for _ in 0..2 {
-        if let Some(row) = autocommit::query_one(db, &select).await? {
-            return Ok(row.try_get("", "producer_id")?);
-        }
-    }
-    Err(StoreError::NotMigrated)
+    let row = autocommit::query_one(db, &select).await?.ok_or(StoreError::NotMigrated)?;
+    Ok(row.try_get("", "producer_id")?)
 }
 
-/// Returns whether an event was ever committed. Cleanup does not delete sequences.
-pub(crate) async fn is_used(db: &DatabaseConnection) -> Result<bool, StoreError> {
-    Ok(autocommit::query_one(db, &Dialect::of(db)?.statement(ANY_SEQUENCE, [])).await?.is_some())
+pub(crate) async fn set_id(db: &DatabaseConnection, id: &str) -> Result<(), StoreError> {
+    let update = Dialect::of(db)?.statement("UPDATE outbox_meta SET producer_id = $1", [id.into()]);
+    autocommit::execute(db, &update).await.map(drop)
 }
 
-/// Waits for open transactions that have appended events, and then sets the ID unless a sequence exists.
-pub(crate) async fn set_if_unused(db: &DatabaseConnection, id: &str) -> Result<(), StoreError> {
-    let dialect = Dialect::of(db)?;
-    let mut options = read_committed(db);
-    let mut any_sequence = ANY_SEQUENCE.to_owned();
-    if dialect == Dialect::MySql {
-        // The gap lock blocks an append before it reads the ID. That read is part of an insert, so it never uses the
-        // transaction's snapshot.
-        options.isolation_level = Some(IsolationLevel::RepeatableRead);
-        any_sequence.push_str(" LOCK IN SHARE MODE");
-    }
-    let tx = begin(db, options).await?;
-    if dialect == Dialect::Postgres {
-        // Appends queue behind this lock, so limit how long it is awaited and held.
-        let lock = "SET LOCAL lock_timeout = '10s'; SET LOCAL idle_in_transaction_session_timeout = '10s';
-                    LOCK TABLE outbox_meta";
-        tx.execute_unprepared(lock).await?;
-    }
-    let is_used = tx.query_one_raw(dialect.statement(any_sequence, [])).await?.is_some();
-    let select = "SELECT * FROM outbox_meta WHERE producer_id <> $1";
-    let meta = tx.query_one_raw(dialect.statement(select, [id.into()])).await?;
-    let Some(meta) = meta.filter(|_| !is_used) else { return Ok(tx.rollback().await?) };
-    let write = if dialect == Dialect::Postgres {
-        // After an update, a transaction with an older snapshot would still append with the old ID. After `TRUNCATE`,
-        // it finds no row and fails.
-        let (lanes, version): (i32, i32) = (meta.try_get("", "lanes")?, meta.try_get("", "schema_version")?);
-        let slot: Option<String> = meta.try_get("", "debezium_slot")?;
-        tx.execute_unprepared("TRUNCATE outbox_meta").await?;
-        let insert =
-            "INSERT INTO outbox_meta (producer_id, lanes, schema_version, debezium_slot) VALUES ($1, $2, $3, $4)";
-        dialect.statement(insert, [id.into(), lanes.into(), version.into(), slot.into()])
+/// A row of `outbox_sequences`, without its key.
+#[derive(Debug, FromQueryResult)]
+pub(crate) struct SequenceRow {
+    pub(crate) producer_id: String,
+    pub(crate) last_sequence: i64,
+}
+
+/// Reads a sequence, and blocks appends to it until the transaction ends.
+pub(crate) async fn lock_sequence(
+    tx: &impl ConnectionTrait,
+    name: &str,
+    id: &str,
+) -> Result<Option<SequenceRow>, StoreError> {
+    let dialect = Dialect::of(tx)?;
+    let lock = if dialect == Dialect::Sqlite { "" } else { "FOR UPDATE" };
+    let sql = format!(
+        "SELECT producer_id, last_sequence FROM outbox_sequences WHERE sequence_name = $1 AND sequence_id = $2 {lock}"
+    );
+    let row = tx.query_one_raw(dialect.statement(sql, [name.into(), id.into()])).await?;
+    Ok(row.map(|row| SequenceRow::from_query_result(&row, "")).transpose()?)
+}
+
+/// Stores the copy of a sequence. Unless `is_update` is set, fails if a concurrent append has started the sequence.
+pub(crate) async fn write_sequence(
+    tx: &impl ConnectionTrait,
+    name: &str,
+    id: &str,
+    row: &SequenceRow,
+    is_update: bool,
+) -> Result<(), StoreError> {
+    let sql = if is_update {
+        "UPDATE outbox_sequences SET last_sequence = $3
+         WHERE sequence_name = $1 AND sequence_id = $2 AND producer_id = $4"
     } else {
-        dialect.statement("UPDATE outbox_meta SET producer_id = $1", [id.into()])
+        "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence, producer_id) VALUES ($1, $2, $3, $4)"
     };
-    tx.execute_raw(write).await?;
-    Ok(tx.commit().await.map_err(TxError::from_commit)?)
+    let values = [name.into(), id.into(), row.last_sequence.into(), row.producer_id.as_str().into()];
+    tx.execute_raw(Dialect::of(tx)?.statement(sql, values)).await?;
+    Ok(())
 }

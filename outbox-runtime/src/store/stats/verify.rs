@@ -1,6 +1,6 @@
 //! Reads both sides of a verification. No statement combines them, because they may be in different databases.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
@@ -27,32 +27,51 @@ pub(crate) async fn now(db: &DatabaseConnection) -> Result<DateTime<Utc>, StoreE
     Ok(dialect.get_timestamp(&fetch_one(db, &format!("SELECT {} AS clock", dialect.now())).await?, "clock")?)
 }
 
-pub(crate) async fn count_sequences(db: &DatabaseConnection, name: &str) -> Result<u64, StoreError> {
-    count(db, "SELECT count(*) AS total FROM outbox_sequences WHERE sequence_name = $1", &[name.into()]).await
+/// Counts the sequences named `name` by their producer ID.
+pub(crate) async fn count_sequences(db: &DatabaseConnection, name: &str) -> Result<BTreeMap<String, u64>, StoreError> {
+    let sql =
+        "SELECT producer_id, count(*) AS total FROM outbox_sequences WHERE sequence_name = $1 GROUP BY producer_id";
+    let mut counts = BTreeMap::new();
+    for row in fetch(db, sql, &[name.into()]).await? {
+        counts.insert(row.try_get("", "producer_id")?, get_unsigned(&row, "total")?);
+    }
+    Ok(counts)
 }
 
-/// Returns the next page of the sequences named `name` with their last numbers, in the database's order.
+/// Returns the next page of a producer's sequences named `name` with their last numbers, in the database's order.
 pub(crate) async fn sequences(
     db: &DatabaseConnection,
+    producer_id: &str,
     name: &str,
     after: Option<&str>,
 ) -> Result<Vec<Numbered>, StoreError> {
     let comparison = if after.is_some() { ">" } else { ">=" };
     let sql = format!(
         "SELECT sequence_id, last_sequence FROM outbox_sequences
-         WHERE sequence_name = $1 AND sequence_id {comparison} $2 ORDER BY sequence_id LIMIT {PAGE_ROWS}"
+         WHERE sequence_name = $1 AND sequence_id {comparison} $2 AND producer_id = $3
+         ORDER BY sequence_id LIMIT {PAGE_ROWS}"
     );
-    page(db, sql, vec![name.into(), after.unwrap_or_default().into()]).await
+    page(db, sql, vec![name.into(), after.unwrap_or_default().into(), producer_id.into()]).await
 }
 
-/// Returns the last number of each of the sequences `ids` that exists.
+/// Returns the last number of each of a producer's sequences `ids` that exists.
 pub(crate) async fn last_numbers(
     db: &DatabaseConnection,
+    producer_id: &str,
     name: &str,
     ids: &[Numbered],
 ) -> Result<Vec<Option<i64>>, StoreError> {
     let join = "outbox_sequences s ON s.sequence_name = $1 AND s.sequence_id = j.k";
-    look_up(db, name, ids, "s.last_sequence", join, |row| row.try_get("", "last_sequence")).await
+    let found = look_up(db, name, ids, "s.producer_id, s.last_sequence", join, |row| {
+        Ok((row.try_get::<String>("", "producer_id")?, row.try_get::<i64>("", "last_sequence")?))
+    })
+    .await?;
+    Ok(of_producer(found, producer_id))
+}
+
+/// Discards the rows of other producers, which may use the same names and IDs.
+fn of_producer<T>(rows: Vec<Option<(String, T)>>, producer_id: &str) -> Vec<Option<T>> {
+    rows.into_iter().map(|row| row.and_then(|(id, value)| (id == producer_id).then_some(value))).collect()
 }
 
 /// An event in the log.
@@ -67,24 +86,27 @@ pub(crate) struct Logged {
 
 pub(crate) async fn logged(
     db: &DatabaseConnection,
+    producer_id: &str,
     name: &str,
     events: &[Numbered],
 ) -> Result<Vec<Option<Logged>>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let columns = "e.event_id, e.recorded_at,
+    let columns = "e.producer_id, e.event_id, e.recorded_at,
         COALESCE((SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id), e.recorded_at)
           AS published_at,
         (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT NULL AS is_pending";
     let join = "outbox_events e ON e.sequence_name = $1 AND e.sequence_id = j.k AND e.aggregate_sequence = j.s";
-    look_up(db, name, events, columns, join, |row| {
-        Ok(Logged {
+    let found = look_up(db, name, events, columns, join, |row| {
+        let event = Logged {
             event_id: dialect.get_uuid(row, "event_id")?,
             recorded_at: dialect.get_timestamp(row, "recorded_at")?,
             published_at: dialect.get_timestamp(row, "published_at")?,
             is_pending: row.try_get("", "is_pending")?,
-        })
+        };
+        Ok((row.try_get::<String>("", "producer_id")?, event))
     })
-    .await
+    .await?;
+    Ok(of_producer(found, producer_id))
 }
 
 /// Returns whether a relay may delete events that were published less than `millis` ago.
