@@ -2,6 +2,6 @@
 
 mod backfill;
 mod delivery;
-mod fixture;
+pub mod fixture;
 mod operations;
 mod read_your_writes;

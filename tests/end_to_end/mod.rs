@@ -9,6 +9,7 @@ mod pipeline;
 mod pooler;
 mod reference;
 mod service;
+mod shards;
 mod state_machine;
 pub mod stream;
 mod trace;

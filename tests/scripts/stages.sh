@@ -163,6 +163,8 @@ stage_quickstart() {
   done
   postgres_sql -c 'CREATE DATABASE outbox_test_rolling'
   timeout 900 "$CARGO_TARGET_DIR/debug/rolling-deployment" "$OUTBOX_TEST_POSTGRES/outbox_test_rolling"
+  require_packages nats-server:nats-server
+  timeout 1200 "$CARGO_TARGET_DIR/debug/sharded-deployment" "$OUTBOX_TEST_POSTGRES" "$SCRATCH"
 }
 
 stage_kafka() {

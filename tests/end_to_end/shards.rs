@@ -1,0 +1,312 @@
+//! The procedures of the guide's chapter on shards and tenants.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, HandlerError, Tx,
+    admin::{
+        self, AdminError,
+        verify::{EventState, Report, Verdict, Verify},
+    },
+    aggregate::{Append as _, SaveError, TxPolicy, save_all, with_tenant},
+    event::TENANT_HEADER,
+    relay::{RelayError, lane_of},
+    transact,
+    transport::{PublishError, Publisher, Router, Routes},
+};
+use sea_orm::{ConnectionTrait as _, EntityTrait as _};
+
+use crate::{
+    bus::fixture::{open, raise, start_relay},
+    consumer::{
+        fixture::{Broker, within},
+        shop::publish,
+    },
+    fixtures::{
+        ledger::Wallet,
+        tally::{self, Raised, Tally, TallyEvent},
+    },
+    relay::long_lease_relay,
+    support::{
+        Kind, TestDb, each_database,
+        publisher::{Failing, Recorder},
+    },
+};
+
+async fn shard(kind: Kind, producer_id: &str) -> TestDb {
+    let db = TestDb::new(kind).await;
+    db.create_table(tally::Entity).await;
+    admin::set_producer_id(&db.conn, producer_id).await.unwrap();
+    db
+}
+
+async fn move_tally(source: &TestDb, target: &TestDb, id: i64) {
+    let (from, to) = (source.begin().await, target.begin().await);
+    let row = tally::Entity::find_by_id(id).one(&from).await.unwrap().unwrap();
+    tally::Entity::insert(tally::ActiveModel::from(row)).exec_without_returning(&to).await.unwrap();
+    assert!(admin::copy_sequence::<Tally>(&from, &to, id).await.unwrap().is_some());
+    to.commit().await.unwrap();
+    tally::Entity::delete_by_id(id).exec(&from).await.unwrap();
+    from.commit().await.unwrap();
+}
+
+async fn record(_: TallyEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let (key, sequence) = (delivery.ordering_key().to_string(), delivery.aggregate_sequence());
+    tx.execute_unprepared(&format!("INSERT INTO seen VALUES ('{key} {sequence}')")).await?;
+    Ok(())
+}
+
+/// The database of a consumer that reads all shards.
+struct Inbox(TestDb);
+
+impl Inbox {
+    async fn new() -> Self {
+        let db = TestDb::new(Kind::Sqlite).await;
+        db.run("CREATE TABLE seen (event text)").await;
+        Self(db)
+    }
+
+    /// Delivers `events`, and returns all applied events once there are `total`.
+    async fn consume(&self, events: &[Envelope], total: i64) -> Vec<String> {
+        let (mut broker, source) = Broker::new();
+        let running = tokio::spawn(Consumer::builder(self.0.conn.clone(), "billing").on(record).run(source));
+        for event in events {
+            broker.settle(event).await;
+        }
+        self.0.until("SELECT count(*) FROM seen", total).await;
+        drop(broker);
+        within(running).await.unwrap().unwrap();
+        // A verification assumes that a stopped consumer's events are still in its broker.
+        self.0.run("DELETE FROM consumer_instances").await;
+        self.0.texts("SELECT event FROM seen ORDER BY rowid").await
+    }
+
+    /// Returns the report and the redelivered events.
+    async fn repair(&self, shards: &[&TestDb]) -> (Report, Vec<Envelope>) {
+        let recorder = Recorder::new();
+        let mut verify = Verify::new(self.0.conn.clone(), "billing").grace(Duration::ZERO);
+        for db in shards {
+            verify = verify.repair_outbox(db.conn.clone(), recorder.clone());
+        }
+        (within(verify.run()).await.unwrap(), recorder.log())
+    }
+
+    async fn assert_complete(&self, shards: &[&TestDb], sequences: u64) {
+        let (report, _) = self.repair(shards).await;
+        assert_eq!((report.verdict(), report.sequences, report.events.len()), (Verdict::Complete, sequences, 0));
+    }
+}
+
+each_database! {
+    async fn moved_aggregate_stays_in_order_while_the_first_relay_is_behind(kind: Kind) {
+        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+        let mut tally = open(&a, 1, 2).await;
+        move_tally(&a, &b, 1).await;
+        raise(&b, &mut tally).await;
+        assert_eq!(inbox.consume(&publish(&b).await, 0).await.len(), 0);
+
+        // The first shard now has pending events from before and after the stay on the second.
+        move_tally(&b, &a, 1).await;
+        raise(&a, &mut tally).await;
+        let seen = inbox.consume(&publish(&a).await, 4).await;
+        assert_eq!(seen, ["a/tally/1 1", "a/tally/1 2", "a/tally/1 3", "a/tally/1 4"]);
+        inbox.assert_complete(&[&a, &b], 1).await;
+        inbox.assert_complete(&[&b, &a], 1).await;
+    }
+}
+
+each_database! {
+    async fn lost_events_of_a_moved_aggregate_are_repaired_from_each_log(kind: Kind) {
+        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+        let mut tally = open(&a, 1, 2).await;
+        move_tally(&a, &b, 1).await;
+        raise(&b, &mut tally).await;
+        publish(&b).await;
+        inbox.consume(&publish(&a).await[..1], 1).await;
+
+        let (report, sent) = inbox.repair(&[&a, &b]).await;
+        assert_eq!((report.count(EventState::Missing), report.events.len(), sent.len()), (2, 1, 2));
+        assert_eq!(inbox.consume(&sent, 3).await, ["a/tally/1 1", "a/tally/1 2", "a/tally/1 3"]);
+        inbox.assert_complete(&[&a, &b], 1).await;
+    }
+}
+
+each_database! {
+    async fn batch_keeps_the_producer_of_each_sequence(kind: Kind) {
+        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+        let mut moved = open(&a, 1, 1).await;
+        move_tally(&a, &b, 1).await;
+        moved.raise(1);
+        save_all(&mut [moved, Tally::open(2, 0)], &b.conn).await.unwrap();
+        assert_eq!(b.texts("SELECT producer_id FROM outbox_events ORDER BY sequence_id").await, ["a", "b"]);
+    }
+}
+
+each_database! {
+    async fn copy_never_overwrites_or_forks_a_sequence(kind: Kind) {
+        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+        let mut tally = open(&a, 1, 1).await;
+        move_tally(&a, &b, 1).await;
+        raise(&b, &mut tally).await;
+        open(&a, 2, 2).await;
+        open(&b, 2, 1).await;
+
+        let (from, to) = (a.begin().await, b.begin().await);
+        for (id, reason) in [(1, "already moved"), (2, "another aggregate")] {
+            let error = admin::copy_sequence::<Tally>(&from, &to, id).await.unwrap_err();
+            assert!(error.to_string().contains(reason), "{error}");
+        }
+        assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 3).await.unwrap(), None);
+        let shared = admin::copy_sequence::<Wallet>(&from, &to, 1).await;
+        assert!(matches!(shared, Err(AdminError::SequenceNotCopied { .. })), "{shared:?}");
+    }
+}
+
+/// Copies the rows of tallies and their sequences, like a tool that knows nothing about the outbox.
+async fn copy_tables(from: &TestDb, to: &TestDb) {
+    for row in tally::Entity::find().all(&from.conn).await.unwrap() {
+        let filter = format!("FROM outbox_sequences WHERE sequence_id = '{}'", row.id);
+        let last = from.count(&format!("SELECT last_sequence {filter}")).await;
+        let producer = from.texts(&format!("SELECT producer_id {filter}")).await.remove(0);
+        to.run(&format!("INSERT INTO outbox_sequences VALUES ('tally', '{}', {last}, '{producer}')", row.id)).await;
+        tally::Entity::insert(tally::ActiveModel::from(row)).exec_without_returning(&to.conn).await.unwrap();
+    }
+}
+
+each_database! {
+    async fn sequences_continue_in_a_copy_without_the_meta_table(kind: Kind) {
+        let (old, new, inbox) = (shard(kind, "old").await, shard(kind, "new").await, Inbox::new().await);
+        let mut tally = open(&old, 1, 1).await;
+        inbox.consume(&publish(&old).await, 1).await;
+        copy_tables(&old, &new).await;
+        raise(&new, &mut tally).await;
+        assert_eq!(inbox.consume(&publish(&new).await, 2).await, ["old/tally/1 1", "old/tally/1 2"]);
+        inbox.assert_complete(&[&new], 1).await;
+
+        admin::set_producer_id(&new.conn, "old").await.unwrap();
+        open(&new, 2, 1).await;
+        assert_eq!(inbox.consume(&publish(&new).await, 3).await[2], "old/tally/2 1");
+    }
+}
+
+each_database! {
+    async fn split_shards_continue_their_halves(kind: Kind) {
+        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "a").await, Inbox::new().await);
+        let (mut first, mut second) = (open(&a, 1, 1).await, open(&a, 2, 1).await);
+        inbox.consume(&publish(&a).await, 2).await;
+        copy_tables(&a, &b).await;
+
+        admin::set_producer_id(&b.conn, "b").await.unwrap();
+        for (db, other) in [(&a, 2), (&b, 1)] {
+            db.run(&format!("DELETE FROM tallies WHERE id = {other}")).await;
+            for table in ["outbox_events", "outbox_sequences"] {
+                db.run(&format!("DELETE FROM {table} WHERE sequence_name = 'tally' AND sequence_id = '{other}'")).await;
+            }
+        }
+        raise(&a, &mut first).await;
+        raise(&b, &mut second).await;
+        open(&b, 3, 1).await;
+        let mut seen = inbox.consume(&[publish(&a).await, publish(&b).await].concat(), 5).await;
+        seen.sort();
+        assert_eq!(seen, ["a/tally/1 1", "a/tally/1 2", "a/tally/2 1", "a/tally/2 2", "b/tally/3 1"]);
+        inbox.assert_complete(&[&a, &b], 3).await;
+    }
+}
+
+/// Appends an event of the tenant's tally 1, and returns its sequence number.
+async fn append_as(db: &TestDb, tenant: &str) -> Result<i64, SaveError> {
+    let append = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let stored = Tally::append(tx, 1_i64, Raised { by: 1, total: 1 }).await?;
+        Ok::<_, SaveError>(stored.aggregate_sequence)
+    });
+    with_tenant(tenant, Box::pin(append)).await
+}
+
+each_database! {
+    async fn poison_event_does_not_block_the_same_id_of_another_tenant(db: TestDb) {
+        for (tenant, sequence) in [("acme", 1), ("zeta", 1), ("acme", 2), ("zeta", 2)] {
+            assert_eq!(append_as(&db, tenant).await.unwrap(), sequence);
+        }
+        assert!(matches!(append_as(&db, &"x".repeat(254)).await, Err(SaveError::Key { .. })));
+
+        let decide = |event: &Envelope| match event.context.headers[TENANT_HEADER].as_str() {
+            "acme" => Err(PublishError::rejected("poison")),
+            _ => Ok(()),
+        };
+        let recorder = Recorder::new();
+        let relay = start_relay(&db, Failing { recorder: recorder.clone(), decide }).await;
+        within(recorder.wait_for(2)).await;
+        db.until("SELECT count(*) FROM outbox_holds WHERE sequence_id = 'acme/1' AND state = 'quarantined'", 1).await;
+        relay.stop().await.unwrap();
+        let (events, inbox) = (recorder.log(), Inbox::new().await);
+        assert!(events.iter().all(|event| event.context.aggregate_id == "1"));
+        let seen = inbox.consume(&events, 2).await;
+        assert!(seen[0].ends_with("/tally/zeta/1 1") && seen[1].ends_with("/tally/zeta/1 2"), "{seen:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn sql_append_continues_the_sequence_of_a_tenant() {
+    let db = shard(Kind::Postgres, "a").await;
+    append_as(&db, "acme").await.unwrap();
+    admin::set_producer_id(&db.conn, "b").await.unwrap();
+    db.run(r#"SELECT outbox_append('tally', '1', 'tally.raised', 1, '{}', '{"outbox-tenant": "acme"}')"#).await;
+    let keys = "SELECT concat_ws(' ', producer_id, sequence_id, aggregate_sequence) FROM outbox_events ORDER BY 1";
+    assert_eq!(db.texts(keys).await, ["a acme/1 1", "a acme/1 2"]);
+    let lane = lane_of("tally", "acme/1", 64).map(i32::from);
+    assert!(db.log().await.iter().all(|event| event.lane == lane));
+}
+
+/// A publisher that reports a kind of broker and a topic.
+struct To(&'static str, Option<&'static str>);
+
+impl Publisher for To {
+    async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
+        Ok(())
+    }
+
+    fn routes(&self) -> Routes {
+        Routes::broker(self.0, self.1)
+    }
+}
+
+/// Returns why the relay is refused, or starts and stops it.
+async fn refusal(db: &TestDb, publisher: impl Publisher, outbox_name: Option<&str>) -> Option<String> {
+    let mut builder = long_lease_relay(&db.conn, publisher);
+    if let Some(name) = outbox_name {
+        builder = builder.outbox_name(name);
+    }
+    match builder.start().await {
+        Ok(relay) => relay.stop().await.map(|()| None).unwrap(),
+        Err(error @ RelayError::OtherService(_)) => Some(error.to_string()),
+        Err(error) => panic!("{error:?}"),
+    }
+}
+
+each_database! {
+    async fn relay_of_another_service_is_refused(db: TestDb) {
+        let shop = long_lease_relay(&db.conn, To("NATS", Some("shop"))).outbox_name("shop").start().await.unwrap();
+        let message = refusal(&db, To("Kafka", None), None).await.unwrap();
+        assert!(message.contains("to `shop` on NATS, not to Kafka") && message.contains("own database"), "{message}");
+        assert!(refusal(&db, To("NATS", Some("billing")), None).await.is_some());
+        assert!(refusal(&db, To("NATS", Some("shop")), Some("billing")).await.is_some());
+
+        // Another instance, a deployment that adds a route, and one that switches brokers.
+        assert_eq!(refusal(&db, To("NATS", None), None).await, None);
+        let router = Router::new(To("Kafka", None)).when(|key| key.name == "tally", To("NATS", Some("shop")));
+        assert_eq!(refusal(&db, router, None).await, None);
+        assert_eq!(refusal(&db, To("Kafka", None), Some("shop")).await, None);
+        shop.stop().await.unwrap();
+        assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
+    }
+}
+
+each_database! {
+    async fn relay_of_a_program_with_other_aggregates_is_refused(db: TestDb) {
+        let until = db.by_kind("4102444800000000", "'2100-01-01'", "'2100-01-01'");
+        let values = format!(r#"'other', {until}, '{{"aggregates": ["unrelated"]}}'"#);
+        db.run(&format!("INSERT INTO outbox_relays (relay_id, heartbeat_until, profile) VALUES ({values})")).await;
+        assert!(refusal(&db, Recorder::new(), None).await.unwrap().contains("`unrelated`"));
+    }
+}
