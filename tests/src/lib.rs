@@ -115,6 +115,9 @@ struct Runbooks;
 #[doc = include_str!("../../book/src/scaling.md")]
 struct Scaling;
 
+#[doc = include_str!("../../book/src/shards.md")]
+struct Shards;
+
 #[doc = include_str!("../../book/src/performance.md")]
 struct Performance;
 
