@@ -177,6 +177,31 @@ async fn source_recovers_when_the_group_coordinator_is_not_ready() {
     until(&mut status, |status| status.applied == 1).await;
 }
 
+/// The mock cluster has no size limit, so this injects the broker's replies: one for a batch that exceeds the topic's
+/// limit, and one for an event that does so by itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn rejected_batch_rejects_only_the_event_at_fault() {
+    use outbox_brokers::rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+    use outbox_runtime::transport::{PublishError, Publisher as _};
+
+    use crate::consumer::fixture::event;
+
+    init_openssl();
+    let cluster = MockCluster::new(1).unwrap();
+    cluster.create_topic("outbox", 1, 1).unwrap();
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", cluster.bootstrap_servers()).set("message.timeout.ms", "60000");
+    // The client waits for all events, and sends them as one batch.
+    config.set("linger.ms", "20000").set("batch.num.messages", "301");
+    let publisher = KafkaPublisher::new(config).unwrap();
+    let events: Vec<_> = (0..301).map(|aggregate| event(&aggregate.to_string(), 1)).collect();
+    cluster.request_errors(RDKafkaApiKey::Produce, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE; 2]);
+    let results = futures_util::future::join_all(events.iter().map(|event| publisher.publish(event))).await;
+    let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+    assert!(matches!(errors[..], [PublishError::Rejected { .. }]), "{errors:?}");
+}
+
 impl Broker for Kafka {
     type Publisher = KafkaPublisher;
     type Source = KafkaSource;

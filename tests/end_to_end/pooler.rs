@@ -9,7 +9,7 @@ use outbox_runtime::{
     testing::LocalBus,
     transact,
 };
-use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
+use sea_orm::{ConnectionTrait as _, Database, DbBackend, Statement, TransactionTrait as _};
 
 use crate::{
     fixtures,
@@ -184,4 +184,32 @@ async fn n8_payloads_round_trip_through_pooler() {
     for published in recorder.log() {
         assert_eq!(published.payload, serde_json::to_value(&event).unwrap());
     }
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn missing_settings_cause_errors_that_name_the_remedy() {
+    let (db, pooler) = setup(1).await;
+    let url = db.url_at(pooler.address());
+    let connect = async || Database::connect(url.as_str()).await.unwrap();
+    // Every client numbers its statements from 1, and the only server connection keeps these.
+    let other = connect().await;
+    let tx = other.begin().await.unwrap();
+    for number in 0..50 {
+        tx.query_one_raw(Statement::from_string(DbBackend::Postgres, format!("SELECT {number}"))).await.unwrap();
+    }
+    tx.commit().await.unwrap();
+    let errors: [anyhow::Error; 3] = [
+        outbox_runtime::migrate(&connect().await).await.unwrap_err().into(),
+        Relay::builder(connect().await, Recorder::new()).start().await.map(drop).unwrap_err().into(),
+        Order::place(1).save(&connect().await).await.map(drop).unwrap_err().into(),
+    ];
+    for error in errors {
+        let message = format!("{error:#}");
+        assert!(message.contains("max_prepared_statements") && message.contains("statement-cache"), "{message}");
+    }
+
+    let refused = Database::connect(format!("{url}&options[jit]=off")).await.unwrap_err();
+    let message = outbox_runtime::StoreError::from(refused).to_string();
+    assert!(message.contains("ignore_startup_parameters"), "{message}");
 }

@@ -1,5 +1,6 @@
 //! Migrations and the stored format.
 
+mod galera;
 mod lanes;
 mod log;
 mod mariadb;

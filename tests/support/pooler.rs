@@ -58,6 +58,10 @@ impl Pooler {
         Self { child, address, _dir: dir }
     }
 
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Opens a pool through pgbouncer, with the statement cache disabled.
     pub async fn connect(&self, db: &TestDb, connections: u32) -> DatabaseConnection {
         let mut options = ConnectOptions::new(format!("{}&statement-cache-capacity=0", db.url_at(self.address)));
