@@ -2,8 +2,8 @@
 
 use std::{
     fmt,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
 };
 
 use outbox_runtime::{
@@ -28,10 +28,13 @@ const DEFAULT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(8);
 /// The message key is the aggregate ID, so all events of an aggregate go to one partition. Each event is sent only
 /// after its predecessor is acknowledged, so no event can overtake a failed one.
 ///
+/// The broker rejects whole batches, which combine several aggregates. A second producer then sends each of their
+/// events separately, so that only the event at fault is rejected.
+///
 /// | Failure | [`PublishError`] |
 /// | --- | --- |
 /// | Message exceeds the client's `message.max.bytes` | `Rejected`, permanent |
-/// | Broker reports a message or batch as too large or invalid | `Rejected`, retryable |
+/// | Broker reports the message itself as too large or invalid | `Rejected`, retryable |
 /// | Any other, such as no leader, unknown topic, not authorized, timeout or full queue | `Unavailable` |
 ///
 /// ```
@@ -45,8 +48,9 @@ const DEFAULT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(8);
 /// assert!(publisher().is_ok()); // does not wait for a connection
 /// ```
 pub struct KafkaPublisher {
-    config: ClientConfig,
-    producer: Mutex<Producer>,
+    batching: ReplaceableProducer,
+    /// Sends one message per batch, within half of the timeout. Its client is created on first use.
+    unbatched: ReplaceableProducer,
     timeout: Duration,
     topic: Destination,
     format: CloudEvents,
@@ -94,10 +98,17 @@ impl KafkaPublisher {
         }
         config.set("enable.idempotence", "true");
         super::init_openssl();
+        let timeout = timeout.map_or(DEFAULT_MESSAGE_TIMEOUT, Duration::from_millis);
+        let mut unbatched = config.clone();
+        unbatched.remove("delivery.timeout.ms").set("message.timeout.ms", (timeout.as_millis() / 2).max(1).to_string());
+        unbatched.remove("queue.buffering.max.ms").set("linger.ms", "0").set("batch.num.messages", "1");
+        let batching = ReplaceableProducer::new(config);
+        // Report an invalid configuration now.
+        batching.get()?;
         Ok(Self {
-            producer: Mutex::new(Producer { generation: 0, client: config.create()? }),
-            config,
-            timeout: timeout.map_or(DEFAULT_MESSAGE_TIMEOUT, Duration::from_millis),
+            batching,
+            unbatched: ReplaceableProducer::new(unbatched),
+            timeout,
             topic: Destination::default(),
             format: CloudEvents::default(),
         })
@@ -120,40 +131,7 @@ impl KafkaPublisher {
         self
     }
 
-    fn lock_producer(&self) -> MutexGuard<'_, Producer> {
-        self.producer.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Replaces a producer that was fenced or had a fatal error, because it would fail every later send.
-    fn replace_producer_if_fatal(&self, failed: &Producer, error: &KafkaError) {
-        let is_fatal = matches!(
-            error.rdkafka_error_code(),
-            Some(
-                RDKafkaErrorCode::Fenced
-                    | RDKafkaErrorCode::ProducerFenced
-                    | RDKafkaErrorCode::InvalidProducerEpoch
-                    | RDKafkaErrorCode::UnknownProducerId
-            )
-        ) || failed.client.client().fatal_error().is_some();
-        let mut current = self.lock_producer();
-        // A concurrent publish may have replaced the producer already.
-        if is_fatal
-            && current.generation == failed.generation
-            && let Ok(client) = self.config.create()
-        {
-            *current = Producer { generation: failed.generation + 1, client };
-        }
-    }
-}
-
-#[derive(Clone)]
-struct Producer {
-    generation: u64,
-    client: FutureProducer,
-}
-
-impl Publisher for KafkaPublisher {
-    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+    async fn send(&self, producer: &ReplaceableProducer, event: &Envelope) -> Result<(), SendError> {
         let message = self.format.encode(event);
         let topic = self.topic.resolve(event);
         let content_type = Header { key: "content-type", value: Some(&*message.content_type) };
@@ -163,21 +141,89 @@ impl Publisher for KafkaPublisher {
             });
         let record =
             FutureRecord::to(&topic).key(event.context.ordering_key().id).payload(&message.body).headers(headers);
-        let producer = self.lock_producer().clone();
-        let error = match producer.client.send_result(record) {
+        let client = producer.get().map_err(|error| SendError::Other(PublishError::unavailable(error)))?;
+        let error = match client.send_result(record) {
             Ok(report) => match report.await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err((error, _))) => error,
-                Err(error) => return Err(PublishError::unavailable(error)),
+                Err(error) => return Err(SendError::Other(PublishError::unavailable(error))),
             },
             // The client checks each message's size separately, so a retry cannot succeed.
             Err((KafkaError::MessageProduction(code @ RDKafkaErrorCode::MessageSizeTooLarge), _)) => {
-                return Err(PublishError::rejected(KafkaError::MessageProduction(code)));
+                return Err(SendError::Other(PublishError::rejected(KafkaError::MessageProduction(code))));
             }
             Err((error, _)) => error,
         };
-        self.replace_producer_if_fatal(&producer, &error);
+        producer.discard_if_fatal(&client, &error);
         Err(classify_error(error))
+    }
+}
+
+/// A producer that is created again after a fatal error.
+struct ReplaceableProducer {
+    config: ClientConfig,
+    client: Mutex<Option<Arc<FutureProducer>>>,
+}
+
+impl ReplaceableProducer {
+    fn new(config: ClientConfig) -> Self {
+        Self { config, client: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Arc<FutureProducer>>> {
+        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn get(&self) -> Result<Arc<FutureProducer>, KafkaError> {
+        let mut current = self.lock();
+        if let Some(client) = &*current {
+            return Ok(Arc::clone(client));
+        }
+        let client: FutureProducer = self.config.create()?;
+        Ok(Arc::clone(current.insert(Arc::new(client))))
+    }
+
+    /// Discards a client that was fenced or had a fatal error, because it would fail every later send.
+    fn discard_if_fatal(&self, failed: &Arc<FutureProducer>, error: &KafkaError) {
+        let is_fatal = matches!(
+            error.rdkafka_error_code(),
+            Some(
+                RDKafkaErrorCode::Fenced
+                    | RDKafkaErrorCode::ProducerFenced
+                    | RDKafkaErrorCode::InvalidProducerEpoch
+                    | RDKafkaErrorCode::UnknownProducerId
+            )
+        ) || failed.client().fatal_error().is_some();
+        let mut current = self.lock();
+        // A concurrent publish may have replaced the client already.
+        if is_fatal && current.as_ref().is_some_and(|client| Arc::ptr_eq(client, failed)) {
+            *current = None;
+        }
+    }
+}
+
+enum SendError {
+    /// The broker rejected the batch that contained the message.
+    BatchRejected(KafkaError),
+    Other(PublishError),
+}
+
+impl Publisher for KafkaPublisher {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        let started = Instant::now();
+        let mut result = self.send(&self.batching, event).await;
+        if let Err(SendError::BatchRejected(error)) = result {
+            // A second send could end after `client_timeout`.
+            if started.elapsed() > self.timeout / 2 {
+                return Err(PublishError::unavailable(error));
+            }
+            result = self.send(&self.unbatched, event).await;
+        }
+        result.map_err(|error| match error {
+            // An operator can raise the topic's limit.
+            SendError::BatchRejected(error) => PublishError::rejected_retryable(error),
+            SendError::Other(error) => error,
+        })
     }
 
     fn client_timeout(&self) -> Option<Duration> {
@@ -189,17 +235,15 @@ impl Publisher for KafkaPublisher {
     }
 }
 
-/// Converts a send error. Rejections are retryable because the broker rejects whole batches, so another message may be
-/// the cause.
-fn classify_error(error: KafkaError) -> PublishError {
+fn classify_error(error: KafkaError) -> SendError {
     match error.rdkafka_error_code() {
         Some(
             RDKafkaErrorCode::MessageSizeTooLarge
             | RDKafkaErrorCode::InvalidMessageSize
             | RDKafkaErrorCode::MessageBatchTooLarge
             | RDKafkaErrorCode::InvalidRecord,
-        ) => PublishError::rejected_retryable(error),
-        _ => PublishError::unavailable(error),
+        ) => SendError::BatchRejected(error),
+        _ => SendError::Other(PublishError::unavailable(error)),
     }
 }
 
