@@ -6,7 +6,7 @@ use sea_orm::DbErr;
 use uuid::Uuid;
 
 use crate::{
-    db::{PERMISSION_HINT, TxError, is_permission_denied, may_be_missing_table, wrap_in_db_err},
+    db::{TxError, may_be_missing_table, setup_hint, wrap_in_db_err},
     event::{HeaderError, PayloadError},
 };
 
@@ -274,10 +274,8 @@ fn hint(error: &DbErr) -> &'static str {
          transaction instead"
     } else if may_be_missing_table(error) {
         "; if the outbox tables are missing, call `outbox_runtime::migrate` at startup"
-    } else if is_permission_denied(error) {
-        PERMISSION_HINT
     } else {
-        ""
+        setup_hint(error)
     }
 }
 
@@ -312,7 +310,7 @@ pub enum LoadError {
         aggregate: &'static str,
     },
     /// The query failed, or the database was unreachable.
-    #[error("failed to load aggregate `{aggregate}`")]
+    #[error("failed to load aggregate `{aggregate}`{}", setup_hint(.source))]
     #[non_exhaustive]
     Db {
         /// The aggregate's name.

@@ -105,6 +105,17 @@ pub(crate) fn is_permission_denied(error: &DbErr) -> bool {
     matches!(mysql_number(error), Some(1142 | 1143)) || code(error).as_deref() == Some("42501")
 }
 
+/// Returns whether a PostgreSQL prepared statement already exists or is missing, as behind a pooler that shares server
+/// connections without tracking their statements.
+pub(super) fn is_prepared_statement_conflict(error: &DbErr) -> bool {
+    matches!(code(error).as_deref(), Some("42P05" | "26000"))
+}
+
+/// Returns whether pgbouncer refused a connection parameter. Its code is generic, but it does not localize messages.
+pub(super) fn is_startup_parameter_refused(error: &DbErr) -> bool {
+    database_error(error).is_some_and(|error| error.message().starts_with("unsupported startup parameter"))
+}
+
 /// Returns whether a table may be missing. Use this only for hints, because it matches SQLite's generic error code.
 pub(crate) fn may_be_missing_table(error: &DbErr) -> bool {
     matches!(code(error).as_deref(), Some("42P01" | "42S02" | "1"))

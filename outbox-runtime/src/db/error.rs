@@ -4,21 +4,31 @@ use std::sync::Arc;
 
 use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr};
 
-use super::classify::{is_permission_denied, is_rolled_back, is_transient};
+use super::classify::{
+    is_permission_denied, is_prepared_statement_conflict, is_rolled_back, is_startup_parameter_refused, is_transient,
+};
 
-/// Suffix for error messages about a missing privilege.
-pub(crate) const PERMISSION_HINT: &str =
-    ": the database role lacks a required privilege; see \"Database privileges\" in the guide";
+/// Returns a suffix for an error message if the setup of the database caused `error`, and otherwise an empty string.
+pub(crate) fn setup_hint(error: &DbErr) -> &'static str {
+    if is_permission_denied(error) {
+        ": the database role lacks a required privilege; see \"Database privileges\" in the guide"
+    } else if is_prepared_statement_conflict(error) {
+        ": a pooler in transaction mode mixed up prepared statements; set `max_prepared_statements` in PgBouncer 1.21 \
+         or later, or add `statement-cache-capacity=0` to the database URL and run every query in a transaction"
+    } else if is_startup_parameter_refused(error) {
+        ": the pooler refused a connection parameter; add `extra_float_digits` to PgBouncer's \
+         `ignore_startup_parameters`, and set other parameters on the role or database"
+    } else {
+        ""
+    }
+}
 
 /// An error reading or writing the outbox or inbox tables.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
     /// A statement failed, or the database was unreachable.
-    #[error(
-        "database operation on the outbox or inbox tables failed{}",
-        if is_permission_denied(.0) { PERMISSION_HINT } else { "" }
-    )]
+    #[error("database operation on the outbox or inbox tables failed{}", setup_hint(.0))]
     Db(#[from] DbErr),
     /// A transaction could not be opened or committed.
     #[error(transparent)]
@@ -176,6 +186,6 @@ fn begin_hint(error: &DbErr) -> &'static str {
         ": another transaction holds the database lock; inside an open transaction, pass the transaction instead of \
          the connection"
     } else {
-        ""
+        setup_hint(error)
     }
 }

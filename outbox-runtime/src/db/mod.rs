@@ -16,8 +16,8 @@ pub(crate) use classify::{
     may_be_missing_table, mysql_number,
 };
 pub(crate) use dialect::Dialect;
-pub(crate) use error::{PERMISSION_HINT, wrap_in_db_err};
 pub use error::{StoreError, TxError};
+pub(crate) use error::{setup_hint, wrap_in_db_err};
 pub use pooler::is_behind_pooler;
 pub(crate) use quota::{ConnectionPermit, PoolQuota, PoolShare};
 pub(crate) use timeout::with_timeout;
