@@ -2,6 +2,9 @@
 //!
 //! PostgreSQL and SQLite make all changes in one transaction. MySQL commits each statement, so its tables have a
 //! comment that distinguishes the remains of an interrupted migration from an application's tables.
+//!
+//! The lock covers only one node of a Galera cluster. A migration that collides with another node's starts over, and
+//! resumes it like an interrupted one.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -9,13 +12,16 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 
 use super::{MAX_LANES, Schema, script};
 use crate::{
-    db::{Dialect, SpawnOnDrop, StoreError, TransactionGuard, TxError, begin, read_committed},
+    db::{Dialect, SpawnOnDrop, StoreError, TransactionGuard, TxError, begin, mysql_number, read_committed},
     event::DuplicateEventError,
     fault::{FaultPoint, reach},
     telemetry,
 };
 
 const LOCK_TIMEOUT: Duration = Duration::from_mins(5);
+/// Each collision means that another node has executed a statement, so this exceeds the number of statements.
+const MAX_COLLISIONS: usize = 100;
+const COLLISION_DELAY: Duration = Duration::from_millis(200);
 const POSTGRES_LOCK: i64 = i64::from_be_bytes(*b"outboxmg");
 /// Lock names are shared by all databases of a server, and limited to 64 characters. If no database is selected, the
 /// lock must still succeed, so that a later statement reports the cause.
@@ -100,6 +106,22 @@ pub(crate) async fn run(
     schemas: Vec<Schema>,
     action: Action,
 ) -> Result<Vec<Schema>, MigrateError> {
+    let mut collisions = 0;
+    loop {
+        match attempt(db, schemas.clone(), action).await {
+            Err(MigrateError::Store(error)) if collisions < MAX_COLLISIONS && is_collision(&error) => collisions += 1,
+            result => return result,
+        }
+        tokio::time::sleep(COLLISION_DELAY).await;
+    }
+}
+
+/// Returns whether another Galera node created a table or row first, or won the certification of a transaction.
+fn is_collision(error: &StoreError) -> bool {
+    matches!(error.database_error().and_then(mysql_number), Some(1050 | 1062 | 1213 | 1020))
+}
+
+async fn attempt(db: &DatabaseConnection, schemas: Vec<Schema>, action: Action) -> Result<Vec<Schema>, MigrateError> {
     let dialect = Dialect::of(db)?;
     let session = Session { tx: begin(db, read_committed(db)).await.map_err(StoreError::Tx)?.allow_ddl(), dialect };
     SpawnOnDrop::new(async move {
@@ -144,6 +166,11 @@ impl Session {
                     }
                     // Resuming an interrupted migration would give existing sequences a new producer ID.
                     if action != Action::Drop && self.has_sequences(&objects).await? {
+                        // Another Galera node may have migrated and saved since the version was read.
+                        if let Some(version) = self.version(schema).await? {
+                            schema.check_version(version)?;
+                            continue;
+                        }
                         return Err(MigrateError::MissingVersion { table: schema.meta_table() });
                     }
                     plan.push((schema, objects));
@@ -187,10 +214,10 @@ impl Session {
 
     async fn unlock(&self) -> Result<(), StoreError> {
         if self.dialect == Dialect::MySql {
-            // The next holder must see the version. It is uncommitted if no DDL statement preceded it.
-            let committed = self.tx.execute_unprepared("COMMIT").await;
+            // Only the rows of a failed `create` are uncommitted.
+            let rolled_back = self.tx.execute_unprepared("ROLLBACK").await;
             self.tx.execute_unprepared(&format!("DO RELEASE_LOCK({MYSQL_LOCK})")).await?;
-            committed?;
+            rolled_back?;
         }
         Ok(())
     }
@@ -270,13 +297,22 @@ impl Session {
     }
 
     async fn create(&self, schema: Schema, lanes: u16, existing: &[Object]) -> Result<(), StoreError> {
-        // The interrupted run may have used another number of lanes. No relay starts before the version is recorded.
-        if existing.iter().any(|object| object.name == "outbox_lanes") {
-            self.tx.execute_unprepared("DELETE FROM outbox_lanes").await?;
-        }
-        for statement in script::statements(&script::create(schema, self.dialect, lanes)) {
-            if !existing.iter().any(|object| script::creates(&statement, object.name)) {
-                self.tx.execute_unprepared(&statement).await?;
+        let statements = script::statements(&script::create(schema, self.dialect, lanes));
+        let is_mysql = self.dialect == Dialect::MySql;
+        for (index, statement) in statements.iter().enumerate() {
+            if is_mysql && statement.contains("INSERT INTO outbox_lanes") {
+                // The lanes commit with the version, so a node that loses to another cannot replace lanes in use.
+                self.tx.execute_unprepared("START TRANSACTION").await?;
+                // An interrupted script may have used another number of lanes.
+                if existing.iter().any(|object| object.name == "outbox_lanes") {
+                    self.tx.execute_unprepared("DELETE FROM outbox_lanes").await?;
+                }
+            }
+            if !existing.iter().any(|object| script::creates(statement, object.name)) {
+                self.tx.execute_unprepared(statement).await?;
+            }
+            if is_mysql && index + 1 == statements.len() {
+                self.tx.execute_unprepared("COMMIT").await?;
             }
             reach(FaultPoint::DuringMigration).await?;
         }
