@@ -121,7 +121,7 @@ impl Broker for Redis {
     type Source = RedisSource;
 
     async fn publisher(&self) -> Result<RedisPublisher, BoxError> {
-        Ok(RedisPublisher::new(self.client())?.max_message_size(1 << 20))
+        Ok(RedisPublisher::new(self.client()).max_message_size(1 << 20))
     }
 
     async fn source(&self, group: &str) -> Result<RedisSource, BoxError> {

@@ -22,6 +22,7 @@ mod rabbitmq;
 mod readiness;
 mod rebalance;
 mod redis;
+mod redis_clusters;
 mod settings;
 mod sharing;
 mod standalone;

@@ -141,7 +141,7 @@ async fn nats_authenticates_and_rejects_untrusted_certificate() {
 async fn redis_authenticates_and_rejects_untrusted_certificate() {
     let server = Server::start_tls(Software::Redis).await;
     let (dir, address) = (server.dir(), url("rediss", PASSWORD, server.port));
-    let publisher = |client| RedisPublisher::new(client).unwrap();
+    let publisher = RedisPublisher::new;
     // This comes first, while the process has no default crypto provider.
     assert_unavailable(publisher(redis::Client::open(address.as_str()).unwrap()), UNTRUSTED).await;
     assert_unavailable(publisher(untrusted(dir).redis_client(&address).unwrap()), UNTRUSTED).await;

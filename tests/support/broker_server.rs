@@ -61,6 +61,26 @@ impl Server {
         nodes
     }
 
+    /// Starts Redis with further `arguments`, which are separated by spaces.
+    pub async fn start_redis(arguments: &str) -> Self {
+        Self::start_with(Software::Redis, free_port(), arguments.split(' ').map(Into::into).collect()).await
+    }
+
+    /// Starts a Sentinel that monitors `primary` as the service `outbox`.
+    pub async fn start_sentinel(primary: &Self) -> Self {
+        let (software, dir) = (Software::Redis, tempfile::tempdir().unwrap());
+        let settings = format!(
+            "sentinel monitor outbox 127.0.0.1 {} 1\nsentinel down-after-milliseconds outbox 2000\n\
+             sentinel failover-timeout outbox 5000\n",
+            primary.port
+        );
+        std::fs::write(dir.path().join("sentinel.conf"), settings).unwrap();
+        let server =
+            Self { software, port: free_port(), dir, is_tls: false, arguments: Vec::new(), child: Mutex::default() };
+        server.restart().await;
+        server
+    }
+
     /// Starts NATS, RabbitMQ or Redis with the files of [`configure_tls`], which are in [`dir`](Self::dir).
     pub async fn start_tls(software: Software) -> Self {
         let port = free_port();
@@ -97,6 +117,11 @@ impl Server {
                 let plaintext_port = if self.is_tls { free_port() } else { self.port };
                 command = super::database_server::serve("rabbitmq", dir, plaintext_port);
                 "completed with"
+            }
+            Software::Redis if dir.join("sentinel.conf").exists() => {
+                command = Command::new("redis-server");
+                command.arg(dir.join("sentinel.conf")).args(["--sentinel", "--bind", "127.0.0.1", "--port", &port]);
+                "+monitor"
             }
             Software::Redis => {
                 command = Command::new("redis-server");
@@ -155,7 +180,7 @@ pub async fn configure_tls(port: u16) -> TempDir {
     dir
 }
 
-fn free_port() -> u16 {
+pub fn free_port() -> u16 {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
 }
 

@@ -55,5 +55,5 @@ pub use partition::{PARTITIONS, partition_of};
 #[cfg(feature = "rabbitmq")]
 pub use rabbitmq::{RabbitConnector, RabbitPublisher, RabbitSource, RabbitTransport};
 #[cfg(feature = "redis")]
-pub use redis_streams::{RedisPublisher, RedisSource, RedisTransport};
+pub use redis_streams::{RedisConnector, RedisPublisher, RedisSource, RedisTransport};
 pub use tls::TlsConfig;

@@ -73,13 +73,16 @@ pub(super) async fn publisher(
         "rediss" => Err("rediss:// requires the Cargo feature `redis-tls`".into()),
         #[cfg(feature = "redis-tls")]
         "rediss" => {
-            Ok(outbox_brokers::RedisPublisher::new(tls.redis_client(to)?)?.stream(destination).format(format).boxed())
+            Ok(outbox_brokers::RedisPublisher::new(tls.redis_client(to)?).stream(destination).format(format).boxed())
         }
         #[cfg(feature = "redis")]
-        "redis" => Ok(outbox_brokers::RedisPublisher::new(redis::Client::open(to)?)?
-            .stream(destination)
-            .format(format)
-            .boxed()),
+        "redis" => {
+            Ok(outbox_brokers::RedisPublisher::new(redis::Client::open(to)?).stream(destination).format(format).boxed())
+        }
+        #[cfg(feature = "redis")]
+        "redis+cluster" | "rediss+cluster" | "redis+sentinel" | "rediss+sentinel" => {
+            Ok(outbox_brokers::RedisPublisher::new(redis_connector(to)?).stream(destination).format(format).boxed())
+        }
         #[cfg(feature = "rabbitmq")]
         "amqp" | "amqps" => {
             use outbox_brokers::RabbitConnector;
@@ -131,7 +134,7 @@ pub(super) async fn check_reachable(url: &str) -> Result<(), BoxError> {
         "https" => 443,
         "amqp" => 5672,
         "amqps" => 5671,
-        "redis" | "rediss" => 6379,
+        "redis" | "rediss" | "redis+cluster" | "rediss+cluster" | "redis+sentinel" | "rediss+sentinel" => 6379,
         "kafka" | "kafkas" => 9092,
         // NATS has already connected, and a registered publisher or the database transport has no address.
         _ => return Ok(()),
@@ -205,6 +208,39 @@ fn kafka_config(url: &str, mut config: rdkafka::ClientConfig) -> Result<rdkafka:
     Ok(config)
 }
 
+/// Parses `redis[s]+cluster://[user:password@]host:port[,host:port]`, or the same with `+sentinel` and `/SERVICE`.
+#[cfg(feature = "redis")]
+fn redis_connector(url: &str) -> Result<outbox_brokers::RedisConnector, BoxError> {
+    use outbox_brokers::RedisConnector;
+    use redis::{
+        IntoConnectionInfo as _, TlsMode,
+        cluster::ClusterClient,
+        sentinel::{SentinelClient, SentinelNodeConnectionInfo, SentinelServerType},
+    };
+
+    const INVALID: &str = "invalid Redis URL; expected `redis+cluster://HOSTS` or `redis+sentinel://HOSTS/SERVICE`";
+    let (scheme, rest) = url.split_once('+').ok_or(INVALID)?;
+    let (deployment, rest) = rest.split_once("://").ok_or(INVALID)?;
+    let (credentials, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+    let (hosts, service) = rest.split_once('/').unwrap_or((rest, ""));
+    let urls = |prefix: &str| hosts.split(',').map(|host| format!("{scheme}://{prefix}{host}")).collect::<Vec<_>>();
+    match (deployment, service.is_empty()) {
+        ("cluster", true) => Ok(RedisConnector::cluster(ClusterClient::builder(urls(credentials)))?),
+        ("sentinel", false) => {
+            // The credentials are those of the primary, whose address comes from Sentinel.
+            let login = format!("redis://{credentials}localhost").into_connection_info()?.redis_settings().clone();
+            let mut primary = SentinelNodeConnectionInfo::default().set_redis_connection_info(login);
+            if scheme == "rediss" {
+                primary = primary.set_tls_mode(TlsMode::Secure);
+            }
+            let name = String::from(service);
+            let client = SentinelClient::build(urls(""), name, Some(primary), SentinelServerType::Master)?;
+            Ok(RedisConnector::sentinel(client))
+        }
+        _ => Err(INVALID.into()),
+    }
+}
+
 const TLS_SCHEMES: &[&str] = &["amqps", "https", "kafkas", "rediss", "tls"];
 
 const SCHEMES: &[&str] = &[
@@ -239,6 +275,20 @@ mod tests {
             let config = kafka_config(url, rdkafka::ClientConfig::new()).ok();
             let actual = config.as_ref().map(|config| names.map(|name| config.get(name).unwrap_or_default()));
             assert_eq!(actual, expected, "{url}");
+        }
+    }
+
+    #[cfg(feature = "redis")]
+    #[test]
+    fn only_a_sentinel_url_names_a_service() {
+        for (url, is_valid) in [
+            ("redis+cluster://shop:secret@a:1,b:2/", true),
+            ("redis+sentinel://:secret@a:1,b:2/outbox", true),
+            ("redis+cluster://a:1/outbox", false),
+            ("redis+sentinel://a:1", false),
+            ("redis+cluster://a:port", false),
+        ] {
+            assert_eq!(super::redis_connector(url).is_ok(), is_valid, "{url}");
         }
     }
 }

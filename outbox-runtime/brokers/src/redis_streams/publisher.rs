@@ -11,14 +11,14 @@ use outbox_runtime::{
     event::{CloudEvents, OrderingKey},
     transport::{PublishError, Publisher, Routes},
 };
-use redis::{
-    Client, Cmd, RedisError, RedisResult,
-    aio::{ConnectionManager, ConnectionManagerConfig},
-};
+use redis::{Cmd, RedisError, RedisResult};
 use tokio::sync::OnceCell;
 
-use super::keys::stream_key;
-use crate::{destination::Destination, error::BrokerError, partition::partition_of};
+use super::{
+    connection::{Connection, RedisConnector},
+    keys::stream_key,
+};
+use crate::{destination::Destination, partition::partition_of};
 
 /// Applies separately to connecting and to the response. The sum must be shorter than the relay's default publish
 /// timeout of 10 seconds.
@@ -44,16 +44,15 @@ const DEFAULT_MAX_MESSAGE_SIZE: usize = 512 << 20;
 /// | Any other, such as unreachable, out of memory, read-only, not authorized or 3-second timeout | `Unavailable` |
 ///
 /// ```
-/// use outbox_brokers::{BrokerError, RedisPublisher, redis::Client};
+/// use outbox_brokers::{RedisPublisher, redis::Client};
 ///
-/// async fn publisher() -> Result<RedisPublisher, BrokerError> {
-///     RedisPublisher::new(Client::open("redis://127.0.0.1/")?)
-/// }
+/// let publisher = RedisPublisher::new(Client::open("redis://127.0.0.1/")?);
+/// # Ok::<(), outbox_runtime::BoxError>(())
 /// ```
 #[derive(Clone)]
 pub struct RedisPublisher {
-    client: Client,
-    connection: Arc<Mutex<VersionedConnection>>,
+    connector: RedisConnector,
+    connection: Arc<Mutex<Arc<LazyConnection>>>,
     stream: Destination,
     format: CloudEvents,
     max_len: Option<usize>,
@@ -62,40 +61,40 @@ pub struct RedisPublisher {
 }
 
 impl RedisPublisher {
-    /// Creates a publisher that connects on the first publish. Must be called within a Tokio runtime.
-    ///
-    /// # Errors
-    /// Returns [`BrokerError::Client`] if the client's configuration is invalid.
-    pub fn new(client: Client) -> Result<Self, BrokerError> {
+    /// Creates a publisher that connects on the first publish.
+    pub fn new(connector: impl Into<RedisConnector>) -> Self {
         #[cfg(feature = "redis-tls")]
         crate::tls::ensure_crypto_provider();
-        let connection = Arc::new(Mutex::new(connect(&client, 0)?));
-        let (stream, format) = (Destination::default(), CloudEvents::default());
-        Ok(Self {
-            client,
-            connection,
-            stream,
-            format,
+        Self {
+            connector: connector.into(),
+            connection: Arc::default(),
+            stream: Destination::default(),
+            format: CloudEvents::default(),
             max_len: None,
             min_replicas: 0,
             max_message_size: DEFAULT_MAX_MESSAGE_SIZE,
-        })
+        }
     }
 
-    fn lock_connection(&self) -> MutexGuard<'_, VersionedConnection> {
+    fn lock_connection(&self) -> MutexGuard<'_, Arc<LazyConnection>> {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the current connection, and opens it if this is its first use.
+    async fn connect(&self) -> Result<(Arc<LazyConnection>, Connection), PublishError> {
+        let current = Arc::clone(&self.lock_connection());
+        let opened = current.opened.get_or_init(|| self.connector.connect(TIMEOUT, TIMEOUT)).await.clone();
+        let connection = opened.map_err(|error| self.reconnect_after_error(&current, error))?;
+        Ok((current, connection))
     }
 
     /// Replaces the failed connection, unless a concurrent publish already has, and wraps `error` as `Unavailable`.
     ///
-    /// `ConnectionManager` reconnects only after certain errors. It caches a handshake error indefinitely and stays
-    /// connected to a primary that a failover has demoted. Replacing it is cheap because it connects lazily.
-    fn reconnect_after_error(&self, generation: u64, error: impl Into<BoxError>) -> PublishError {
+    /// Any error may mean that a failover has demoted the server, or that the slot has moved.
+    fn reconnect_after_error(&self, failed: &Arc<LazyConnection>, error: impl Into<BoxError>) -> PublishError {
         let mut current = self.lock_connection();
-        if current.generation == generation
-            && let Ok(connection) = connect(&self.client, generation + 1)
-        {
-            *current = connection;
+        if Arc::ptr_eq(&current, failed) {
+            *current = Arc::default();
         }
         PublishError::unavailable(error)
     }
@@ -162,13 +161,13 @@ impl RedisPublisher {
     /// Checks once per connection whether `MULTI` is permitted. If it is not, the server still executes the commands
     /// that follow it, so a batch would not be atomic.
     async fn permits_transactions(&self) -> Result<bool, PublishError> {
-        let VersionedConnection { generation, mut connection, permits_transactions } = self.lock_connection().clone();
+        let (current, mut connection) = self.connect().await?;
         let probe = async || match redis::pipe().cmd("MULTI").cmd("EXEC").exec_async(&mut connection).await {
             Ok(()) => Ok(true),
             Err(error) if is_transaction_denied(&error) => Ok(false),
-            Err(error) => Err(self.reconnect_after_error(generation, error)),
+            Err(error) => Err(self.reconnect_after_error(&current, error)),
         };
-        permits_transactions.get_or_try_init(probe).await.copied()
+        current.permits_transactions.get_or_try_init(probe).await.copied()
     }
 
     /// Stores all messages or none. They belong to one stream, so the server cannot fail only some of them.
@@ -189,11 +188,9 @@ impl RedisPublisher {
             // `WAIT` covers only writes made on the same connection, and does not wait inside `MULTI`.
             pipeline.cmd("WAIT").arg(self.min_replicas).arg(u64::try_from(TIMEOUT.as_millis() / 2).unwrap_or(u64::MAX));
         }
-        let VersionedConnection { generation, mut connection, .. } = self.lock_connection().clone();
-        let replies: Vec<redis::Value> = pipeline
-            .query_async(&mut connection)
-            .await
-            .map_err(|error| self.reconnect_after_error(generation, error))?;
+        let (current, mut connection) = self.connect().await?;
+        let replies: Vec<redis::Value> =
+            pipeline.query_async(&mut connection).await.map_err(|error| self.reconnect_after_error(&current, error))?;
         let confirmed = match replies.last() {
             Some(redis::Value::Int(replicas)) => usize::try_from(*replicas).unwrap_or(0),
             _ => 0,
@@ -201,7 +198,7 @@ impl RedisPublisher {
         if confirmed < self.min_replicas {
             let reason = format!("only {confirmed} of {} replicas acknowledged the event", self.min_replicas);
             // Reconnect, because the replicas may be following a new primary.
-            return Err(self.reconnect_after_error(generation, reason));
+            return Err(self.reconnect_after_error(&current, reason));
         }
         Ok(())
     }
@@ -213,20 +210,11 @@ fn is_transaction_denied(error: &RedisError) -> bool {
     replies.is_some_and(|replies| replies.iter().any(|(_, reply)| matches!(reply.code(), "NOPERM" | "EXECABORT")))
 }
 
-#[derive(Clone)]
-struct VersionedConnection {
-    generation: u64,
-    connection: ConnectionManager,
-    permits_transactions: Arc<OnceCell<bool>>,
-}
-
-fn connect(client: &Client, generation: u64) -> RedisResult<VersionedConnection> {
-    let config = ConnectionManagerConfig::new()
-        .set_connection_timeout(Some(TIMEOUT))
-        .set_response_timeout(Some(TIMEOUT))
-        .set_number_of_retries(0);
-    let connection = ConnectionManager::new_lazy_with_config(client.clone(), config)?;
-    Ok(VersionedConnection { generation, connection, permits_transactions: Arc::default() })
+#[derive(Default)]
+struct LazyConnection {
+    /// Also stores an error, so that concurrent publishes do not each wait for their own attempt.
+    opened: OnceCell<RedisResult<Connection>>,
+    permits_transactions: OnceCell<bool>,
 }
 
 impl Publisher for RedisPublisher {

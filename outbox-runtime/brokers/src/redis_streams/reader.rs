@@ -2,13 +2,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use redis::{AsyncConnectionConfig, Client, RedisResult, Script, aio::MultiplexedConnection};
+use redis::{RedisResult, Script};
 use tokio::{
     task::JoinSet,
     time::{self, Instant},
 };
 
-use super::keys::GroupKeys;
+use super::{
+    connection::{Connection, RedisConnector},
+    keys::GroupKeys,
+};
 
 /// Maximum number of entries fetched per stream in one read.
 const READ_COUNT: usize = 16;
@@ -18,16 +21,12 @@ const READ_BYTES: usize = 4 * 1024 * 1024;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Removes a member from the group, so that others can take over its partitions before its lease expires.
-pub(super) async fn leave_group(
-    keys: GroupKeys,
-    member: String,
-    mut connection: MultiplexedConnection,
-) -> RedisResult<()> {
+pub(super) async fn leave_group(keys: GroupKeys, member: String, mut connection: Connection) -> RedisResult<()> {
     redis::cmd("ZREM").arg(keys.members()).arg(member).query_async(&mut connection).await
 }
 
 /// Renews the lease periodically, so that it does not expire while the consumer is too busy to read.
-async fn send_heartbeats(mut connection: MultiplexedConnection, members: String, member: String, lease: Duration) {
+async fn send_heartbeats(mut connection: Connection, members: String, member: String, lease: Duration) {
     let mut interval = time::interval(lease / 3);
     loop {
         interval.tick().await;
@@ -67,9 +66,9 @@ pub(super) struct Reader {
     keys: GroupKeys,
     member: String,
     lease: Duration,
-    connection: MultiplexedConnection,
+    connection: Connection,
     /// A separate connection for blocking commands, which would otherwise delay acknowledgements and heartbeats.
-    blocking_connection: MultiplexedConnection,
+    blocking_connection: Connection,
     streams: BTreeMap<String, OwnedStream>,
     /// The stream after which the next read starts, so that large entries cannot starve later streams.
     last_read: String,
@@ -80,16 +79,14 @@ pub(super) struct Reader {
 
 impl Reader {
     pub(super) async fn connect(
-        client: &Client,
+        connector: &RedisConnector,
         keys: GroupKeys,
         member: String,
         lease: Duration,
     ) -> RedisResult<Self> {
-        let config = AsyncConnectionConfig::new().set_connection_timeout(Some(TIMEOUT));
-        let config = config.set_response_timeout(Some(TIMEOUT));
-        let connection = client.get_multiplexed_async_connection_with_config(&config).await?;
-        let config = config.set_response_timeout(Some(lease + TIMEOUT));
-        let blocking_connection = client.get_multiplexed_async_connection_with_config(&config).await?;
+        let connection = connector.connect(TIMEOUT, TIMEOUT).await?;
+        // A command blocks until the next rebalance at most.
+        let blocking_connection = connector.connect(TIMEOUT, lease / 3 + TIMEOUT).await?;
         let mut heartbeat = JoinSet::new();
         heartbeat.spawn(send_heartbeats(connection.clone(), keys.members(), member.clone(), lease));
         let (streams, rebalance_at) = (BTreeMap::new(), Instant::now());
@@ -106,7 +103,7 @@ impl Reader {
         })
     }
 
-    pub(super) fn connection(&self) -> MultiplexedConnection {
+    pub(super) fn connection(&self) -> Connection {
         self.connection.clone()
     }
 

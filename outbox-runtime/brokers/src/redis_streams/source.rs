@@ -10,11 +10,12 @@ use outbox_runtime::{
     Envelope,
     transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, StartFrom, decode_message},
 };
-use redis::{Client, Script, aio::MultiplexedConnection};
+use redis::Script;
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
 use super::{
+    connection::{Connection, RedisConnector},
     keys::GroupKeys,
     reader::{Entry, Reader, leave_group},
 };
@@ -36,7 +37,7 @@ use crate::{attribute::attribute_name, destination::DEFAULT_DESTINATION, group::
 /// # Ok::<(), outbox_runtime::BoxError>(())
 /// ```
 pub struct RedisSource {
-    client: Client,
+    connector: RedisConnector,
     keys: GroupKeys,
     member: String,
     lease: Duration,
@@ -44,18 +45,18 @@ pub struct RedisSource {
     buffered: VecDeque<Entry>,
     reader: Option<Reader>,
     /// The latest reader's connection, used to acknowledge entries and to leave the group.
-    connection: Option<MultiplexedConnection>,
+    connection: Option<Connection>,
     /// Survives cancellation. Entries fetched by a dropped read would stay pending until the stream changed owner.
     reading: ResumableFuture<Result<(Reader, Vec<Entry>), SourceError>>,
 }
 
 impl RedisSource {
     /// Creates a source that reads `{outbox}:0` to `{outbox}:31`. Connects when its consumer starts.
-    pub fn new(client: Client) -> Self {
+    pub fn new(connector: impl Into<RedisConnector>) -> Self {
         #[cfg(feature = "redis-tls")]
         crate::tls::ensure_crypto_provider();
         Self {
-            client,
+            connector: connector.into(),
             keys: GroupKeys { stream: DEFAULT_DESTINATION.into(), group: Group::default(), is_partitioned: true },
             member: Uuid::now_v7().to_string(),
             lease: Duration::from_secs(15),
@@ -104,11 +105,11 @@ impl RedisSource {
     async fn ensure_joined(&mut self) -> Result<(), SourceError> {
         if self.connection.is_none() {
             self.keys.group.check_named()?;
-            let (client, keys, member, lease) =
-                (self.client.clone(), self.keys.clone(), self.member.clone(), self.lease);
+            let (connector, keys, member, lease) =
+                (self.connector.clone(), self.keys.clone(), self.member.clone(), self.lease);
             let start_from = self.start_from;
             let joined = self.reading.resume_or_start(|| async move {
-                let connecting = Reader::connect(&client, keys.clone(), member, lease);
+                let connecting = Reader::connect(&connector, keys.clone(), member, lease);
                 let mut reader = connecting.await.map_err(SourceError::unavailable)?;
                 if let Some(consumer) = keys.group.owner()
                     && let Some(owner) = reader.claim_group(&consumer).await.map_err(SourceError::unavailable)?
@@ -151,18 +152,20 @@ impl Source for RedisSource {
                     return Ok(Some(incoming));
                 }
             }
-            let (client, keys, member, lease) = (&self.client, &self.keys, &self.member, self.lease);
+            let (connector, keys, member, lease) = (&self.connector, &self.keys, &self.member, self.lease);
             let reader = &mut self.reader;
             let read = self.reading.resume_or_start(|| {
-                let (reader, client, keys, member) = (reader.take(), client.clone(), keys.clone(), member.clone());
+                let (reader, connector, keys, member) =
+                    (reader.take(), connector.clone(), keys.clone(), member.clone());
                 async move {
-                    let reader = match reader {
-                        Some(reader) => reader,
+                    let result = match reader {
+                        Some(reader) => reader.read().await,
+                        // Return before reading, so that an idle source measures its lag on the new connection.
                         None => {
-                            Reader::connect(&client, keys, member, lease).await.map_err(SourceError::unavailable)?
+                            Reader::connect(&connector, keys, member, lease).await.map(|reader| (reader, Vec::new()))
                         }
                     };
-                    reader.read().await.map_err(SourceError::unavailable)
+                    result.map_err(SourceError::unavailable)
                 }
             });
             let (reader, entries) = read.await?;
@@ -173,7 +176,7 @@ impl Source for RedisSource {
     }
 }
 
-async fn measure_lag(keys: GroupKeys, mut connection: MultiplexedConnection) -> Result<Lag, SourceError> {
+async fn measure_lag(keys: GroupKeys, mut connection: Connection) -> Result<Lag, SourceError> {
     let script = Script::new(include_str!("lag.lua"));
     let mut invocation = script.prepare_invoke();
     for partition in 0..keys.partitions() {
@@ -187,7 +190,7 @@ async fn measure_lag(keys: GroupKeys, mut connection: MultiplexedConnection) -> 
 }
 
 /// Converts an entry to a delivery. Returns `None` if the entry was trimmed while pending.
-async fn into_incoming(entry: Entry, keys: &GroupKeys, mut connection: MultiplexedConnection) -> Option<Incoming> {
+async fn into_incoming(entry: Entry, keys: &GroupKeys, mut connection: Connection) -> Option<Incoming> {
     let Entry { stream, id, fields } = entry;
     let Some(fields) = fields else {
         let consumer = keys.group.consumer();

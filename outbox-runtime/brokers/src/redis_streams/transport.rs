@@ -1,22 +1,19 @@
 //! Connects a service to Redis Streams.
 
-use std::fmt;
-
 use outbox_runtime::{BoxError, transport::Transport};
-use redis::Client;
 
-use super::{publisher::RedisPublisher, source::RedisSource};
+use super::{connection::RedisConnector, publisher::RedisPublisher, source::RedisSource};
 
-/// Creates the [`RedisPublisher`] and the [`RedisSource`]s of a service, which must be built within a Tokio runtime.
-#[derive(Clone)]
+/// Creates the [`RedisPublisher`] and the [`RedisSource`]s of a service.
+#[derive(Clone, Debug)]
 pub struct RedisTransport {
-    client: Client,
+    connector: RedisConnector,
 }
 
 impl RedisTransport {
-    /// Creates a transport that connects through `client`.
-    pub fn new(client: Client) -> Self {
-        Self { client }
+    /// Creates a transport that connects through a [`Client`](redis::Client) or a [`RedisConnector`].
+    pub fn new(connector: impl Into<RedisConnector>) -> Self {
+        Self { connector: connector.into() }
     }
 }
 
@@ -25,17 +22,10 @@ impl Transport for RedisTransport {
     type Source = RedisSource;
 
     fn publisher(&self) -> Result<RedisPublisher, BoxError> {
-        Ok(RedisPublisher::new(self.client.clone())?)
+        Ok(RedisPublisher::new(self.connector.clone()))
     }
 
     fn source(&self, _: &str) -> Result<RedisSource, BoxError> {
-        Ok(RedisSource::new(self.client.clone()))
-    }
-}
-
-/// Omits the client, whose URL may contain credentials.
-impl fmt::Debug for RedisTransport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RedisTransport").finish_non_exhaustive()
+        Ok(RedisSource::new(self.connector.clone()))
     }
 }

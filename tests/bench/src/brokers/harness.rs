@@ -119,7 +119,7 @@ impl BrokerHarness for Redis {
     }
 
     async fn publisher(&self) -> Result<RedisPublisher> {
-        Ok(RedisPublisher::new(self.client.clone())?)
+        Ok(RedisPublisher::new(self.client.clone()))
     }
 
     async fn source(&self) -> Result<RedisSource> {

@@ -33,7 +33,7 @@ impl Publisher for OneByOne {
 
 pub(super) async fn measure(BrokersArguments { events, options, .. }: &BrokersArguments) -> Result<()> {
     let (events, server, listener) = (events / 20, Server::redis().await?, TcpListener::bind("127.0.0.1:0").await?);
-    let publisher = RedisPublisher::new(redis::Client::open(format!("redis://{}/", listener.local_addr()?))?)?;
+    let publisher = RedisPublisher::new(redis::Client::open(format!("redis://{}/", listener.local_addr()?))?);
     let port = server.port;
     let proxy = tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
