@@ -40,6 +40,11 @@ mysql_sql() {
 # Each prints a description of its server, or fails if the server does not accept connections.
 probe_postgres() { postgres_sql -c 'SHOW server_version'; }
 probe_mysql() { mysql_sql -e 'SELECT version()'; }
+# A node refuses to read tables until it has joined.
+probe_galera() {
+  mysql_sql -e "SELECT version(), variable_value FROM information_schema.global_status, mysql.global_priv
+    WHERE variable_name = 'wsrep_provider_version' LIMIT 1"
+}
 probe_rabbitmq() {
   (: <>"/dev/tcp/${OUTBOX_TEST_RABBITMQ%:*}/${OUTBOX_TEST_RABBITMQ##*:}") &&
     { grep -som 1 'RabbitMQ [0-9.]\+' "$SCRATCH/rabbitmq.log" || echo "$OUTBOX_TEST_RABBITMQ"; }
@@ -57,9 +62,10 @@ launch() {
   export "$variable=${3}127.0.0.1:$port"
 }
 
+# Usage: await_server SOFTWARE [PROBE]
 await_server() {
   local software=$1 deadline=$((SECONDS + 120)) reply
-  until reply=$("probe_$software" 2>&1); do
+  until reply=$("${2:-probe_$software}" 2>&1); do
     [[ ${server_pids[$software]:-} ]] || die "cannot connect to the configured $software server: $reply"
     if ((SECONDS > deadline)) || ! kill -0 "${server_pids[$software]}" 2>/dev/null; then
       cat "$SCRATCH/$software.log" >&2
@@ -89,6 +95,21 @@ require_databases() {
   # An external server still has the databases of the previous run.
   postgres_sql -c 'SELECT datname FROM pg_database' | drop_statements | postgres_sql
   mysql_sql -e 'SHOW DATABASES' | drop_statements | mysql_sql
+}
+
+# Starts three Galera nodes, and exports their URLs as OUTBOX_TEST_GALERA.
+require_galera() {
+  require_packages mariadb-client:mariadb mariadb-server:mariadbd galera-4:/usr/lib/galera/libgalera_smm.so \
+    rsync:rsync iproute2:ss
+  local node port group_port first='' urls=()
+  for node in galera_{1..3}; do
+    port=$(tests/scripts/free-port) group_port=$(tests/scripts/free-port)
+    tests/scripts/serve galera "$SCRATCH/$node" "$port" "$group_port" "$first" &>"$SCRATCH/$node.log" &
+    server_pids[$node]=$!
+    first=${first:-$group_port} urls+=("mysql://root@127.0.0.1:$port")
+    OUTBOX_TEST_MARIADB=${urls[-1]} await_server "$node" probe_galera
+  done
+  export OUTBOX_TEST_GALERA=${urls[*]}
 }
 
 # Starts the shared servers and installs the programs that tests start themselves.

@@ -2,8 +2,8 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
-FULL_STAGES=(extended versions quickstart kafka debezium browser crash-matrix crash-mutations drills randomized
-  simulation fuzz features entities asyncapi benchmarks plain)
+FULL_STAGES=(extended versions quickstart kafka clusters debezium browser crash-matrix crash-mutations drills
+  randomized simulation fuzz features entities asyncapi benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
@@ -31,7 +31,8 @@ EXTENDED+=' | test(/^consumer::combinations::running_pass_stops.*::(postgres|mar
 EXTENDED+=' | test(/^brokers::(sharing::nats_cluster|tls::rabbitmq)/)'
 BROKERS='test(/^brokers::/)'
 DEBEZIUM='test(/^brokers::debezium::/)'
-SEPARATE="($UI | $DEBEZIUM | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD | $EXTENDED)"
+CLUSTERS='test(/^(store::galera|brokers::redis_clusters)::/)'
+SEPARATE="($UI | $DEBEZIUM | $CLUSTERS | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD | $EXTENDED)"
 
 # Every build selects the same packages and features, so that Cargo compiles each dependency once.
 EVERYTHING=(--workspace --all-features --locked)
@@ -150,7 +151,7 @@ stage_versions() {
   # These use none of the replaced servers.
   local unaffected="($BROKERS & test(/kafka|nats|redis/)) | (test(/sqlite$/) - $BROKERS)"
   unaffected+=' | test(/^(schema::git_baseline|telemetry::alerts)::/)'
-  nextest "all() - $DEBEZIUM - $CRASH_MATRIX - $CRASH_MUTATIONS - ($unaffected)" --run-ignored only
+  nextest "all() - $DEBEZIUM - $CLUSTERS - $CRASH_MATRIX - $CRASH_MUTATIONS - ($unaffected)" --run-ignored only
 }
 
 stage_quickstart() {
@@ -171,6 +172,20 @@ stage_kafka() {
   require_tansu
   require_services
   nextest "$BROKERS & test(kafka)"
+}
+
+# Tests Galera, Redis Sentinel and Redis Cluster, and then repeats the Redis tests on Valkey.
+stage_clusters() {
+  require_conda_package valkey-server=9.1.0 OUTBOX_TEST_VALKEY_PREFIX
+  stage_build
+  require_services
+  require_galera
+  nextest "$CLUSTERS" --no-tests warn
+  mkdir "$SCRATCH/valkey"
+  ln -s "$OUTBOX_TEST_VALKEY_PREFIX/bin/valkey-server" "$SCRATCH/valkey/redis-server"
+  PATH=$SCRATCH/valkey:$PATH
+  redis-server --version
+  nextest "($BROKERS & test(redis)) - $LOAD" --no-tests warn
 }
 
 stage_debezium() {
@@ -348,7 +363,7 @@ stage_coverage() {
   cargo llvm-cov --version &>/dev/null || require_crate cargo-llvm-cov@0.8.7
   require_services
   cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" --run-ignored all \
-    -E "(${filter:-all()}) - $UI - $DEBEZIUM - $CRASH_MATRIX - $CHILD_PROGRAMS"
+    -E "(${filter:-all()}) - $UI - $DEBEZIUM - $CLUSTERS - $CRASH_MATRIX - $CHILD_PROGRAMS"
   # A killed process can leave a corrupt profile.
   cargo llvm-cov report --summary-only --failure-mode all
 }
