@@ -22,6 +22,21 @@ tests:
       - { expr: *firing, eval_time: 14m, exp_samples: [] }
       - { expr: *firing, eval_time: 15m, exp_samples: [{ labels: '{alertname="OutboxNoRelay"}', value: 1 }] }
 
+  - name: a healthy shard hides neither a shard without a relay nor an unreachable one
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_live_relays{job="depot",database="a"}', values: 1+0x9 }
+      - { series: 'outbox_live_relays{job="depot",database="b"}', values: 0+0x9 }
+      - { series: 'outbox_sample_failed{job="depot",database="a"}', values: 0+0x9 }
+      - { series: 'outbox_sample_failed{job="depot",database="c"}', values: 1+0x9 }
+    promql_expr_test:
+      - expr: 'max by (alertname, database) (ALERTS{alertstate="firing"})'
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="OutboxNoRelay",database="b"}', value: 1 }
+          - { labels: '{alertname="OutboxSampleFails",database="c"}', value: 1 }
+
   - name: unclaimed lanes fire after five minutes
     interval: 1m
     input_series:

@@ -1,7 +1,7 @@
 # Outbox alerting rules for Prometheus 2.42 or later. The comments explain the thresholds.
 #
-# The rules assume that all processes of a `job` share one database and that at least one runs a `Sampler`. All samplers
-# report the same gauges, so the rules aggregate over `instance` and `pod`.
+# The rules assume that at least one process runs a `Sampler` for each database. All samplers of a database report the
+# same gauges, so the rules aggregate over `instance` and `pod`. They keep `database`, so each shard alerts separately.
 #
 # Each runbook_url points to `mdbook serve book`; replace the host with your own. After changing a threshold, run:
 #   promtool test rules alerts.test.yml alerts.week.test.yml
@@ -25,8 +25,18 @@ groups:
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: Outbox metrics are missing{{ with $labels.job }} for {{ . }}{{ end }}
+          summary: Outbox metrics are missing{{ with $labels.job }} for {{ . }}{{ end }}{{ with $labels.database }} at {{ . }}{{ end }}
           runbook_url: http://localhost:3000/runbooks.html#outboxmetricsmissing
+
+      # A process that samples several databases keeps serving the last gauges of an unreachable one. Five minutes allows
+      # for a failover.
+      - alert: OutboxSampleFails
+        expr: min without (instance, pod) (outbox_sample_failed) == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.database }} cannot be sampled, so its other alerts cannot fire"
+          runbook_url: http://localhost:3000/runbooks.html#outboxsamplefails
 
       # A killed relay's heartbeat expires after 15 s. Five minutes allows for redeploying the only relay. An outbox
       # that Debezium publishes needs no relay, and reports no unclaimed lanes.
@@ -37,7 +47,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: No relay is running for {{ $labels.job }}, so events are not being published
+          summary: No relay is running for {{ $labels.database }}, so events are not being published
           runbook_url: http://localhost:3000/runbooks.html#outboxnorelay
 
       # Lanes are normally reassigned within one lease period (15 s by default).
@@ -48,7 +58,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} lanes of {{ $labels.job }} are unclaimed, so their events are not being published"
+          summary: "{{ $value }} lanes of {{ $labels.database }} are unclaimed, so their events are not being published"
           runbook_url: http://localhost:3000/runbooks.html#outboxlanesunclaimed
 
       # During an outage a relay retries at least every 30 s, which causes ten errors in five minutes. The thresholds
@@ -58,7 +68,7 @@ groups:
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: The broker is unavailable for {{ $labels.job }}
+          summary: The broker is unavailable for {{ $labels.database }}
           runbook_url: http://localhost:3000/runbooks.html#outboxbrokerunavailable
 
       # Events are normally published within a second. Held aggregates are excluded and have their own alerts.
@@ -67,7 +77,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: An event of {{ $labels.job }} has been unpublished for {{ $value | humanizeDuration }}
+          summary: An event of {{ $labels.database }} has been unpublished for {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxeventsnotpublished
 
       # Quarantined events need an operator. The one-minute delay ignores events that are repaired immediately.
@@ -76,7 +86,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} aggregates of {{ $labels.job }} are blocked by quarantined events"
+          summary: "{{ $value }} aggregates of {{ $labels.database }} are blocked by quarantined events"
           runbook_url: http://localhost:3000/runbooks.html#outboxeventsquarantined
 
       # By default, rejected events are quarantined within 254 s. Retries that last 15 minutes indicate that the broker
@@ -86,7 +96,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: Publishing keeps failing for {{ $value }} aggregates of {{ $labels.job }}
+          summary: Publishing keeps failing for {{ $value }} aggregates of {{ $labels.database }}
           runbook_url: http://localhost:3000/runbooks.html#outboxeventsretried
 
       # Ignores small backlogs and spikes that are already draining, such as after an import. The age condition excludes
@@ -99,7 +109,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: The backlog of {{ $labels.job }} is at {{ $value | humanize }} events and growing
+          summary: The backlog of {{ $labels.database }} is at {{ $value | humanize }} events and growing
           runbook_url: http://localhost:3000/runbooks.html#outboxbackloggrows
 
       # Cleanup runs every minute, so only persistent failures let the log grow.
@@ -108,7 +118,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: Cleanup keeps failing for {{ $labels.job }}
+          summary: Cleanup keeps failing for {{ $labels.database }}
           runbook_url: http://localhost:3000/runbooks.html#outboxcleanupfails
 
   - name: outbox-consumers
@@ -119,7 +129,7 @@ groups:
         for: 15s
         labels: { severity: critical }
         annotations:
-          summary: Consumer {{ $labels.consumer }} has been stopped for {{ $value | humanizeDuration }}
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has been stopped for {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerstopped
 
       # Fifteen minutes allows for catching up after a deployment.
@@ -131,7 +141,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} is behind its broker
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} is behind its broker
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerbehind
 
       # The gauge returns to 0 after an hour, whether or not the events were recovered.
@@ -140,7 +150,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: Consumer {{ $labels.consumer }} has missed messages that its broker dropped
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has missed messages that its broker dropped
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerlostmessages
 
       # A pause lasts until an operator ends it, so it can be forgotten.
@@ -149,7 +159,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} has been paused for over an hour
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has been paused for over an hour
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerpaused
 
       # These events are never quarantined, so no other alert reports them.
@@ -158,7 +168,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} has waited for a dependency for {{ $value | humanizeDuration }}
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has waited for a dependency for {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerdependencyunavailable
 
       # Quarantined events need an operator.
@@ -167,7 +177,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} has {{ $value }} quarantined events blocking their aggregates
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has {{ $value }} quarantined events blocking their aggregates
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerquarantined
 
       - alert: OutboxConsumerConflict
@@ -175,7 +185,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: Consumer {{ $labels.consumer }} received {{ $value }} events with conflicting sequence numbers
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} received {{ $value }} events with conflicting sequence numbers
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerconflict
 
       # Most brokers redeliver unacknowledged events within a minute. After ten minutes, the event is probably lost.
@@ -184,7 +194,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} has had a sequence gap for {{ $value | humanizeDuration }}
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has had a sequence gap for {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumergap
 
       # Failed writes are retried twice a minute. Ignores errors that end within ten minutes, such as during a
@@ -203,7 +213,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} is receiving event versions newer than it supports
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} is receiving event versions newer than it supports
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumertooold
 
       # If no other parked event explains the wait, a rebuild is blocking the consumer. Most rebuilds take minutes.
@@ -216,7 +226,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} has been blocked by a rebuild for {{ $value | humanizeDuration }}
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has been blocked by a rebuild for {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerblockedbyrebuild
 
       # Uses the median, because retried and scheduled events are expected to be late. Fifteen minutes allows for
@@ -235,7 +245,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: Saga {{ $labels.saga }} has {{ $value }} stuck instances
+          summary: Saga {{ $labels.saga }} in {{ $labels.database }} has {{ $value }} stuck instances
           runbook_url: http://localhost:3000/runbooks.html#outboxsagastuck
 
       # Deadlines are checked every second and are overdue after a minute. Five more minutes allows for a deployment.
@@ -244,7 +254,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Saga {{ $labels.saga }} has {{ $value }} instances whose deadlines are not being processed
+          summary: Saga {{ $labels.saga }} in {{ $labels.database }} has {{ $value }} instances whose deadlines are not being processed
           runbook_url: http://localhost:3000/runbooks.html#outboxsagaoverdue
 
   - name: outbox-replication
@@ -256,7 +266,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: Change data capture keeps failing for {{ $labels.job }}, so its relays are polling
+          summary: Change data capture keeps failing for {{ $labels.database }}, so its relays are polling
           runbook_url: http://localhost:3000/runbooks.html#outboxcdcfails
 
       # The slot rules cover every logical slot of the database. This threshold is the one that `outbox doctor` uses, and
@@ -266,7 +276,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: Slot {{ $labels.slot }} of {{ $labels.job }} is {{ $value | humanize1024 }}B behind
+          summary: Slot {{ $labels.slot }} of {{ $labels.database }} is {{ $value | humanize1024 }}B behind
           runbook_url: http://localhost:3000/runbooks.html#outboxslotlags
 
       # Leaves a quarter of max_slot_wal_keep_size to react. The ratio is 0 if that limit is not set.
@@ -275,7 +285,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: Slot {{ $labels.slot }} of {{ $labels.job }} is at {{ $value | humanizePercentage }} of its WAL limit
+          summary: Slot {{ $labels.slot }} of {{ $labels.database }} is at {{ $value | humanizePercentage }} of its WAL limit
           runbook_url: http://localhost:3000/runbooks.html#outboxslotretentionfills
 
       # Five minutes allows for restarting a connector. A longer Debezium snapshot also fires this alert.
@@ -284,7 +294,7 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: Slot {{ $labels.slot }} of {{ $labels.job }} has no reader
+          summary: Slot {{ $labels.slot }} of {{ $labels.database }} has no reader
           runbook_url: http://localhost:3000/runbooks.html#outboxslotinactive
 
       # A relay replaces its own slot within seconds. Other slots need an operator.
@@ -293,7 +303,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: Slot {{ $labels.slot }} of {{ $labels.job }} is lost or missing
+          summary: Slot {{ $labels.slot }} of {{ $labels.database }} is lost or missing
           runbook_url: http://localhost:3000/runbooks.html#outboxslotlost
 
   - name: outbox-database
@@ -314,7 +324,7 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.table }} of {{ $labels.job }} has {{ $value | humanize }} dead rows, which slows queries"
+          summary: "{{ $labels.table }} of {{ $labels.database }} has {{ $value | humanize }} dead rows, which slows queries"
           runbook_url: http://localhost:3000/runbooks.html#outboxdeadrows
 
       # Ignores tables below 10 GB, because new tables double quickly.
@@ -325,5 +335,5 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.table }} of {{ $labels.job }} has doubled within a week, to {{ $value | humanize1024 }}B"
+          summary: "{{ $labels.table }} of {{ $labels.database }} has doubled within a week, to {{ $value | humanize1024 }}B"
           runbook_url: http://localhost:3000/runbooks.html#outboxtablegrows

@@ -5,7 +5,12 @@
 use std::collections::BTreeMap;
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use outbox_runtime::{StoreError, admin::Sampler, metrics};
+use outbox_runtime::{
+    StoreError,
+    admin::{self, Sampler},
+    metrics,
+};
+use sea_orm::{ConnectOptions, Database};
 
 use crate::{
     fixtures,
@@ -14,16 +19,17 @@ use crate::{
     support::{Kind, TestDb, each_database},
 };
 
-/// Returns gauge values keyed by `name{labels}`.
+/// Returns gauge values keyed by `name{labels}`, without the `database` label.
 fn gauges(snapshotter: &Snapshotter) -> BTreeMap<String, f64> {
     let mut gauges = BTreeMap::new();
     for (key, _, description, value) in snapshotter.snapshot().into_vec() {
         let DebugValue::Gauge(value) = value else { continue };
         assert!(description.is_some(), "{key:?} has no description");
-        let labels: Vec<String> =
+        let mut labels: Vec<String> =
             key.key().labels().map(|label| format!("{}={}", label.key(), label.value())).collect();
         let definition = metrics::ALL.iter().find(|metric| metric.name == key.key().name()).unwrap();
         assert_eq!(definition.labels.len(), labels.len(), "{key:?}");
+        assert!(labels.remove(0).starts_with("database="), "{key:?}");
         gauges.insert(format!("{}{{{}}}", key.key().name(), labels.join(",")), value.into_inner());
     }
     gauges
@@ -74,6 +80,66 @@ each_database! {
         assert_eq!(values["outbox_oldest_ready_age_seconds{}"], 0.0);
         assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 0.0);
     }
+}
+
+/// Returns the values of a gauge, keyed by the `database` label.
+fn by_database(recorder: &DebuggingRecorder, name: &str) -> BTreeMap<String, f64> {
+    let mut values = BTreeMap::new();
+    for (key, _, _, value) in recorder.snapshotter().snapshot().into_vec() {
+        let DebugValue::Gauge(value) = value else { continue };
+        if key.key().name() == name {
+            values.insert(key.key().labels().next().unwrap().value().to_owned(), value.into_inner());
+        }
+    }
+    values
+}
+
+each_database! {
+    async fn copies_with_one_producer_id_have_separate_series(kind: Kind) {
+        let (stalled, healthy) = (TestDb::new(kind).await, TestDb::new(kind).await);
+        let recorder = DebuggingRecorder::new();
+        stalled.run("UPDATE outbox_meta SET producer_id = 'shop'").await;
+        healthy.run("UPDATE outbox_meta SET producer_id = 'shop'").await;
+        fixtures::create_tables(&stalled).await;
+        save_orders(&stalled, 3, 1).await;
+        sample(&Sampler::new(stalled.conn.clone()), &recorder).await;
+        sample(&Sampler::new(healthy.conn.clone()), &recorder).await;
+        let expected = [(admin::database_name(&stalled.conn), 3.0), (admin::database_name(&healthy.conn), 0.0)];
+        assert_eq!(by_database(&recorder, metrics::PENDING), BTreeMap::from(expected));
+    }
+}
+
+/// SeaORM's `set_schema_search_path` does not appear in the connect options.
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn tenant_schemas_have_separate_series() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let (first, recorder) = (db.schema("first", 2).await, DebuggingRecorder::new());
+    db.schema("second", 2).await;
+    let mut options = ConnectOptions::new(db.url.clone());
+    options.set_schema_search_path("second");
+    let second = Database::connect(options).await.unwrap();
+    fixtures::create_tables(&first).await;
+    save_orders(&first, 3, 1).await;
+    for pool in [first.conn.clone(), second, db.conn.clone()] {
+        sample(&Sampler::new(pool), &recorder).await;
+    }
+    let name = admin::database_name(&db.conn);
+    assert_eq!(admin::database_name(&first.conn), format!("{name}/first"));
+    let expected = [(format!("{name}/first"), 3.0), (format!("{name}/second"), 0.0), (name, 0.0)];
+    assert_eq!(by_database(&recorder, metrics::PENDING), BTreeMap::from(expected));
+}
+
+#[tokio::test]
+async fn failed_sample_is_reported_until_one_succeeds() {
+    let (db, recorder) = (TestDb::empty(Kind::Sqlite).await, DebuggingRecorder::new());
+    let _guard = ::metrics::set_default_local_recorder(&recorder);
+    let (sampler, name) = (Sampler::new(db.conn.clone()), admin::database_name(&db.conn));
+    sampler.sample().await.unwrap_err();
+    assert_eq!(by_database(&recorder, metrics::SAMPLE_FAILED)[&name], 1.0);
+    db.migrate().await;
+    sampler.sample().await.unwrap();
+    assert_eq!(by_database(&recorder, metrics::SAMPLE_FAILED)[&name], 0.0);
 }
 
 /// Samples once. Installs the thread-local recorder on every poll, since the future may change threads.

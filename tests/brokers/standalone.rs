@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, process::Stdio, time::Duration};
 
 use outbox_brokers::async_nats::jetstream;
-use outbox_runtime::{testing::conformance::Broker, transport::Source};
+use outbox_runtime::{admin, testing::conformance::Broker, transport::Source};
 use serde_json::Value;
 use standardwebhooks::Webhook;
 use tempfile::NamedTempFile;
@@ -112,6 +112,11 @@ fn read(file: &NamedTempFile) -> String {
     String::from_utf8_lossy(&std::fs::read(file.path()).unwrap()).into_owned()
 }
 
+/// Returns a line of `/metrics`.
+fn sample(metric: &str, db: &TestDb, value: u32) -> String {
+    format!("\n{metric}{{database=\"{}\"}} {value}\n", admin::database_name(&db.conn))
+}
+
 async fn outbox_with(kind: Kind, orders: usize, events: i64) -> TestDb {
     let db = TestDb::new(kind).await;
     fixtures::create_tables(&db).await;
@@ -139,7 +144,7 @@ each_database! {
         let relay = RelayProcess::start(relay_command(&db, &url).args(["--relay-id", "sidecar"])).await;
         timeout(DEADLINE, arrived.cancelled()).await.unwrap();
         relay.wait_for("/ready", 200, "").await;
-        relay.wait_for("/metrics", 200, "\noutbox_pending_events 1\n").await;
+        relay.wait_for("/metrics", 200, &sample("outbox_pending_events", &db, 1)).await;
 
         relay.signal(Signal::TERM);
         relay.wait_for("/ready", 503, "shutting down").await;
@@ -171,7 +176,7 @@ async fn webhook_format_and_retention_options_apply() {
     command.env("OUTBOX_WEBHOOK_SECRET", secret).env("OUTBOX_STRUCTURED", "true").env("OUTBOX_SOURCE", "urn:ignored");
     command.args(["--source", "urn:shop", "--retention", "delete-on-ack", "--log-level", "trace"]);
     let relay = RelayProcess::start(&mut command).await;
-    relay.wait_for("/metrics", 200, "\noutbox_published_events_total 1\n").await;
+    relay.wait_for("/metrics", 200, &sample("outbox_published_events_total", &db, 1)).await;
     db.until("SELECT count(*) FROM outbox_events", 0).await;
     let log = relay.stop().await;
     assert!(!log.contains(secret) && !log.contains("token=secret"), "{log}");

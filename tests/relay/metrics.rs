@@ -2,7 +2,7 @@
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, Tx, metrics,
+    Consumer, Delivery, Envelope, Tx, admin, metrics,
     retention::{CleanupConfig, Retention},
     testing::LocalBus,
     transport::PublishError,
@@ -68,13 +68,14 @@ async fn publications_rejections_and_quarantines_are_counted() {
     relay.status().wait_for(|status| status.published == 2).await.unwrap();
     relay.stop().await.unwrap();
 
+    let database = format!("database={}", admin::database_name(&db.conn));
     let expected = [
-        (metrics::CLAIMED_LANES, vec![], 64),
-        (metrics::PUBLISH_LAG_SECONDS, vec![], 2),
-        (metrics::PUBLISH_SECONDS, vec![], 3),
-        (metrics::PUBLISHED, vec![], 2),
-        (metrics::QUARANTINED, vec!["event_type=order.placed".to_owned()], 1),
-        (metrics::REJECTED, vec![], 1),
+        (metrics::CLAIMED_LANES, vec![database.clone()], 64),
+        (metrics::PUBLISH_LAG_SECONDS, vec![database.clone()], 2),
+        (metrics::PUBLISH_SECONDS, vec![database.clone()], 3),
+        (metrics::PUBLISHED, vec![database.clone()], 2),
+        (metrics::QUARANTINED, vec![database.clone(), "event_type=order.placed".to_owned()], 1),
+        (metrics::REJECTED, vec![database.clone()], 1),
     ];
     let expected = expected.map(|(name, labels, value)| (name.to_owned(), labels, value));
     assert_eq!(metric_counts(&snapshotter), expected);
@@ -126,16 +127,17 @@ async fn cleanup_deletions_and_failures_are_counted() {
     relay.stop().await.unwrap();
 
     let billing = || vec!["consumer=billing".to_owned()];
+    let database = format!("database={}", admin::database_name(&db.conn));
     let expected = [
-        (metrics::CLAIMED_LANES, vec![], 3 * 64),
-        (metrics::CLEANED, vec![], 3),
+        (metrics::CLAIMED_LANES, vec![database.clone()], 3 * 64),
+        (metrics::CLEANED, vec![database.clone()], 3),
         (metrics::CLEANED_INBOX, vec![], 3),
-        (metrics::CLEANUP_FAILURES, vec![], 1),
+        (metrics::CLEANUP_FAILURES, vec![database.clone()], 1),
         (metrics::CONSUMER_APPLIED, billing(), 3),
         (metrics::CONSUMER_LAG_SECONDS, billing(), 3),
-        (metrics::PUBLISH_LAG_SECONDS, vec![], 3),
-        (metrics::PUBLISH_SECONDS, vec![], 3),
-        (metrics::PUBLISHED, vec![], 3),
+        (metrics::PUBLISH_LAG_SECONDS, vec![database.clone()], 3),
+        (metrics::PUBLISH_SECONDS, vec![database.clone()], 3),
+        (metrics::PUBLISHED, vec![database.clone()], 3),
     ];
     assert_eq!(metric_counts(&snapshotter), expected.map(|(name, labels, value)| (name.to_owned(), labels, value)));
 }

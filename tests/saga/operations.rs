@@ -138,7 +138,8 @@ async fn stuck_and_overdue_sagas_and_ignored_events_are_reported() {
 
     let mut found = Vec::new();
     for (key, _, _, value) in recorder.snapshotter().snapshot().into_vec() {
-        let labels: Vec<_> = key.key().labels().map(metrics::Label::value).collect();
+        let labels: Vec<_> =
+            key.key().labels().filter(|label| label.key() != "database").map(metrics::Label::value).collect();
         match value {
             _ if !key.key().name().contains("saga") => {}
             DebugValue::Counter(count) => found.push(format!("{} {count}", labels.join(" "))),

@@ -77,8 +77,11 @@ impl Program {
     }
 }
 
+/// Returns the value of a series, which is named without its `database` label.
 fn value(scrape: &Scrape, series: &str) -> f64 {
-    scrape.get(series).map_or(0.0, |value| value.parse().unwrap())
+    let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
+    let found = scrape.iter().find(|(key, _)| key.starts_with(&format!("{name}{{")) && key.ends_with(labels));
+    found.map_or(0.0, |(_, value)| value.parse().unwrap())
 }
 
 /// Asserts that exactly the `expected` alerts are firing at the end. Scrapes are one minute apart, and `None` is a

@@ -53,6 +53,7 @@ pub use crate::{
             activity::{AuditEntry, AuditSubject, Throughput},
             backlog::Backlog,
             consumers::{ConsumerHealth, ConsumerInstance},
+            database::database_name,
             overview::RebuildInfo,
             slots::{SlotInfo, SlotState},
             subscriptions::SubscriptionInfo,

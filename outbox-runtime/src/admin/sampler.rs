@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use metrics::{Label, gauge};
@@ -16,7 +16,7 @@ use crate::{
         outbox::debezium,
         stats::{
             consumers::{self, ConsumerHealth},
-            overview,
+            database, overview,
             slots::{self, SlotState},
         },
     },
@@ -42,8 +42,12 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Sampler {
     db: DatabaseConnection,
+    /// The value of the `database` label, from the first sample that finds the tables.
+    label: Arc<OnceLock<Arc<str>>>,
     /// The gauges set by the previous sample, which must be reset if the next sample omits them.
     previous: Arc<Mutex<BTreeSet<GaugeKey>>>,
+    /// The label under which a failure was reported while `label` was unknown.
+    provisional_label: Arc<Mutex<Option<String>>>,
 }
 
 /// A metric name and its labels.
@@ -52,15 +56,34 @@ type GaugeKey = (&'static str, Vec<(&'static str, String)>);
 impl Sampler {
     /// Creates a sampler for the tables in `db`.
     pub fn new(db: DatabaseConnection) -> Self {
-        Self { db, previous: Arc::default() }
+        Self { db, label: Arc::default(), previous: Arc::default(), provisional_label: Arc::default() }
     }
 
-    /// Queries the tables and updates the gauges. A failed sample changes no gauge.
+    /// Queries the tables and updates the gauges.
+    ///
+    /// A sample that fails or is cancelled sets `outbox_sample_failed` and changes no other gauge. With several
+    /// databases, sample them concurrently with a timeout, and serve the metrics even if some samples fail.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the database has neither outbox nor inbox tables, or a query fails.
     pub async fn sample(&self) -> Result<(), StoreError> {
-        quiet(self.sample_tables()).await
+        let mut outcome = Outcome { sampler: self, has_failed: true };
+        let result = quiet(self.sample_tables()).await;
+        outcome.record(result.is_err());
+        result
+    }
+
+    fn report_outcome(&self, has_failed: bool) {
+        let key: GaugeKey = (names::SAMPLE_FAILED, Vec::new());
+        let mut provisional = self.provisional_label.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(label) = self.label.get() else {
+            set_gauge(provisional.get_or_insert_with(|| database::database_name(&self.db)), &key, 1.0);
+            return;
+        };
+        if let Some(provisional) = provisional.take() {
+            set_gauge(&provisional, &key, 0.0);
+        }
+        set_gauge(label, &key, f64::from(u8::from(has_failed)));
     }
 
     async fn sample_tables(&self) -> Result<(), StoreError> {
@@ -69,6 +92,12 @@ impl Sampler {
         if tables.is_empty() {
             return Err(StoreError::NotMigrated);
         }
+        let label = if let Some(label) = self.label.get() {
+            label
+        } else {
+            let label = database::label(&self.db).await?;
+            self.label.get_or_init(|| label)
+        };
         let (mut values, mut pending) = (Vec::new(), 0);
         // A producer's role can insert into this table, but may not be allowed to read it.
         if has_table("outbox_pending")
@@ -109,7 +138,7 @@ impl Sampler {
                 values.push(((name, vec![("table", table.name.clone())]), to_f64(u64::try_from(size).unwrap_or(0))));
             }
         }
-        self.update(values, pending);
+        self.update(label, values, pending);
         Ok(())
     }
 
@@ -156,19 +185,37 @@ impl Sampler {
         Ok((values, backlog.pending))
     }
 
-    fn update(&self, values: Vec<(GaugeKey, f64)>, pending: u64) {
+    fn update(&self, label: &str, values: Vec<(GaugeKey, f64)>, pending: u64) {
         let mut current = self.previous.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = std::mem::take(&mut *current);
         for (gauge, value) in values {
-            set_gauge(&gauge, value);
+            set_gauge(label, &gauge, value);
             current.insert(gauge);
         }
         for stale in previous.difference(&current) {
             // Ages are sampled at the front of each lane, so a missing age only means zero if the backlog is empty.
             let is_age = [names::OLDEST_PENDING_SECONDS, names::OLDEST_READY_AGE_SECONDS].contains(&stale.0);
             let is_known = !is_age || pending == 0;
-            set_gauge(stale, if is_known { 0.0 } else { f64::NAN });
+            set_gauge(label, stale, if is_known { 0.0 } else { f64::NAN });
         }
+    }
+}
+
+/// Reports the outcome of a sample on drop, so that a timeout counts as a failure.
+struct Outcome<'a> {
+    sampler: &'a Sampler,
+    has_failed: bool,
+}
+
+impl Outcome<'_> {
+    fn record(&mut self, has_failed: bool) {
+        self.has_failed = has_failed;
+    }
+}
+
+impl Drop for Outcome<'_> {
+    fn drop(&mut self) {
+        self.sampler.report_outcome(self.has_failed);
     }
 }
 
@@ -186,9 +233,10 @@ fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
     gauges.into_iter().map(|(name, value)| ((name, vec![("consumer", consumer.name.clone())]), value)).collect()
 }
 
-fn set_gauge((name, labels): &GaugeKey, value: f64) {
-    let labels: Vec<Label> = labels.iter().map(|(key, value)| Label::new(*key, value.clone())).collect();
-    gauge!(*name, labels).set(value);
+fn set_gauge(database: &str, (name, labels): &GaugeKey, value: f64) {
+    let mut all = vec![Label::new("database", database.to_owned())];
+    all.extend(labels.iter().map(|(key, value)| Label::new(*key, value.clone())));
+    gauge!(*name, all).set(value);
 }
 
 #[allow(clippy::cast_precision_loss, reason = "gauges are floating-point values")]

@@ -122,21 +122,21 @@ impl Reader {
         self.connect(&control.queue, publication).await.map(drop)
     }
 
-    /// Runs the reader until `state` has no receivers.
-    pub(crate) fn spawn(self, state: watch::Sender<ListenerState>) {
+    /// Runs the reader until `state` has no receivers. `database` labels its metric.
+    pub(crate) fn spawn(self, state: watch::Sender<ListenerState>, database: Arc<str>) {
         state.send_modify(|state| state.cdc = CdcStatus::Polling("waiting for a reader".into()));
         tokio::spawn(async move {
             let mut announced = None;
             tokio::select! {
                 () = state.closed() => {}
-                () = quiet(self.run(&state, &mut announced)) => {}
+                () = quiet(self.run(&state, &mut announced, &database)) => {}
             }
             announce_end(announced).await;
         });
     }
 
     /// `announced` is set while other relays may rely on this reader's heartbeats.
-    async fn run(&self, state: &watch::Sender<ListenerState>, announced: &mut Option<Control>) {
+    async fn run(&self, state: &watch::Sender<ListenerState>, announced: &mut Option<Control>, database: &Arc<str>) {
         let (mut backoff, mut last_reason) = (reconnect_backoff(), None);
         loop {
             // A working listener also proves that `direct` reaches the outbox's database without a pooler.
@@ -151,7 +151,7 @@ impl Reader {
                 (backoff, last_reason) = (reconnect_backoff(), None);
             }
             announce_end(announced.take()).await;
-            metrics::count(metrics::CDC_FAILURES, 1);
+            metrics::count_in(database, metrics::CDC_FAILURES, 1);
             let reason = Arc::<str>::from(chain(&error));
             if last_reason.replace(Arc::clone(&reason)).as_ref() != Some(&reason) {
                 tracing::warn!(relay = %self.relay_id, %reason, "CDC reader failed; reconnecting");

@@ -37,6 +37,8 @@ pub(super) struct RelayConfig {
     pub(super) audit_publications: bool,
     pub(super) archive: Option<SharedSink>,
     pub(super) cleanup: CleanupConfig,
+    /// The `database` label of metrics. Set when the relay starts.
+    pub(super) database: Arc<str>,
 }
 
 impl Default for RelayConfig {
@@ -63,6 +65,7 @@ impl Default for RelayConfig {
             audit_publications: false,
             archive: None,
             cleanup: CleanupConfig::default(),
+            database: Arc::default(),
         }
     }
 }

@@ -65,7 +65,8 @@ impl Driver {
             }
         }
         status.send_replace(state.status(Instant::now()));
-        tracing::info!(relay = %executor.relay_id(), lanes = status.borrow().lanes, "relay started");
+        let database = executor.database();
+        tracing::info!(relay = %executor.relay_id(), lanes = status.borrow().lanes, %database, "relay started");
         Ok(Self { state, executor, status })
     }
 
@@ -77,9 +78,10 @@ impl Driver {
         gate: Option<CancellationToken>,
         mut signals: Signals,
     ) -> Result<(), StoreError> {
+        let database = Arc::clone(self.executor.database());
         if let Some(gate) = gate {
             tokio::select! {
-                () = gate.cancelled() => tracing::info!(relay = %self.executor.relay_id(), "relay started"),
+                () = gate.cancelled() => tracing::info!(relay = %self.executor.relay_id(), %database, "relay started"),
                 () = signals.shutdown.cancelled() => return Ok(()),
             }
         }
@@ -92,7 +94,7 @@ impl Driver {
                         let started = self.start(operation).await;
                         operations.push(started);
                     }
-                    Command::Publish(batch) => in_flight.push(publish(publisher, batch, publish_timeout)),
+                    Command::Publish(batch) => in_flight.push(publish(publisher, batch, publish_timeout, &database)),
                     Command::ReportQuarantine(event) => self.executor.report_quarantine(&event),
                 }
                 now = Instant::now();

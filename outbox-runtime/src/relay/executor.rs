@@ -67,6 +67,10 @@ impl Executor {
         &self.relay_id
     }
 
+    pub(super) fn database(&self) -> &Arc<str> {
+        &self.config.database
+    }
+
     pub(super) async fn delete_stale_relays(&self) -> Result<(), StoreError> {
         self.lanes.delete_stale_relays(Duration::from_hours(1)).await
     }
@@ -201,7 +205,7 @@ impl Executor {
 
     pub(super) fn report_quarantine(&self, event: &Quarantined) {
         let Quarantined { event_id, event_type, attempts, error, .. } = event;
-        metrics::count_labeled(metrics::QUARANTINED, "event_type", event_type);
+        metrics::count_quarantined(&self.config.database, event_type);
         tracing::error!(
             relay = %self.relay_id, %event_id, %event_type, attempts, %error,
             "event quarantined; its aggregate is blocked until it is repaired"
@@ -230,7 +234,7 @@ async fn run_query<T>(timeout: Duration, query: BoxFuture<'_, Result<T, StoreErr
 }
 
 /// Publishes a batch. After a timeout, the whole batch counts as unacknowledged.
-pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: Duration) -> Input {
+pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: Duration, database: &Arc<str>) -> Input {
     // Each event belongs to its own trace. The publisher's spans become children of the first.
     let spans: Vec<_> = batch
         .events
@@ -253,9 +257,10 @@ pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: D
         Err(error) => (0, Err(PublishError::unavailable(error))),
     };
     drop(spans);
-    metrics::record_duration(metrics::PUBLISH_SECONDS, batch.started_at.elapsed());
+    metrics::record_duration_in(database, metrics::PUBLISH_SECONDS, batch.started_at.elapsed());
     for event in batch.events.iter().take(acknowledged) {
-        metrics::record_duration(
+        metrics::record_duration_in(
+            database,
             metrics::PUBLISH_LAG_SECONDS,
             metrics::elapsed_since(event.envelope.context.occurred_at),
         );

@@ -34,8 +34,9 @@ use crate::{
             lanes::{Conflict, find_conflict},
             profile::RelayProfile,
         },
+        stats::database,
     },
-    telemetry::Health,
+    telemetry::{Health, quiet},
     transport::Publisher,
 };
 
@@ -495,6 +496,7 @@ impl<P: Publisher> RelayBuilder<P> {
             Some(Conflict::Service(problem)) => return Err(RelayError::OtherService(problem)),
             None => {}
         }
+        config.database = Box::pin(quiet(database::label(&db))).await?;
         let cleanup = Box::pin(cleanup_runner(&db, &id, &config)).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());
         #[cfg(feature = "postgres")]
@@ -503,7 +505,8 @@ impl<P: Publisher> RelayBuilder<P> {
         let direct = direct.or_else(|| self.cdc.then(|| self.db.clone()));
         #[cfg(feature = "cdc")]
         if let Some(direct) = direct.clone().filter(|_| self.cdc) {
-            Box::pin(crate::notify::cdc::Reader::new(db.clone(), direct, id.clone())).await?.spawn(listener.clone());
+            let reader = crate::notify::cdc::Reader::new(db.clone(), direct, id.clone());
+            Box::pin(reader).await?.spawn(listener.clone(), Arc::clone(&config.database));
         }
         #[cfg(feature = "postgres")]
         if let Some(direct) = direct {
@@ -548,7 +551,7 @@ async fn cleanup_runner(
                        and the archive, or run `outbox cleanup --stop-archiving`";
         return Err(RelayError::InvalidConfig(problem.into()));
     }
-    Ok(Some(runner))
+    Ok(Some(runner.database_label(Arc::clone(&config.database))))
 }
 
 fn spawn_cleanup(

@@ -393,7 +393,7 @@ impl RelayState {
     fn on_claimed(&mut self, result: Result<Vec<Lease>, StoreError>, now: Instant) {
         self.status.database_unavailable = result.is_err() && self.leases.len() == 0;
         let Some(leases) = self.check_lease_result("claim lanes", result, now) else { return };
-        metrics::count(metrics::CLAIMED_LANES, leases.len() as u64);
+        metrics::count_in(&self.config.database, metrics::CLAIMED_LANES, leases.len() as u64);
         self.leases.on_claimed(&leases, now);
         for lease in leases {
             self.holds.add_lane(lease, now);
@@ -424,7 +424,7 @@ impl RelayState {
         if !is_owned && self.is_current(lease) {
             tracing::warn!(relay = %self.id, lane = lease.lane, "lease lost to another relay");
             self.status.lost_lanes += 1;
-            metrics::count(metrics::LOST_LANES, 1);
+            metrics::count_in(&self.config.database, metrics::LOST_LANES, 1);
             self.remove_lane(lease.lane);
         }
         is_owned
@@ -826,7 +826,7 @@ impl RelayState {
         error: &PublishError,
         now: Instant,
     ) {
-        metrics::count(metrics::UNAVAILABLE, 1);
+        metrics::count_in(&self.config.database, metrics::UNAVAILABLE, 1);
         let reason = match error {
             PublishError::Rejected { .. } => "consecutive rejections of different aggregates indicate an outage",
             PublishError::Unavailable { .. } => "the broker is unavailable",
@@ -868,7 +868,7 @@ impl RelayState {
         let text = self.record_error(&format!("event {event_id} was rejected"), error);
         tracing::warn!(relay = %self.id, %event_id, attempt, error = text, "event rejected; holding aggregate");
         self.status.rejected += 1;
-        metrics::count(metrics::REJECTED, 1);
+        metrics::count_in(&self.config.database, metrics::REJECTED, 1);
         let decision =
             self.config.quarantine_policy.decide(&self.config.retries, &head.envelope, attempt, error, &text);
         self.hold(key, failed, decision, Some(text));
@@ -903,7 +903,7 @@ impl RelayState {
             }
         }
         self.status.published += published;
-        metrics::count(metrics::PUBLISHED, published);
+        metrics::count_in(&self.config.database, metrics::PUBLISHED, published);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Claims the cleanup lease and runs passes, either periodically or on demand.
 
-use std::{error::Error, time::Duration};
+use std::{error::Error, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, timeout};
@@ -41,6 +41,8 @@ pub(crate) struct CleanupRunner {
     last_fence: Option<i64>,
     /// Number of polls so far, which seeds the jitter.
     polls: u64,
+    /// The `database` label of the log's metrics.
+    database: Arc<str>,
 }
 
 impl CleanupRunner {
@@ -62,6 +64,7 @@ impl CleanupRunner {
             ignores_archive: false,
             last_fence: None,
             polls: 0,
+            database: Arc::default(),
         })
     }
 
@@ -81,7 +84,13 @@ impl CleanupRunner {
             ignores_archive: false,
             last_fence: None,
             polls: 0,
+            database: Arc::default(),
         })
+    }
+
+    /// Sets the `database` label of the metrics that periodic passes record.
+    pub(crate) fn database_label(self, database: Arc<str>) -> Self {
+        Self { database, ..self }
     }
 
     /// Sets whether a runner without a sink deletes events even if a relay archives them.
@@ -229,7 +238,7 @@ impl CleanupRunner {
             counted = progress.report.deleted;
             // A consumer records its own metric.
             if self.is_log() {
-                metrics::count(metrics::CLEANED, deleted);
+                metrics::count_in(&self.database, metrics::CLEANED, deleted);
             }
             reporter.update(|status| {
                 status.deleted += deleted;
@@ -272,7 +281,7 @@ impl CleanupRunner {
         if self.is_log() {
             let message = format!("{context}: {error}");
             tracing::warn!(relay = %self.task.owner(), error = %message, "outbox cleanup failed; retrying later");
-            metrics::count(metrics::CLEANUP_FAILURES, 1);
+            metrics::count_in(&self.database, metrics::CLEANUP_FAILURES, 1);
             reporter.update(|status| status.last_error = Some(message.into()));
         } else {
             tracing::warn!(consumer = self.task.name(), error, "inbox cleanup failed; retrying later");

@@ -4,9 +4,12 @@
 //! and are updated by a [`Sampler`](crate::admin::Sampler); one sampler per database is enough. Call [`describe`] after
 //! installing a recorder to register units and descriptions.
 //!
+//! Gauges and the relay's metrics have the label `database`, so that shards and tenants have separate series. Its value
+//! is the [address](crate::admin::database_name), followed on PostgreSQL by the tables' schema unless that is `public`.
+//!
 //! Names follow Prometheus conventions. Labels never contain aggregate or event IDs, so cardinality is bounded.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 /// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,33 +56,33 @@ macro_rules! define_metrics {
 }
 
 define_metrics! {
-    PUBLISHED: Counter("outbox_published_events_total", []),
+    PUBLISHED: Counter("outbox_published_events_total", ["database"]),
         "Events that were acknowledged by the broker and are no longer pending.";
 
     /// Each rejection puts the aggregate on hold.
-    REJECTED: Counter("outbox_rejected_attempts_total", []),
+    REJECTED: Counter("outbox_rejected_attempts_total", ["database"]),
         "Publish attempts that were rejected.";
 
-    QUARANTINED: Counter("outbox_quarantined_events_total", ["event_type"]),
+    QUARANTINED: Counter("outbox_quarantined_events_total", ["database", "event_type"]),
         "Events quarantined by the relay.";
 
-    UNAVAILABLE: Counter("outbox_publish_unavailable_total", []),
+    UNAVAILABLE: Counter("outbox_publish_unavailable_total", ["database"]),
         "Publish attempts that timed out or found the broker unavailable.";
 
-    CLAIMED_LANES: Counter("outbox_claimed_lanes_total", []),
+    CLAIMED_LANES: Counter("outbox_claimed_lanes_total", ["database"]),
         "Lanes claimed by the relay.";
 
-    LOST_LANES: Counter("outbox_lost_lanes_total", []),
+    LOST_LANES: Counter("outbox_lost_lanes_total", ["database"]),
         "Lanes lost to another relay.";
 
-    CDC_FAILURES: Counter("outbox_cdc_failures_total", []),
+    CDC_FAILURES: Counter("outbox_cdc_failures_total", ["database"]),
         "Failures of the CDC reader, including failed attempts to connect.";
 
     /// Excludes events that are deleted as soon as they are acknowledged.
-    CLEANED: Counter("outbox_cleaned_events_total", []),
+    CLEANED: Counter("outbox_cleaned_events_total", ["database"]),
         "Published events deleted from the log by cleanup.";
 
-    CLEANUP_FAILURES: Counter("outbox_cleanup_failures_total", []),
+    CLEANUP_FAILURES: Counter("outbox_cleanup_failures_total", ["database"]),
         "Database and archive errors during outbox cleanup.";
 
     CLEANED_INBOX: Counter("outbox_cleaned_inbox_rows_total", []),
@@ -128,119 +131,123 @@ define_metrics! {
     SAGA_IGNORED: Counter("outbox_saga_ignored_events_total", ["saga", "reason"]),
         "Start events and replies that caused no transition.";
 
-    PUBLISH_SECONDS: Histogram("outbox_publish_seconds", []),
+    PUBLISH_SECONDS: Histogram("outbox_publish_seconds", ["database"]),
         "Duration of publish attempts, including failed ones.";
 
     /// Includes the delay of scheduled events and any clock skew between producer and relay.
-    PUBLISH_LAG_SECONDS: Histogram("outbox_publish_lag_seconds", []),
+    PUBLISH_LAG_SECONDS: Histogram("outbox_publish_lag_seconds", ["database"]),
         "Time from emitting an event to the broker's acknowledgement.";
 
     /// Includes any clock skew between producer and consumer. Replayed events are excluded.
     CONSUMER_LAG_SECONDS: Histogram("outbox_consumer_lag_seconds", ["consumer"]),
         "Time from emitting an event to committing its handler's transaction.";
 
+    /// The database's other gauges then keep their last values.
+    SAMPLE_FAILED: Gauge("outbox_sample_failed", ["database"]),
+        "1 if the last sample of the database failed or was cancelled, otherwise 0.";
+
     /// Includes held and scheduled events.
-    PENDING: Gauge("outbox_pending_events", []),
+    PENDING: Gauge("outbox_pending_events", ["database"]),
         "Events that are committed but not yet published.";
 
     /// See [`Backlog`](crate::admin::Backlog).
-    PENDING_IS_ESTIMATED: Gauge("outbox_pending_events_estimated", []),
+    PENDING_IS_ESTIMATED: Gauge("outbox_pending_events_estimated", ["database"]),
         "1 if the number of pending events is an estimate, otherwise 0.";
 
     /// NaN for a previously seen type whose events are hidden behind a large backlog of other types. See
     /// [`Backlog::oldest_by_type`](crate::admin::Backlog::oldest_by_type).
-    OLDEST_PENDING_SECONDS: Gauge("outbox_oldest_pending_seconds", ["aggregate_type"]),
+    OLDEST_PENDING_SECONDS: Gauge("outbox_oldest_pending_seconds", ["database", "aggregate_type"]),
         "Age of the oldest publishable event.";
 
     /// Typically milliseconds while the relay and broker are healthy. NaN if the age is unknown.
-    OLDEST_READY_AGE_SECONDS: Gauge("outbox_oldest_ready_age_seconds", []),
+    OLDEST_READY_AGE_SECONDS: Gauge("outbox_oldest_ready_age_seconds", ["database"]),
         "Age of the oldest pending event that is neither held nor blocked by a hold.";
 
     /// `state` is `retrying`, `scheduled` or `quarantined`.
-    HELD: Gauge("outbox_held_aggregates", ["state"]),
+    HELD: Gauge("outbox_held_aggregates", ["database", "state"]),
         "Aggregates whose next event is on hold.";
 
-    LIVE_RELAYS: Gauge("outbox_live_relays", []),
+    LIVE_RELAYS: Gauge("outbox_live_relays", ["database"]),
         "Relays with an unexpired heartbeat.";
 
     /// Events in these lanes are not being published.
-    UNCLAIMED_LANES: Gauge("outbox_unclaimed_lanes", []),
+    UNCLAIMED_LANES: Gauge("outbox_unclaimed_lanes", ["database"]),
         "Lanes that no live relay owns.";
 
-    CONSUMER_INSTANCES: Gauge("outbox_consumer_instances", ["consumer"]),
+    CONSUMER_INSTANCES: Gauge("outbox_consumer_instances", ["database", "consumer"]),
         "Instances with a current heartbeat.";
 
-    CONSUMER_READY_INSTANCES: Gauge("outbox_consumer_ready_instances", ["consumer"]),
+    CONSUMER_READY_INSTANCES: Gauge("outbox_consumer_ready_instances", ["database", "consumer"]),
         "Instances that are ready.";
 
     /// 0 while the consumer is running, and after it is retired.
-    CONSUMER_STOPPED_SECONDS: Gauge("outbox_consumer_stopped_seconds", ["consumer"]),
+    CONSUMER_STOPPED_SECONDS: Gauge("outbox_consumer_stopped_seconds", ["database", "consumer"]),
         "Time since the last heartbeat of a stopped consumer.";
 
-    CONSUMER_PAUSED: Gauge("outbox_consumer_paused", ["consumer"]),
+    CONSUMER_PAUSED: Gauge("outbox_consumer_paused", ["database", "consumer"]),
         "1 if an operator has paused the consumer, otherwise 0.";
 
-    CONSUMER_STALLED: Gauge("outbox_consumer_stalled", ["consumer"]),
+    CONSUMER_STALLED: Gauge("outbox_consumer_stalled", ["database", "consumer"]),
         "1 if the consumer has had unread events for five minutes without progress, otherwise 0.";
 
     /// NaN if no running instance knows the lag.
-    CONSUMER_LAG_EVENTS: Gauge("outbox_consumer_lag_events", ["consumer"]),
+    CONSUMER_LAG_EVENTS: Gauge("outbox_consumer_lag_events", ["database", "consumer"]),
         "Events in the broker that the consumer has yet to process.";
 
     /// NaN before its first event.
-    CONSUMER_IDLE_SECONDS: Gauge("outbox_consumer_idle_seconds", ["consumer"]),
+    CONSUMER_IDLE_SECONDS: Gauge("outbox_consumer_idle_seconds", ["database", "consumer"]),
         "Time since the consumer last applied or skipped an event.";
 
-    CONSUMER_LOST_MESSAGES: Gauge("outbox_consumer_lost_messages", ["consumer"]),
+    CONSUMER_LOST_MESSAGES: Gauge("outbox_consumer_lost_messages", ["database", "consumer"]),
         "1 for an hour after the broker is found to have dropped unread messages, otherwise 0.";
 
     /// Capped at 20,000 across all consumers. Blocked events (`behind_parked`) have a separate cap of the same size.
-    PARKED: Gauge("outbox_consumer_parked_events", ["consumer", "reason"]),
+    PARKED: Gauge("outbox_consumer_parked_events", ["database", "consumer", "reason"]),
         "Parked events.";
 
-    OLDEST_PARKED_SECONDS: Gauge("outbox_consumer_oldest_parked_seconds", ["consumer", "reason"]),
+    OLDEST_PARKED_SECONDS: Gauge("outbox_consumer_oldest_parked_seconds", ["database", "consumer", "reason"]),
         "Time that the oldest parked event has been waiting.";
 
     /// Set by [`Verify`](crate::admin::verify::Verify) instead of by a sampler.
-    VERIFY_EVENTS: Gauge("outbox_verify_events", ["consumer", "state"]),
+    VERIFY_EVENTS: Gauge("outbox_verify_events", ["database", "consumer", "state"]),
         "Events that the last verification did not find applied.";
 
-    STUCK_SAGAS: Gauge("outbox_stuck_sagas", ["saga"]),
+    STUCK_SAGAS: Gauge("outbox_stuck_sagas", ["database", "saga"]),
         "Saga instances that cannot continue on their own.";
 
-    OVERDUE_SAGAS: Gauge("outbox_overdue_sagas", ["saga"]),
+    OVERDUE_SAGAS: Gauge("outbox_overdue_sagas", ["database", "saga"]),
         "Saga instances that are more than a minute past their deadline.";
 
     /// Estimated on MariaDB and unavailable on SQLite.
-    TABLE_BYTES: Gauge("outbox_table_bytes", ["table"]),
+    TABLE_BYTES: Gauge("outbox_table_bytes", ["database", "table"]),
         "Size of a table, excluding its indexes.";
 
     /// Estimated on MariaDB and unavailable on SQLite.
-    INDEX_BYTES: Gauge("outbox_index_bytes", ["table"]),
+    INDEX_BYTES: Gauge("outbox_index_bytes", ["database", "table"]),
         "Size of a table's indexes.";
 
-    DEAD_ROWS: Gauge("outbox_dead_rows", ["table"]),
+    DEAD_ROWS: Gauge("outbox_dead_rows", ["database", "table"]),
         "Dead rows awaiting VACUUM (PostgreSQL only).";
 
     /// When the queue is full, transactions that send notifications fail to commit.
-    NOTIFY_QUEUE_USAGE: Gauge("outbox_notify_queue_usage_ratio", []),
+    NOTIFY_QUEUE_USAGE: Gauge("outbox_notify_queue_usage_ratio", ["database"]),
         "Fraction of the notification queue in use (PostgreSQL only).";
 
     /// This and the other slot metrics cover every logical replication slot of a PostgreSQL database.
-    SLOT_LAG_BYTES: Gauge("outbox_slot_lag_bytes", ["slot"]),
+    SLOT_LAG_BYTES: Gauge("outbox_slot_lag_bytes", ["database", "slot"]),
         "Write-ahead log that the slot's reader has not confirmed.";
 
-    SLOT_RETAINED_BYTES: Gauge("outbox_slot_retained_bytes", ["slot"]),
+    SLOT_RETAINED_BYTES: Gauge("outbox_slot_retained_bytes", ["database", "slot"]),
         "Write-ahead log that the server keeps for the slot.";
 
     /// The slot is lost at the first checkpoint after this reaches 1. It is 0 if the limit is not set.
-    SLOT_RETENTION_USAGE: Gauge("outbox_slot_retention_usage_ratio", ["slot"]),
+    SLOT_RETENTION_USAGE: Gauge("outbox_slot_retention_usage_ratio", ["database", "slot"]),
         "Fraction of max_slot_wal_keep_size that the slot uses.";
 
-    SLOT_INACTIVE: Gauge("outbox_slot_inactive", ["slot"]),
+    SLOT_INACTIVE: Gauge("outbox_slot_inactive", ["database", "slot"]),
         "1 if no reader is connected to the slot, otherwise 0.";
 
-    SLOT_LOST: Gauge("outbox_slot_lost", ["slot"]),
+    SLOT_LOST: Gauge("outbox_slot_lost", ["database", "slot"]),
         "1 if the slot is invalid, or is Debezium's slot and does not exist, otherwise 0.";
 }
 
@@ -273,6 +280,21 @@ pub(crate) fn count(name: &'static str, amount: u64) {
     let _ = (name, amount);
 }
 
+pub(crate) fn count_in(database: &Arc<str>, name: &'static str, amount: u64) {
+    #[cfg(feature = "metrics")]
+    ::metrics::counter!(name, "database" => Arc::clone(database)).increment(amount);
+    #[cfg(not(feature = "metrics"))]
+    let _ = (database, name, amount);
+}
+
+pub(crate) fn count_quarantined(database: &str, event_type: &str) {
+    #[cfg(feature = "metrics")]
+    ::metrics::counter!(QUARANTINED, "database" => database.to_owned(), "event_type" => event_type.to_owned())
+        .increment(1);
+    #[cfg(not(feature = "metrics"))]
+    let _ = (database, event_type);
+}
+
 pub(crate) fn count_labeled(name: &'static str, label: &'static str, value: &str) {
     #[cfg(feature = "metrics")]
     ::metrics::counter!(name, label => value.to_owned()).increment(1);
@@ -295,18 +317,18 @@ pub(crate) fn count_saga_ignored(saga: &'static str, reason: &'static str) {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "gauges are approximate")]
-pub(crate) fn set_verified(consumer: &str, state: &str, events: u64) {
+pub(crate) fn set_verified(database: &str, consumer: &str, state: &str, events: u64) {
     #[cfg(feature = "metrics")]
-    ::metrics::gauge!(VERIFY_EVENTS, "consumer" => consumer.to_owned(), "state" => state.to_owned()).set(events as f64);
+    ::metrics::gauge!(VERIFY_EVENTS, "database" => database.to_owned(), "consumer" => consumer.to_owned(), "state" => state.to_owned()).set(events as f64);
     #[cfg(not(feature = "metrics"))]
-    let _ = (consumer, state, events);
+    let _ = (database, consumer, state, events);
 }
 
-pub(crate) fn record_duration(name: &'static str, duration: Duration) {
+pub(crate) fn record_duration_in(database: &Arc<str>, name: &'static str, duration: Duration) {
     #[cfg(feature = "metrics")]
-    ::metrics::histogram!(name).record(duration);
+    ::metrics::histogram!(name, "database" => Arc::clone(database)).record(duration);
     #[cfg(not(feature = "metrics"))]
-    let _ = (name, duration);
+    let _ = (database, name, duration);
 }
 
 pub(crate) fn record_duration_labeled(name: &'static str, duration: Duration, label: &'static str, value: &str) {

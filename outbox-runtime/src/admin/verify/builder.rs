@@ -23,6 +23,7 @@ use crate::{
         migrations::Schema,
         outbox::{completion::LATE_AFTER_MS, debezium, names, producer},
         stats::{
+            database,
             names::consumers,
             slots::{self, SlotState},
             subscriptions, verify as store,
@@ -115,8 +116,9 @@ impl Verify {
         let report = Box::pin(self.run_inner()).await?;
         // A rebuild must not clear an alert.
         if !report.is_rebuilding {
+            let label = Box::pin(database::label(&self.db)).await?;
             for state in EventState::ALL {
-                metrics::set_verified(&self.consumer, &state.to_string(), report.count(state));
+                metrics::set_verified(&label, &self.consumer, &state.to_string(), report.count(state));
             }
         }
         Ok(report)
