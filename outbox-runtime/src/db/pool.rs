@@ -60,6 +60,26 @@ pub(super) fn must_finish_statements(db: &DatabaseConnection) -> bool {
     }
 }
 
+/// Starts closing the connections of `db` that are not in use.
+pub(crate) fn close_idle_connections(db: &DatabaseConnection) {
+    #[cfg(feature = "postgres")]
+    if matches!(db.inner, DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
+        close_idle(db.get_postgres_connection_pool());
+    }
+    #[cfg(feature = "mysql")]
+    if matches!(db.inner, DatabaseConnectionType::SqlxMySqlPoolConnection(_)) {
+        close_idle(db.get_mysql_connection_pool());
+    }
+    #[cfg(not(any(feature = "postgres", feature = "mysql")))]
+    let _ = db;
+}
+
+fn close_idle<DB: Database>(pool: &Pool<DB>) {
+    while let Some(mut connection) = pool.try_acquire() {
+        connection.close_on_drop();
+    }
+}
+
 /// Identifies a pool by the address of its options, which are part of the allocation that its clones share.
 pub(super) fn address<DB: Database>(pool: &Pool<DB>) -> usize {
     ptr::from_ref(pool.options()).addr()
@@ -110,6 +130,8 @@ impl<DB: Database> Drop for Registration<DB> {
 
 pub(crate) struct RelayPool {
     pub(crate) db: DatabaseConnection,
+    /// A dedicated pool of one connection, for an idle relay. `None` if the application's pool is used.
+    pub(crate) single: Option<DatabaseConnection>,
     /// A dedicated pool closes when all clones of this are dropped, or when the application's pool closes.
     pub(crate) in_use: watch::Receiver<()>,
     /// Finishes once the dedicated pool has closed. `None` if the application's pool is used.
@@ -141,7 +163,7 @@ impl RelayPool {
             ),
             _ => None,
         };
-        dedicated.unwrap_or_else(|| Self { db: db.clone(), in_use: watch::channel(()).1, closed: None })
+        dedicated.unwrap_or_else(|| Self { db: db.clone(), single: None, in_use: watch::channel(()).1, closed: None })
     }
 
     fn dedicated<DB: Database>(
@@ -154,11 +176,10 @@ impl RelayPool {
             return None;
         }
         let mut options = parent.connect_options();
-        let pool = parent
+        let pool_options = parent
             .options()
             .clone()
             .min_connections(0)
-            .max_connections(MAX_CONNECTIONS)
             // Ping on release instead, where the round trip does not add to an event's latency.
             .test_before_acquire(false)
             .after_release(move |connection, _| {
@@ -176,11 +197,14 @@ impl RelayPool {
                     let reply = timeout(PING_TIMEOUT, ping(connection)).await;
                     reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
                 })
-            })
-            .connect_lazy_with(customize(options.as_ref().clone()));
+            });
+        let pools = [MAX_CONNECTIONS, 1].map(|size| {
+            pool_options.clone().max_connections(size).connect_lazy_with(customize(options.as_ref().clone()))
+        });
         let (users, in_use) = watch::channel(());
-        let (db, parent) = (wrap(pool.clone()), parent.clone());
-        let registration = Registration::new(&pool, wrap(parent.clone()));
+        let [db, single] = pools.clone().map(wrap);
+        let parent = parent.clone();
+        let registrations = pools.each_ref().map(|pool| Registration::new(pool, wrap(parent.clone())));
         let closed = tokio::spawn(async move {
             let mut refresh = tokio::time::interval(OPTIONS_REFRESH_INTERVAL);
             loop {
@@ -190,14 +214,17 @@ impl RelayPool {
                     _ = refresh.tick() => {
                         let previous = std::mem::replace(&mut options, parent.connect_options());
                         if !Arc::ptr_eq(&options, &previous) {
-                            pool.set_connect_options(customize(options.as_ref().clone()));
+                            for pool in &pools {
+                                pool.set_connect_options(customize(options.as_ref().clone()));
+                            }
                         }
                     }
                 }
             }
-            pool.close().await;
-            drop(registration);
+            let [usual, single] = &pools;
+            tokio::join!(usual.close(), single.close());
+            drop(registrations);
         });
-        Some(Self { db, in_use, closed: Some(closed) })
+        Some(Self { db, single: Some(single), in_use, closed: Some(closed) })
     }
 }

@@ -14,11 +14,12 @@ use tracing::{Instrument as _, Span};
 use super::{
     config::RelayConfig,
     error::{SERVICE_REMEDY, TRANSPORT_REMEDY},
+    idle::IdleGate,
     status::Quarantined,
     types::{Batch, Confirmation, Input, LeaseRenewal, Operation, Routed},
 };
 use crate::{
-    db::{StoreError, with_timeout},
+    db::{StoreError, pool::close_idle_connections, with_timeout},
     event::SCHEDULED_HEADER,
     fault::{FaultPoint, reach},
     notify::signal,
@@ -39,6 +40,7 @@ use crate::{
 };
 
 /// The database side of a relay. It is not generic over the publisher, so it is compiled once.
+#[derive(Clone)]
 pub(super) struct Executor {
     db: DatabaseConnection,
     relay_id: String,
@@ -47,7 +49,9 @@ pub(super) struct Executor {
     routes: Routes,
     profile: RelayProfile,
     /// When the database's settings last passed their check.
-    settings_checked_at: Mutex<Option<Instant>>,
+    settings_checked_at: Arc<Mutex<Option<Instant>>>,
+    /// A copy of this executor that uses a single connection.
+    idle: Option<Arc<(IdleGate, Self)>>,
 }
 
 impl Executor {
@@ -60,7 +64,14 @@ impl Executor {
     ) -> Result<Self, StoreError> {
         let retention_ms = config.retention.map(Retention::retention_ms);
         let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms, routes.transport(), &profile)?;
-        Ok(Self { db, relay_id, config, lanes, routes, profile, settings_checked_at: Mutex::new(None) })
+        Ok(Self { db, relay_id, config, lanes, routes, profile, settings_checked_at: Arc::default(), idle: None })
+    }
+
+    /// Runs operations on `single` while the relay is idle.
+    pub(super) fn with_idle_pool(self, single: Option<DatabaseConnection>) -> Self {
+        let Some(db) = single else { return self };
+        let copy = Self { lanes: self.lanes.with_pool(db.clone()), db, ..self.clone() };
+        Self { idle: Some(Arc::new((IdleGate::new(self.config.lease), copy))), ..self }
     }
 
     pub(super) fn relay_id(&self) -> &str {
@@ -93,7 +104,23 @@ impl Executor {
     }
 
     pub(super) fn execute(self: Arc<Self>, operation: Operation, timeout: Duration) -> BoxFuture<'static, Input> {
-        async move { self.run(operation, timeout).await }.boxed()
+        async move {
+            let Some((gate, single)) = self.idle.as_deref() else { return self.run(operation, timeout).await };
+            if matches!(operation, Operation::Complete { .. }) {
+                gate.record_activity();
+            }
+            let permit = gate.enter().await;
+            let (executor, other) = if permit.is_some() { (single, &*self) } else { (&*self, single) };
+            close_idle_connections(&other.db);
+            let started_at = Instant::now();
+            let input = executor.run(operation, timeout).await;
+            // The connection of a cancelled statement keeps its slot for a while, which must not delay a renewal.
+            if started_at.elapsed() >= timeout {
+                gate.record_activity();
+            }
+            input
+        }
+        .boxed()
     }
 
     /// Each query is boxed, so that the frequent operations do not allocate space for the largest one.

@@ -482,7 +482,7 @@ impl<P: Publisher> RelayBuilder<P> {
         let RelayConfig { lease, publish_timeout, shutdown_timeout, .. } = config;
         let id = config.relay_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string());
 
-        let RelayPool { db, in_use, closed: pool_closed } = RelayPool::new(&self.db);
+        let RelayPool { db, single, in_use, closed: pool_closed } = RelayPool::new(&self.db);
         let lanes = Box::pin(check_outbox(&db)).await?;
         if let Some(expected) = config.expected_lanes.filter(|expected| *expected != lanes) {
             return Err(RelayError::InvalidConfig(format!(
@@ -519,6 +519,7 @@ impl<P: Publisher> RelayBuilder<P> {
         let topology = Topology { dialect: Dialect::of(&db)?, lanes, routes: routes.count(), max_batch_size };
         let state = RelayState::new(id.clone(), config.clone(), topology, Instant::now());
         let executor = Executor::new(db.clone(), id.clone(), config.clone(), routes, profile)?;
+        let executor = executor.with_idle_pool(single);
         let (sender, status) = watch::channel(state.status(Instant::now()));
         let driver = Box::pin(Driver::register(state, executor, sender.clone(), gate.is_some())).await?;
 

@@ -15,6 +15,7 @@ mod error;
 mod executor;
 mod handle;
 mod holds;
+mod idle;
 mod leases;
 mod limits;
 mod quarantine;

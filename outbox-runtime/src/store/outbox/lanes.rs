@@ -1,7 +1,10 @@
 //! Lanes, their leases and relay heartbeats. Expiry uses the database clock.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -70,7 +73,7 @@ pub(crate) struct Peers {
 }
 
 /// One relay's access to `outbox_lanes` and `outbox_relays`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Lanes {
     db: DatabaseConnection,
     dialect: Dialect,
@@ -83,7 +86,7 @@ pub(crate) struct Lanes {
     /// A [`RelayProfile`] as JSON.
     profile: String,
     /// Whether the last attempt to claim lanes may have committed without returning them.
-    has_unconfirmed_claim: AtomicBool,
+    has_unconfirmed_claim: Arc<AtomicBool>,
 }
 
 impl Lanes {
@@ -103,8 +106,13 @@ impl Lanes {
             retention_ms,
             transport,
             profile: json!(profile).to_string(),
-            has_unconfirmed_claim: AtomicBool::new(false),
+            has_unconfirmed_claim: Arc::default(),
         })
+    }
+
+    /// Returns a handle for the same relay that uses another pool.
+    pub(crate) fn with_pool(&self, db: DatabaseConnection) -> Self {
+        Self { db, ..self.clone() }
     }
 
     /// Records a heartbeat and returns the state of the other relays.
