@@ -423,3 +423,17 @@ async fn command_reports_through_json_and_exit_codes() {
     consume(&inbox, billing(&inbox), &live).await;
     assert_eq!(run(&[]).await.code, ExitCode::SUCCESS);
 }
+
+#[tokio::test]
+async fn unavailable_outbox_makes_the_command_inconclusive_without_hiding_losses() {
+    let (db, empty) = (TestDb::new(Kind::Sqlite).await, TestDb::empty(Kind::Sqlite).await);
+    let (_, live) = shop(&db, 1, 2).await;
+    let args = ["verify", "--consumer", "billing", "--grace", "0s", "--json"];
+    let args = [&args[..], &["--outbox", empty.url.as_str(), "--outbox", db.url.as_str()]].concat();
+    for (sequence, code) in [(1, 3), (2, 5)] {
+        consume(&db, billing(&db), &numbered(&live, &[sequence])).await;
+        let output = Box::pin(outbox(&db, &args)).await;
+        assert_eq!(output.code, ExitCode::from(code), "{output:?}");
+        assert_eq!(output.json()["unavailable_outboxes"][0]["database"], admin::database_name(&empty.conn));
+    }
+}

@@ -186,6 +186,30 @@ async fn webhook_format_and_retention_options_apply() {
     assert_eq!(serde_json::from_str::<Value>(&request.body).unwrap()["source"], "urn:shop");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unavailable_databases_do_not_stop_the_others() {
+    let (first, second) = (outbox_with(Kind::Sqlite, 1, 1).await, outbox_with(Kind::Sqlite, 2, 1).await);
+    let (late, receiver) = (TestDb::empty(Kind::Sqlite).await, Receiver::start().await);
+    let urls = format!("postgres://ada:hunter2@127.0.0.1:1/shop {} {} {}", late.url, first.url, second.url);
+    let relay = RelayProcess::start(relay_command(&first, &receiver.url()).env("DATABASE_URL", urls)).await;
+    first.until(PENDING, 0).await;
+    second.until(PENDING, 0).await;
+    let ready = relay.wait_for("/ready", 503, "outbox migrate").await;
+    assert!(ready.contains("127.0.0.1:1/shop: "), "{ready}");
+    relay.wait_for("/live", 200, "").await;
+
+    late.migrate().await;
+    fixtures::create_tables(&late).await;
+    save_orders(&late, 1, 1).await;
+    let metrics = relay.wait_for("/metrics", 200, &sample("outbox_published_events_total", &second, 2)).await;
+    assert!(metrics.contains("outbox_sample_failed{database=\"127.0.0.1:1/shop\"} 1\n"), "{metrics}");
+    assert!(metrics.contains(&sample("outbox_sample_failed", &first, 0)), "{metrics}");
+    late.until(PENDING, 0).await;
+    let log = relay.stop().await;
+    assert!(![log, ready, metrics].concat().contains("hunter2"));
+    assert_eq!(first.count(CLAIMED_LANES).await + late.count(CLAIMED_LANES).await, 0);
+}
+
 /// Starts the relay while `broker` is down, and asserts that `source` later receives the events in order.
 async fn assert_waits_for_broker(broker: &impl Broker, url: &str, destination: &str, mut source: impl Source) {
     let db = outbox_with(Kind::Sqlite, 2, 3).await;

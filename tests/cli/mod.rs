@@ -5,4 +5,5 @@ pub mod help;
 pub mod invalid_input;
 pub mod mistakes;
 pub mod outbox;
+pub mod shards;
 pub mod subscriptions;

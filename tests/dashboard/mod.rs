@@ -6,6 +6,7 @@ mod groups;
 mod memory;
 mod repairs;
 mod security;
+mod shards;
 mod subscriptions;
 
 use axum::{Router, http::request::Parts};

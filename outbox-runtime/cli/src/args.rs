@@ -12,6 +12,8 @@ use outbox_runtime::{
 };
 use uuid::Uuid;
 
+use super::databases::{DEFAULT_CONNECTIONS, split_urls};
+
 const EXIT_CODES: &str = "\
 Exit codes:
   0  Success
@@ -61,9 +63,10 @@ Exit codes:
     max_term_width = 100
 )]
 pub struct Cli {
-    /// Database URL: postgres://…, mysql://… or sqlite://…
+    /// Database URL: postgres://…, mysql://… or sqlite://…; can be repeated for relay, status, doctor, verify and
+    /// dashboard
     #[arg(long, env = "DATABASE_URL", hide_env_values = true, value_name = "URL", global = true, display_order = 100)]
-    database_url: Option<String>,
+    database_url: Vec<String>,
     /// Print JSON instead of text
     #[arg(long, global = true, display_order = 101)]
     pub(super) json: bool,
@@ -90,9 +93,9 @@ impl Cli {
         self
     }
 
-    /// Returns the database URL. An empty value, as from `DATABASE_URL=`, counts as unset.
-    pub(super) fn database_url(&self) -> Option<&str> {
-        self.database_url.as_deref().filter(|url| !url.is_empty())
+    /// Returns the database URLs. An empty value, as from `DATABASE_URL=`, counts as unset.
+    pub(super) fn database_urls(&self) -> Vec<&str> {
+        split_urls(&self.database_url)
     }
 }
 
@@ -721,6 +724,10 @@ pub(super) struct RelayArgs {
     #[arg(long, value_name = "URL", env = "OUTBOX_LISTEN_URL", hide_env_values = true)]
     #[debug(skip)]
     pub(super) listen_url: Option<String>,
+    /// Pool size for each database; above 3, the relay also opens connections of its own
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_CONNECTIONS", default_value_t = DEFAULT_CONNECTIONS)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(super) max_connections: u32,
     /// Maximum interval between polls of an empty outbox
     #[arg(long, value_name = "DURATION", env = "OUTBOX_POLL_INTERVAL", default_value = "1500ms")]
     pub(super) poll_interval: humantime::Duration,

@@ -14,7 +14,7 @@ use tokio::{net::TcpStream, time::timeout};
 use super::args::BrokerArgs;
 
 /// The value of `--to` that selects the database transport.
-const DATABASE: &str = "database";
+pub(super) const DATABASE: &str = "database";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How to connect to NATS. The other clients always connect in the background.

@@ -3,12 +3,11 @@
 use std::io::Write;
 
 use outbox_dashboard::{Access, Dashboard};
-use sea_orm::DatabaseConnection;
 
-use super::{args::DashboardArgs, error::CliError, monitoring};
+use super::{args::DashboardArgs, databases::Shard, error::CliError, monitoring};
 
 pub(super) async fn run(
-    db: &DatabaseConnection,
+    shards: &[Shard],
     args: &DashboardArgs,
     json: bool,
     out: &mut (dyn Write + Send),
@@ -20,7 +19,13 @@ pub(super) async fn run(
     }
     let access = if args.allow_repairs { Access::repair(actor) } else { Access::read(actor) };
     let access = if args.allow_reveal { access.with_reveal() } else { access };
-    let bound = Dashboard::new(db.clone(), move |_| access.clone()).bind_local(args.port).await;
+    let dashboard = if let [shard] = shards {
+        Dashboard::new(shard.db.clone(), move |_| access.clone())
+    } else {
+        let databases = shards.iter().map(|shard| (shard.name.clone(), shard.db.clone()));
+        Dashboard::with_databases(databases, move |_| access.clone())
+    };
+    let bound = dashboard.bind_local(args.port).await;
     let server =
         bound.map_err(|error| format!("failed to listen on port {}: {error}; pass another --port", args.port))?;
     if json {

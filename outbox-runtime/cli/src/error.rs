@@ -18,6 +18,15 @@ pub(super) enum CliError {
     Failed(BoxError),
 }
 
+impl CliError {
+    pub(super) fn message(&self) -> String {
+        match self {
+            Self::Usage(message) | Self::NotConfirmed(message) => message.clone(),
+            Self::Failed(error) => error_chain(&**error),
+        }
+    }
+}
+
 impl<E: Into<BoxError>> From<E> for CliError {
     fn from(error: E) -> Self {
         Self::Failed(error.into())

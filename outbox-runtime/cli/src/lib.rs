@@ -33,6 +33,7 @@ mod cleanup;
 mod consumers;
 #[cfg(feature = "dashboard")]
 mod dashboard;
+mod databases;
 mod debezium;
 mod doctor;
 mod error;

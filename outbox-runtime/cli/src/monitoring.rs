@@ -3,9 +3,11 @@
 use std::{io, net::SocketAddr, pin::pin, time::Duration};
 
 use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
+use futures_util::future::join_all;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use outbox_runtime::{Health, ServiceStatus, admin::Sampler, metrics};
-use tokio::net::TcpListener;
+use outbox_runtime::{ServiceStatus, admin::Sampler, metrics};
+use serde::Serialize;
+use tokio::{net::TcpListener, sync::watch, time::timeout};
 use tracing::Level;
 use tracing_subscriber::{filter::Targets, layer::SubscriberExt as _};
 
@@ -13,6 +15,19 @@ use super::error::{CliError, error_chain};
 
 /// Without upkeep, histogram samples accumulate in memory until the next scrape.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Below the default scrape timeout of Prometheus, so that an unresponsive database does not hide the others.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The name of each database and the state of its relay.
+pub(super) type ShardStates = Vec<(String, ShardState)>;
+
+#[derive(Debug)]
+pub(super) enum ShardState {
+    Starting,
+    /// The last attempt to start failed for this reason.
+    Failed(String),
+    Running(ServiceStatus),
+}
 
 /// Installs a global subscriber, unless the application that embeds the command has its own.
 pub(super) fn log_to_stderr(level: Level) {
@@ -47,12 +62,12 @@ impl Endpoints {
     }
 
     /// Accepts connections until the future is dropped.
-    pub(super) async fn serve(self, health: ServiceStatus, sampler: Sampler) -> io::Result<()> {
+    pub(super) async fn serve(self, health: watch::Receiver<ShardStates>, samplers: Vec<Sampler>) -> io::Result<()> {
         let address = self.listener.local_addr()?;
         tracing::info!(%address, "serving HTTP endpoints");
         let probes: Router = Router::new().route("/live", get(live)).route("/ready", get(ready)).with_state(health);
         let Some(prometheus) = self.prometheus else { return axum::serve(self.listener, probes).await };
-        let app = probes.route("/metrics", get(scrape).with_state((prometheus.clone(), sampler)));
+        let app = probes.route("/metrics", get(scrape).with_state((prometheus.clone(), samplers)));
         let mut server = pin!(axum::serve(self.listener, app).into_future());
         loop {
             tokio::select! {
@@ -63,22 +78,60 @@ impl Endpoints {
     }
 }
 
-/// Renders the metrics. Returns 503 if the database cannot be sampled, because stale values would hide the outage.
-async fn scrape(State((prometheus, sampler)): State<(PrometheusHandle, Sampler)>) -> (StatusCode, String) {
-    match sampler.sample().await {
-        Ok(()) => (StatusCode::OK, prometheus.render()),
-        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error_chain(&error)),
+/// Renders the metrics. Returns 503 if no database can be sampled, because stale values would hide the outage.
+async fn scrape(State((prometheus, samplers)): State<(PrometheusHandle, Vec<Sampler>)>) -> (StatusCode, String) {
+    let limit = if samplers.len() > 1 { SAMPLE_TIMEOUT } else { Duration::MAX };
+    let mut running = Vec::new();
+    for sampler in &samplers {
+        running.push(timeout(limit, Box::pin(sampler.sample())));
+    }
+    let mut errors = Vec::new();
+    for result in join_all(running).await {
+        match result {
+            Ok(Ok(())) => return (StatusCode::OK, prometheus.render()),
+            Ok(Err(error)) => errors.push(error_chain(&error)),
+            Err(_) => errors.push(format!("no response within {limit:?}")),
+        }
+    }
+    (StatusCode::SERVICE_UNAVAILABLE, errors.join("\n"))
+}
+
+/// Has the fields of [`Health`](outbox_runtime::Health), for all databases together.
+#[derive(Serialize)]
+struct Probe {
+    live: bool,
+    ready: bool,
+    reason: Option<String>,
+}
+
+impl Probe {
+    fn of(states: &[(String, ShardState)]) -> Self {
+        let (mut live, mut reasons) = (true, Vec::new());
+        for (name, state) in states {
+            let reason = match state {
+                ShardState::Starting => Some("the relay is starting".to_owned()),
+                ShardState::Failed(reason) => Some(reason.clone()),
+                ShardState::Running(service) => {
+                    let health = service.health();
+                    live &= health.live;
+                    health.reason
+                }
+            };
+            reasons.extend(reason.map(|reason| if states.len() > 1 { format!("{name}: {reason}") } else { reason }));
+        }
+        let ready = reasons.is_empty();
+        Self { live, ready, reason: (!ready).then(|| reasons.join("; ")) }
     }
 }
 
-async fn live(State(check): State<ServiceStatus>) -> (StatusCode, Json<Health>) {
-    let health = check.health();
-    (status_code(health.live), Json(health))
+async fn live(State(states): State<watch::Receiver<ShardStates>>) -> (StatusCode, Json<Probe>) {
+    let probe = Probe::of(&states.borrow());
+    (status_code(probe.live), Json(probe))
 }
 
-async fn ready(State(check): State<ServiceStatus>) -> (StatusCode, Json<Health>) {
-    let health = check.health();
-    (status_code(health.ready), Json(health))
+async fn ready(State(states): State<watch::Receiver<ShardStates>>) -> (StatusCode, Json<Probe>) {
+    let probe = Probe::of(&states.borrow());
+    (status_code(probe.ready), Json(probe))
 }
 
 fn status_code(is_healthy: bool) -> StatusCode {

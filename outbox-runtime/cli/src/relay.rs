@@ -1,7 +1,11 @@
 //! `outbox relay`.
 
-use std::{io, pin::pin, time::Duration};
+use std::{io, time::Duration};
 
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Shared, try_join_all},
+};
 use outbox_runtime::{
     Relay, RetryPolicy, Service, ServiceBuilder, ServiceError,
     admin::Sampler,
@@ -9,45 +13,117 @@ use outbox_runtime::{
     transport::BoxPublisher,
 };
 use sea_orm::DatabaseConnection;
+use tokio::sync::watch;
 
 use super::{
     args::{QuarantinePolicyArg, RelayArgs},
     broker::{self, Connect},
+    databases::Shard,
     error::{CliError, error_chain},
-    monitoring::{self, Endpoints},
+    monitoring::{self, Endpoints, ShardState, ShardStates},
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// Runs a relay for each database. Fails at startup only if none of them can start.
 pub(super) async fn run(
-    db: &DatabaseConnection,
+    shards: &[Shard],
     args: &RelayArgs,
     publishers: &[(String, BoxPublisher)],
 ) -> Result<(), CliError> {
+    #[cfg(feature = "postgres")]
+    if shards.len() > 1 && args.listen_url.is_some() {
+        return Err(CliError::Usage("--listen-url applies to one database; use --listen with several".into()));
+    }
     monitoring::log_to_stderr(args.log_level);
-    let mut shutdown = pin!(shutdown_signal()?);
+    let shutdown = shutdown_signal()?.boxed().shared();
     // Bind first, so that a failure leaves no lanes claimed and the recorder sees every metric.
     let endpoints = Endpoints::bind(args.http_address).await?;
-    let service = tokio::select! {
-        service = Box::pin(start(db, args, publishers)) => service?,
-        () = &mut shutdown => return Ok(()),
+    let publishers = tokio::select! {
+        publishers = Box::pin(create_publishers(shards, args, publishers)) => publishers?,
+        () = shutdown.clone() => return Ok(()),
     };
-    let health = service.status();
-    // The endpoints keep responding while the service stops.
+    let states: Vec<_> = shards.iter().map(|shard| (shard.name.clone(), ShardState::Starting)).collect();
+    let samplers: Vec<_> = shards.iter().map(|shard| Sampler::new(shard.db.clone())).collect();
+    let (states, mut observed) = watch::channel(states);
+    let mut relays = Vec::new();
+    for (index, (shard, publisher)) in shards.iter().zip(publishers).enumerate() {
+        relays.push(Box::pin(supervise(shard, index, args, publisher, &states, shutdown.clone())));
+    }
+    let serving = async move {
+        let _ =
+            observed.wait_for(|states| states.iter().any(|(_, state)| matches!(state, ShardState::Running(_)))).await;
+        endpoints.serve(observed, samplers).await
+    };
+    // The endpoints keep responding while the relays stop.
     tokio::select! {
-        result = service.run_until(shutdown) => result?,
-        result = endpoints.serve(health, Sampler::new(db.clone())) => result?,
+        result = try_join_all(relays) => drop(result?),
+        result = serving => result?,
     }
     Ok(())
 }
 
-async fn start(
-    db: &DatabaseConnection,
+/// Returns the publisher of each database. They share one broker client.
+async fn create_publishers(
+    shards: &[Shard],
     args: &RelayArgs,
-    publishers: &[(String, BoxPublisher)],
-) -> Result<Service, CliError> {
-    let publisher = broker::publisher(db, &args.broker, publishers, Connect::InBackground).await;
-    let publisher = publisher.map_err(|error| CliError::Usage(error_chain(&*error)))?;
+    registered: &[(String, BoxPublisher)],
+) -> Result<Vec<BoxPublisher>, CliError> {
+    let mut publishers: Vec<BoxPublisher> = Vec::new();
+    for shard in shards {
+        let existing = publishers.first().filter(|_| args.broker.to != broker::DATABASE).cloned();
+        let publisher = match existing {
+            Some(publisher) => Ok(publisher),
+            None => broker::publisher(&shard.db, &args.broker, registered, Connect::InBackground).await,
+        };
+        publishers.push(publisher.map_err(|error| CliError::Usage(error_chain(&*error)))?);
+    }
+    Ok(publishers)
+}
+
+/// Runs the relay of one database until `shutdown`. Retries a failed start, unless all databases have failed.
+async fn supervise(
+    shard: &Shard,
+    index: usize,
+    args: &RelayArgs,
+    publisher: BoxPublisher,
+    states: &watch::Sender<ShardStates>,
+    shutdown: Shared<BoxFuture<'static, ()>>,
+) -> Result<(), CliError> {
+    let report = |new: ShardState| {
+        states.send_modify(|states| {
+            if let Some((_, state)) = states.get_mut(index) {
+                *state = new;
+            }
+        });
+    };
+    loop {
+        let started = tokio::select! {
+            started = Box::pin(start(&shard.db, args, publisher.clone())) => started,
+            () = shutdown.clone() => return Ok(()),
+        };
+        let error = match started {
+            Ok(service) => {
+                report(ShardState::Running(service.status()));
+                return Ok(service.run_until(shutdown).await?);
+            }
+            Err(error) => error,
+        };
+        let reason = error.message();
+        report(ShardState::Failed(reason.clone()));
+        if states.borrow().iter().all(|(_, state)| matches!(state, ShardState::Failed(_))) {
+            return Err(error);
+        }
+        tracing::error!(database = %shard.name, error = %reason, "failed to start the relay of a database; retrying");
+        tokio::select! {
+            () = tokio::time::sleep(RETRY_DELAY) => {}
+            () = shutdown.clone() => return Ok(()),
+        }
+    }
+}
+
+async fn start(db: &DatabaseConnection, args: &RelayArgs, publisher: BoxPublisher) -> Result<Service, CliError> {
     let mut relay = Relay::builder(db.clone(), publisher)
         .poll(MIN_POLL_INTERVAL.min(*args.poll_interval), *args.poll_interval)
         .lease(*args.lease)

@@ -7,24 +7,29 @@ use std::{
 };
 
 use clap::CommandFactory as _;
+use futures_util::future::join_all;
 use outbox_runtime::{
     StoreError,
     admin::{self, Schema, repair::Target},
 };
-use sea_orm::{ConnectOptions, Database, DatabaseConnection};
+use sea_orm::DatabaseConnection;
+use tokio::sync::Semaphore;
 
 use super::{
     args::{Cli, Command, DatabaseCommand, SchemaCommand},
-    asyncapi, cleanup, consumers, debezium, doctor,
-    error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
+    asyncapi, cleanup, consumers,
+    databases::{self, DEFAULT_CONNECTIONS, Shard},
+    debezium, doctor,
+    error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
     events, migrate, names,
     output::{Output, sanitize},
     producer, quarantine, relay, replay, saga, status, subscriptions, top, verify,
 };
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Closing the pool can otherwise block on a statement that the command has abandoned.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of databases that `status` and `doctor` examine at a time.
+const MAX_CONCURRENT_REPORTS: usize = 8;
+/// Keeps an unresponsive database from withholding the reports of the others.
+const REPORT_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Runs the command, printing results to standard output and errors to standard error.
 ///
@@ -65,12 +70,12 @@ pub async fn run_to(cli: Cli, out: &mut (dyn Write + Send), err: &mut (dyn Write
             ExitCode::from(output.exit_code)
         }
         Err(error) => {
-            let (exit_code, message) = match error {
-                CliError::Usage(message) => (EXIT_USAGE, message),
-                CliError::NotConfirmed(message) => (EXIT_NOT_CONFIRMED, message),
-                CliError::Failed(error) => (EXIT_FAILURE, error_chain(&*error)),
+            let exit_code = match error {
+                CliError::Usage(_) => EXIT_USAGE,
+                CliError::NotConfirmed(_) => EXIT_NOT_CONFIRMED,
+                CliError::Failed(_) => EXIT_FAILURE,
             };
-            let message = redact_urls(&cli, sanitize(&message));
+            let message = redact_urls(&cli, sanitize(&error.message()));
             let _ = if cli.json {
                 writeln!(err, "{}", serde_json::json!({ "error": message }))
             } else {
@@ -89,7 +94,7 @@ fn redact_urls(cli: &Cli, message: String) -> String {
         Command::Database(DatabaseCommand::Verify(args)) => Some(args.broker.to.as_str()),
         _ => None,
     };
-    cli.database_url()
+    cli.database_urls()
         .into_iter()
         .chain(broker_url.filter(|url| url.contains("://")))
         .fold(message, |message, url| message.replace(url, "<redacted URL>"))
@@ -106,9 +111,19 @@ async fn execute(
             migrate::sql(*part, *lanes, *dialect).map(Some)
         }
         Command::Database(command) => {
-            let db = connect(cli.database_url()).await?;
+            let urls = cli.database_urls();
+            let url = match urls.as_slice() {
+                [] => {
+                    return Err(CliError::Usage(
+                        "no database specified; pass --database-url or set DATABASE_URL".into(),
+                    ));
+                }
+                [url] => *url,
+                several => return Box::pin(execute_on_several(several, cli, command, out)).await,
+            };
+            let db = databases::connect(databases::options(url, pool_size(command))).await?;
             let result = execute_on(&db, cli, command, out, err).await;
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, db.close()).await;
+            databases::close(&db).await;
             result
         }
         #[cfg(feature = "schema-lock")]
@@ -128,6 +143,78 @@ async fn execute(
     }
 }
 
+fn pool_size(command: &DatabaseCommand) -> u32 {
+    if let DatabaseCommand::Relay(args) = command { args.max_connections } else { DEFAULT_CONNECTIONS }
+}
+
+fn only(db: &DatabaseConnection) -> [Shard; 1] {
+    [Shard { name: admin::database_name(db), db: db.clone() }]
+}
+
+/// Runs a command on several databases. The failure of one does not affect the others.
+#[cfg_attr(not(feature = "dashboard"), allow(unused_variables, reason = "only the dashboard writes to `out`"))]
+async fn execute_on_several(
+    urls: &[&str],
+    cli: &Cli,
+    command: &DatabaseCommand,
+    out: &mut (dyn Write + Send),
+) -> Result<Option<Output>, CliError> {
+    let (concurrency, limit) = match command {
+        DatabaseCommand::Relay(args) => {
+            let shards = databases::open(urls, args.max_connections, None).await?;
+            let result = Box::pin(relay::run(&shards, args, &cli.publishers)).await;
+            let mut closing = Vec::new();
+            for shard in &shards {
+                closing.push(databases::close(&shard.db));
+            }
+            join_all(closing).await;
+            return result.map(|()| None);
+        }
+        #[cfg(feature = "dashboard")]
+        DatabaseCommand::Dashboard(args) => {
+            // A server with many tenants has no connections to spare between page views.
+            let shards = databases::open(urls, DEFAULT_CONNECTIONS, Some(Duration::from_secs(1))).await?;
+            super::dashboard::run(&shards, args, cli.json, out).await?;
+            return Ok(None);
+        }
+        DatabaseCommand::Status | DatabaseCommand::Doctor => (MAX_CONCURRENT_REPORTS, REPORT_TIMEOUT),
+        // A verification can take long, shows its progress and may prompt.
+        DatabaseCommand::Verify(_) => (1, Duration::MAX),
+        _ => {
+            let message = "this command takes one database; only relay, status, doctor, verify and dashboard accept \
+                           several";
+            return Err(CliError::Usage(message.into()));
+        }
+    };
+    let permits = Semaphore::new(concurrency);
+    let mut reports = Vec::new();
+    for shard in databases::open(urls, DEFAULT_CONNECTIONS, None).await? {
+        reports.push(Box::pin(report(shard, cli, command, &permits, limit)));
+    }
+    let reports = join_all(reports).await;
+    Ok(Some(databases::combine(reports)))
+}
+
+/// Runs a command that returns its output, and closes the pool.
+async fn report(
+    shard: Shard,
+    cli: &Cli,
+    command: &DatabaseCommand,
+    permits: &Semaphore,
+    limit: Duration,
+) -> (String, Result<Output, CliError>) {
+    let _permit = permits.acquire().await;
+    let (mut out, mut err) = (io::sink(), io::sink());
+    let running = Box::pin(execute_on(&shard.db, cli, command, &mut out, &mut err));
+    let result = match tokio::time::timeout(limit, running).await {
+        Ok(Ok(output)) => Ok(output.unwrap_or_else(|| Output::new("", serde_json::Value::Null))),
+        Ok(Err(error)) => Err(redact_urls(cli, error.message()).into()),
+        Err(_) => Err(format!("no result within {limit:?}; run the command on this database alone").into()),
+    };
+    databases::close(&shard.db).await;
+    (shard.name, result)
+}
+
 async fn execute_on(
     db: &DatabaseConnection,
     cli: &Cli,
@@ -142,7 +229,7 @@ async fn execute_on(
         DatabaseCommand::Migrate { part, lanes, mode, .. } => migrate::run(db, *part, *lanes, mode.dry_run).await?,
         DatabaseCommand::ProducerId { set } => producer::run(db, set.as_deref()).await?,
         DatabaseCommand::Relay(args) => {
-            Box::pin(relay::run(db, args, &cli.publishers)).await?;
+            Box::pin(relay::run(&only(db), args, &cli.publishers)).await?;
             return Ok(None);
         }
         DatabaseCommand::Debezium(command) => debezium::run(db, command).await?,
@@ -157,17 +244,11 @@ async fn execute_on(
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Subscriptions(command) => Box::pin(subscriptions::run(db, command)).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
-        DatabaseCommand::Verify(args) => {
-            let mut outboxes = if args.outboxes.is_empty() { vec![db.clone()] } else { Vec::new() };
-            for url in &args.outboxes {
-                outboxes.push(connect(Some(url)).await?);
-            }
-            Box::pin(verify::run(db, &outboxes, args, &cli.publishers)).await?
-        }
+        DatabaseCommand::Verify(args) => Box::pin(verify::run(db, args, &cli.publishers)).await?,
         DatabaseCommand::Cleanup(args) => cleanup::run(db, args).await?,
         #[cfg(feature = "dashboard")]
         DatabaseCommand::Dashboard(args) => {
-            super::dashboard::run(db, args, cli.json, out).await?;
+            super::dashboard::run(&only(db), args, cli.json, out).await?;
             return Ok(None);
         }
         DatabaseCommand::Doctor => doctor::run(db).await?,
@@ -225,18 +306,4 @@ async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema
         _ => return Err(error.into()),
     };
     Err(CliError::Usage(message))
-}
-
-async fn connect(url: Option<&str>) -> Result<DatabaseConnection, CliError> {
-    let Some(url) = url else {
-        return Err(CliError::Usage("no database specified; pass --database-url or set DATABASE_URL".into()));
-    };
-    // SeaORM only recognizes the MySQL scheme.
-    let url = url.strip_prefix("mariadb://").map_or_else(|| url.to_owned(), |rest| format!("mysql://{rest}"));
-    let mut options = ConnectOptions::new(url.clone());
-    options.max_connections(4).sqlx_logging(false).connect_timeout(CONNECT_TIMEOUT).acquire_timeout(CONNECT_TIMEOUT);
-    Database::connect(options).await.map_err(|error| {
-        let cause = error_chain(&error).replace(&url, "<redacted URL>");
-        format!("failed to connect to the database: {cause}").into()
-    })
 }

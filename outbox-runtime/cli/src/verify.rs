@@ -1,30 +1,74 @@
 //! `outbox verify`.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, time::Duration};
 
 use indicatif::ProgressBar;
 use outbox_runtime::{
-    admin::verify::{EventState, Report, Verdict, Verify},
+    admin::{
+        self, Schema,
+        verify::{EventState, Report, Verdict, Verify},
+    },
     transport::BoxPublisher,
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Map, Value, json};
+use tokio::time::timeout;
 
 use super::{
     args::VerifyArgs,
     broker::{self, Connect},
-    error::{CliError, EXIT_INCONCLUSIVE, EXIT_PROBLEMS_FOUND},
+    databases::{self, DEFAULT_CONNECTIONS},
+    error::{CliError, EXIT_INCONCLUSIVE, EXIT_PROBLEMS_FOUND, error_chain},
     names,
-    output::{Output, plural, table},
+    output::{Output, plural, table, with_fields},
     prompt::confirm,
 };
 
-/// `db` is the consumer's database.
+/// Longer than the connect timeout, whose error is more specific.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// `db` is the consumer's database. An unavailable outbox is left out if there are others.
 pub(super) async fn run(
+    db: &DatabaseConnection,
+    args: &VerifyArgs,
+    publishers: &[(String, BoxPublisher)],
+) -> Result<Output, CliError> {
+    let urls = databases::split_urls(&args.outboxes);
+    let (mut outboxes, mut unavailable) = (Vec::new(), Vec::new());
+    match urls.as_slice() {
+        [] => outboxes.push(db.clone()),
+        [url] => outboxes.push(databases::connect(databases::options(url, DEFAULT_CONNECTIONS)).await?),
+        // Outboxes are read one after another, so only one needs connections.
+        several => {
+            for shard in databases::open(several, DEFAULT_CONNECTIONS, Some(Duration::from_secs(1))).await? {
+                match timeout(CHECK_TIMEOUT, admin::check_schema(&shard.db, Schema::Outbox)).await {
+                    Ok(Ok(())) => outboxes.push(shard.db),
+                    Ok(Err(error)) => unavailable.push((shard.name, error_chain(&error))),
+                    Err(_) => unavailable.push((shard.name, format!("no response within {CHECK_TIMEOUT:?}"))),
+                }
+            }
+        }
+    }
+    let (mut notes, mut entries) = (String::new(), Vec::new());
+    for (name, error) in &unavailable {
+        let _ = write!(notes, "\nOutbox {name} is unavailable, and was not verified: {error}");
+        entries.push(json!({ "database": name, "error": error }));
+    }
+    if outboxes.is_empty() {
+        return Err(format!("cannot read any outbox{notes}").into());
+    }
+    let mut output = Box::pin(run_on(db, &outboxes, args, publishers, unavailable.is_empty())).await?;
+    output.text.push_str(&notes);
+    output.json = with_fields(output.json, [("unavailable_outboxes", entries.into())]);
+    Ok(output)
+}
+
+async fn run_on(
     db: &DatabaseConnection,
     outboxes: &[DatabaseConnection],
     args: &VerifyArgs,
     publishers: &[(String, BoxPublisher)],
+    has_all_outboxes: bool,
 ) -> Result<Output, CliError> {
     if args.repair && args.broker.to.is_empty() {
         return Err(CliError::Usage("--repair requires a broker; pass --to or set OUTBOX_BROKER_URL".into()));
@@ -35,7 +79,7 @@ pub(super) async fn run(
         let report = verify(outboxes.iter().cloned().fold(configure(db, args), Verify::outbox)).await?;
         let missing = report.count(EventState::Missing);
         if !args.repair || missing == 0 {
-            return Ok(describe(&args.consumer, &report));
+            return Ok(describe(&args.consumer, &report, has_all_outboxes));
         }
         let events = plural(missing, "missing event", "missing events");
         confirm(&format!("Redeliver {events} to the consumer?"), false)?;
@@ -45,7 +89,7 @@ pub(super) async fn run(
         let publisher = broker::publisher(outbox, &args.broker, publishers, Connect::Immediately).await?;
         repair = repair.repair_outbox(outbox.clone(), publisher);
     }
-    Ok(describe(&args.consumer, &verify(repair).await?))
+    Ok(describe(&args.consumer, &verify(repair).await?, has_all_outboxes))
 }
 
 fn configure(db: &DatabaseConnection, args: &VerifyArgs) -> Verify {
@@ -80,10 +124,12 @@ fn explain(state: EventState) -> &'static str {
     }
 }
 
-fn describe(consumer: &str, report: &Report) -> Output {
+fn describe(consumer: &str, report: &Report, has_all_outboxes: bool) -> Output {
     let (verdict, summary, exit_code) = match report.verdict() {
-        Verdict::Complete => ("complete", "has lost no events", 0),
-        Verdict::Inconclusive => ("inconclusive", "could not be verified completely", EXIT_INCONCLUSIVE),
+        Verdict::Complete if has_all_outboxes => ("complete", "has lost no events", 0),
+        Verdict::Complete | Verdict::Inconclusive => {
+            ("inconclusive", "could not be verified completely", EXIT_INCONCLUSIVE)
+        }
         _ => ("problems", "does not match its outboxes", EXIT_PROBLEMS_FOUND),
     };
     let mut text = String::new();

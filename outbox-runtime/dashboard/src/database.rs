@@ -1,28 +1,43 @@
 //! The connections of the dashboard.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
+use tokio::sync::Semaphore;
 
 /// Each request runs one query at a time.
-pub(super) const MAX_CONCURRENT_REQUESTS: u32 = 2;
+const MAX_CONCURRENT_REQUESTS: u32 = 2;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The application's pool, and on PostgreSQL a small copy of it whose statements time out on the server.
 #[derive(Debug)]
 pub(super) struct Database {
+    /// `None` for the only database of a dashboard.
+    name: Option<String>,
+    /// Separate for each database, so that an unreachable one cannot block the pages of the others.
+    permits: Arc<Semaphore>,
     application: DatabaseConnection,
     #[cfg(feature = "postgres")]
     limited: std::sync::OnceLock<sea_orm::sqlx::PgPool>,
 }
 
 impl Database {
-    pub(super) fn new(application: DatabaseConnection) -> Self {
+    pub(super) fn new(name: Option<String>, application: DatabaseConnection) -> Self {
         Self {
+            name,
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS as usize)),
             application,
             #[cfg(feature = "postgres")]
             limited: std::sync::OnceLock::new(),
         }
+    }
+
+    pub(super) fn name(&self) -> Option<&str> {
+        self.name.as_deref()
+    }
+
+    pub(super) fn permits(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.permits)
     }
 
     /// Returns the pool for one request.

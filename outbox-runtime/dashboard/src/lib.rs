@@ -44,6 +44,7 @@ mod payload;
 mod quarantine;
 mod sagas;
 mod server;
+mod shards;
 mod subscriptions;
 mod trail;
 

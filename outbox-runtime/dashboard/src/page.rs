@@ -38,6 +38,8 @@ pub(super) type PageResult = Result<Response, PageError>;
 #[derive(Clone, Debug)]
 pub(super) struct Context {
     pub(super) db: DatabaseConnection,
+    /// The name of the database, if the dashboard has several.
+    pub(super) database: Option<String>,
     pub(super) access: Access,
     pub(super) publisher: Option<BoxPublisher>,
 }
@@ -56,7 +58,7 @@ impl Context {
         seconds: Option<u8>,
         content: &Markup,
     ) -> Response {
-        layout(Some(&self.access), section, title, seconds, content).into_response()
+        layout(Some(self), section, title, seconds, content).into_response()
     }
 
     pub(super) async fn has(&self, schema: Schema) -> Result<bool, StoreError> {
@@ -83,7 +85,31 @@ impl Context {
     }
 }
 
-fn layout(access: Option<&Access>, section: &str, title: &str, refresh: Option<u8>, content: &Markup) -> Html<String> {
+fn layout(
+    context: Option<&Context>,
+    section: &str,
+    title: &str,
+    refresh: Option<u8>,
+    content: &Markup,
+) -> Html<String> {
+    let navigation = html! {
+        nav aria-label="Sections" {
+            @for (path, label) in SECTIONS {
+                a href=(path) aria-current=[(path == section).then_some("page")] { (label) }
+            }
+        }
+        @if let Some(context) = context {
+            span.user {
+                @if let Some(name) = &context.database { a href="../overview" title="All databases" { (name) } " · " }
+                (context.access.user().unwrap_or_default())
+                @if !context.access.may_repair() { " · read-only" }
+            }
+        }
+    };
+    document(title, refresh, &navigation, content)
+}
+
+pub(super) fn document(title: &str, refresh: Option<u8>, navigation: &Markup, content: &Markup) -> Html<String> {
     let markup = html! {
         (DOCTYPE)
         html lang="en" {
@@ -96,20 +122,7 @@ fn layout(access: Option<&Access>, section: &str, title: &str, refresh: Option<u
             }
             body {
                 a.skip href="#content" { "Skip to content" }
-                header {
-                    a.brand href="overview" { "outbox" }
-                    nav aria-label="Sections" {
-                        @for (path, label) in SECTIONS {
-                            a href=(path) aria-current=[(path == section).then_some("page")] { (label) }
-                        }
-                    }
-                    @if let Some(access) = access {
-                        span.user {
-                            (access.user().unwrap_or_default())
-                            @if !access.may_repair() { " · read-only" }
-                        }
-                    }
-                }
+                header { a.brand href="overview" { "outbox" } (navigation) }
                 main #content { h1 { (title) } (content) }
             }
         }

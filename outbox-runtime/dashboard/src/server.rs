@@ -3,7 +3,7 @@
 use std::{io, net::Ipv4Addr, sync::Arc};
 
 use axum::{
-    Form, Router,
+    Extension, Form, Router,
     body::{Body, to_bytes},
     extract::{FromRequest as _, OriginalUri, Request, State},
     http::{HeaderValue, StatusCode, header, request::Parts},
@@ -13,17 +13,19 @@ use axum::{
 };
 use outbox_runtime::transport::{BoxPublisher, Publisher};
 use sea_orm::DatabaseConnection;
-use tokio::{net::TcpListener, sync::Semaphore, time::timeout};
+use tokio::{net::TcpListener, time::timeout};
 use tower_http::csrf::CsrfLayer;
 use uuid::Uuid;
 
 use super::{
     access::Access,
     audit, catalogue, consumers,
-    database::{Database, MAX_CONCURRENT_REQUESTS, TIMEOUT},
+    database::{Database, TIMEOUT},
     events, gap, groups, overview,
     page::{Context, Input, PageError},
-    quarantine, sagas, subscriptions,
+    quarantine, sagas,
+    shards::{self, Shards},
+    subscriptions,
 };
 
 /// The default limit of axum's extractors.
@@ -38,17 +40,16 @@ const SECURITY_HEADERS: [(header::HeaderName, &str); 4] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
 ];
 
-/// A web dashboard for the outbox and inbox tables of one database. See the [crate documentation](crate).
+/// A web dashboard for the outbox and inbox tables of one or more databases. See the [crate documentation](crate).
 ///
-/// It handles two requests at a time, and responds with status 503 if one takes more than 10 seconds. On PostgreSQL
-/// without a pooler, it opens up to two connections of its own, whose statements have the same timeout. A repair that
-/// has started finishes even if the browser disconnects.
+/// For each database, it handles two requests at a time, and responds with status 503 if one takes more than 10 seconds.
+/// On PostgreSQL without a pooler, it opens up to two connections of its own, whose statements have the same timeout. A
+/// repair that has started finishes even if the browser disconnects.
 #[derive(Clone, derive_more::Debug)]
 pub struct Dashboard {
-    database: Arc<Database>,
+    databases: Arc<[Arc<Database>]>,
     #[debug(skip)]
     authorize: Arc<dyn Fn(&Parts) -> Access + Send + Sync>,
-    permits: Arc<Semaphore>,
     publisher: Option<BoxPublisher>,
 }
 
@@ -58,13 +59,29 @@ impl Dashboard {
     /// The dashboard does not authenticate users. Do that in a middleware, and read its result in `authorize`. Forms are
     /// protected against cross-site requests by the `Sec-Fetch-Site` and `Origin` headers.
     pub fn new(db: DatabaseConnection, authorize: impl Fn(&Parts) -> Access + Send + Sync + 'static) -> Self {
-        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS as usize));
-        Self { database: Arc::new(Database::new(db)), authorize: Arc::new(authorize), permits, publisher: None }
+        Self {
+            databases: Arc::new([Arc::new(Database::new(None, db))]),
+            authorize: Arc::new(authorize),
+            publisher: None,
+        }
+    }
+
+    /// Like [`new`](Self::new), but for several shards or tenants, each with a name.
+    ///
+    /// The first page lists the state of every database, including unreachable ones, and links to its pages. The result
+    /// of `authorize` applies to all of them, so give each tenant its own dashboard if it may only see its own events.
+    pub fn with_databases(
+        databases: impl IntoIterator<Item = (impl Into<String>, DatabaseConnection)>,
+        authorize: impl Fn(&Parts) -> Access + Send + Sync + 'static,
+    ) -> Self {
+        let databases = databases.into_iter().map(|(name, db)| Arc::new(Database::new(Some(name.into()), db)));
+        Self { databases: databases.collect(), authorize: Arc::new(authorize), publisher: None }
     }
 
     /// Lets operators redeliver the events that a consumer is missing. Pass the publisher that the relay uses.
     ///
     /// By default, the dashboard can only do this for the database transport, and otherwise shows the command to run.
+    /// The publisher serves every database, so do not pass the `DatabaseBus` of one of several.
     pub fn publisher(mut self, publisher: impl Publisher) -> Self {
         self.publisher = Some(publisher.boxed());
         self
@@ -72,8 +89,25 @@ impl Dashboard {
 
     /// Returns an axum 0.8 router. Its links are relative, so it works under any prefix and behind a reverse proxy.
     pub fn router<S: Clone + Send + Sync + 'static>(self) -> Router<S> {
-        let stylesheet = ([(header::CONTENT_TYPE, "text/css; charset=utf-8")], include_str!("style.css"));
-        Router::new()
+        let router: Router<S> = match &*self.databases {
+            [database] if database.name().is_none() => self.pages(database),
+            databases => {
+                let all = Arc::new(Shards::new(databases));
+                let mut router = with_static_routes(
+                    Router::new().route("/overview", get(shards::list).with_state(Arc::clone(&all))),
+                );
+                for (path, database) in all.entries() {
+                    router = router.nest(&format!("/{path}"), self.pages(database));
+                }
+                router
+            }
+        };
+        router.route_layer(CsrfLayer::new()).route_layer(middleware::from_fn_with_state(self, authorize))
+    }
+
+    /// Returns the pages of one database.
+    fn pages<S: Clone + Send + Sync + 'static>(&self, database: &Arc<Database>) -> Router<S> {
+        let pages = Router::new()
             .route("/overview", get(overview::show).with_state(Arc::default()))
             .route("/consumer", get(consumers::show).post(consumers::control))
             .route("/events", get(events::search))
@@ -87,11 +121,8 @@ impl Dashboard {
             .route("/subscriptions", get(subscriptions::list).post(subscriptions::remove))
             .route("/catalogue", get(catalogue::show))
             .route("/audit", get(audit::show))
-            .route_layer(middleware::from_fn_with_state(self.clone(), limit))
-            .route("/", get(index))
-            .route("/style.css", get(stylesheet))
-            .route_layer(CsrfLayer::new())
-            .route_layer(middleware::from_fn_with_state(self, authorize))
+            .route_layer(middleware::from_fn_with_state((Arc::clone(database), self.publisher.clone()), limit));
+        with_static_routes(pages)
     }
 
     /// Binds a server to `port` on 127.0.0.1, or to a free port if that is 0.
@@ -136,6 +167,11 @@ impl LocalServer {
     }
 }
 
+fn with_static_routes<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Router<S> {
+    let stylesheet = ([(header::CONTENT_TYPE, "text/css; charset=utf-8")], include_str!("style.css"));
+    router.route("/", get(index)).route("/style.css", get(stylesheet))
+}
+
 /// Redirects to a URL from which relative links work, whether or not the prefix ends with a slash.
 async fn index(OriginalUri(uri): OriginalUri) -> Redirect {
     match uri.path().rsplit('/').next().unwrap_or_default() {
@@ -153,11 +189,7 @@ async fn authorize(State(dashboard): State<Dashboard>, request: Request, next: N
     } else if !is_safe && !access.may_repair() {
         PageError::Forbidden("You have read-only access.").into_response()
     } else {
-        parts.extensions.insert(Context {
-            db: dashboard.database.connection(),
-            access,
-            publisher: dashboard.publisher.clone(),
-        });
+        parts.extensions.insert(access);
         next.run(Request::from_parts(parts, body)).await
     };
     if is_safe && response.status() == StatusCode::SERVICE_UNAVAILABLE {
@@ -168,9 +200,14 @@ async fn authorize(State(dashboard): State<Dashboard>, request: Request, next: N
 }
 
 /// Limits concurrency and time. The handler runs in its own task, so that a disconnect cannot cancel it halfway.
-async fn limit(State(dashboard): State<Dashboard>, request: Request, next: Next) -> Result<Response, PageError> {
+async fn limit(
+    State((database, publisher)): State<(Arc<Database>, Option<BoxPublisher>)>,
+    Extension(access): Extension<Access>,
+    request: Request,
+    next: Next,
+) -> Result<Response, PageError> {
     // Read the body first, so that a slow client holds no permit.
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     let Ok(body) = to_bytes(body, MAX_BODY_BYTES).await else {
         return Ok(StatusCode::PAYLOAD_TOO_LARGE.into_response());
     };
@@ -178,10 +215,12 @@ async fn limit(State(dashboard): State<Dashboard>, request: Request, next: Next)
     if parts.uri.query().is_some_and(|query| query.contains("%00")) || body.windows(3).any(|bytes| bytes == b"%00") {
         return Err(PageError::Invalid("The request contains the character U+0000.".into()));
     }
+    let name = database.name().map(str::to_owned);
+    parts.extensions.insert(Context { db: database.connection(), database: name, access, publisher });
     let form = Request::from_parts(parts.clone(), Body::from(body.clone()));
     let input = Form::<Input>::from_request(form, &()).await.ok().filter(|_| !parts.method.is_safe());
     let handled = timeout(TIMEOUT, async {
-        let permit = dashboard.permits.acquire_owned().await;
+        let permit = database.permits().acquire_owned().await;
         let task = tokio::spawn(async move {
             let _permit = permit;
             next.run(Request::from_parts(parts, Body::from(body))).await

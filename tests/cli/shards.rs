@@ -1,0 +1,50 @@
+//! Commands that take several databases.
+
+use std::process::ExitCode;
+
+use outbox_runtime::admin;
+
+use super::outbox::{outbox, outbox_ok};
+use crate::{
+    fixtures,
+    relay::save_orders,
+    support::{Kind, TestDb, each_database},
+};
+
+each_database! {
+    async fn unavailable_database_does_not_hide_the_others(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        save_orders(&db, 3, 1).await;
+        let (other, empty) = (TestDb::new(db.kind).await, TestDb::empty(Kind::Sqlite).await);
+        let missing = if db.kind == Kind::Sqlite { empty.url.clone() } else { format!("{}_missing", db.url) };
+        let more = ["--database-url", missing.as_str(), "--database-url", other.url.as_str()];
+
+        let status = outbox(&db, &[&more[..], &["status", "--json"]].concat()).await;
+        let list = status.json();
+        assert_eq!(status.code, ExitCode::FAILURE, "{status:?}");
+        assert_eq!(list[0]["database"], admin::database_name(&db.conn));
+        assert_eq!(list[0]["result"]["pending"], 3);
+        assert!(list[1]["error"].is_string(), "{list}");
+        assert_eq!(list[2]["result"]["pending"], 0);
+
+        let doctor = outbox(&db, &[&more[..], &["doctor"]].concat()).await;
+        assert_ne!(doctor.code, ExitCode::SUCCESS, "{doctor:?}");
+        let (_, last) = doctor.stdout.split_once(&format!("== {} ==", admin::database_name(&other.conn))).unwrap();
+        assert!(last.contains("FINDING"), "{doctor:?}");
+        outbox_ok(&db, &["--database-url", &other.url, "status"]).await;
+    }
+}
+
+#[tokio::test]
+async fn invalid_lists_of_databases_are_refused() {
+    let (db, other) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
+    for (url, command, message) in [
+        (other.url.as_str(), "migrate", "takes one database"),
+        (db.url.as_str(), "status", "pass each URL once"),
+        ("postgres://ada:hunter2@db:99999/shop", "status", "database URL 2"),
+    ] {
+        let output = outbox(&db, &["--database-url", url, command]).await;
+        assert_eq!(output.code, ExitCode::from(2), "{output:?}");
+        assert!(output.stderr.contains(message) && !output.stderr.contains("hunter2"), "{output:?}");
+    }
+}
