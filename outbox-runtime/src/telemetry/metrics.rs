@@ -319,7 +319,11 @@ pub(crate) fn count_saga_ignored(saga: &'static str, reason: &'static str) {
 #[allow(clippy::cast_precision_loss, reason = "gauges are approximate")]
 pub(crate) fn set_verified(database: &str, consumer: &str, state: &str, events: u64) {
     #[cfg(feature = "metrics")]
-    ::metrics::gauge!(VERIFY_EVENTS, "database" => database.to_owned(), "consumer" => consumer.to_owned(), "state" => state.to_owned()).set(events as f64);
+    ::metrics::gauge!(
+        VERIFY_EVENTS,
+        "database" => database.to_owned(), "consumer" => consumer.to_owned(), "state" => state.to_owned()
+    )
+    .set(events as f64);
     #[cfg(not(feature = "metrics"))]
     let _ = (database, consumer, state, events);
 }

@@ -11,8 +11,8 @@ use crate::db::{Dialect, StoreError};
 
 /// Returns a name for `db` that contains no credentials, without connecting to it.
 ///
-/// The name is `host:port/database`, or the path of a SQLite file. On PostgreSQL, a `search_path` in the URL is appended,
-/// as in `db:5432/shop/tenant_7`.
+/// The name is `host:port/database`, or the path of a SQLite file. On PostgreSQL, a `search_path` in the URL is
+/// appended, as in `db:5432/shop/tenant_7`.
 pub fn database_name(db: &DatabaseConnection) -> String {
     let (address, search_path) = locate(db);
     with_schema(address, &search_path)
