@@ -61,7 +61,7 @@ pub(crate) use error::into_boxed;
 pub use error::{ConsumerError, HandlerError, permanent, unavailable, unavailable_for};
 pub use handler::{Handled, Handler, Next};
 pub use key::{FromAggregateId, KeyError};
-pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};
+pub(crate) use rebuild::{ClearError, Cleared, ReplayConsumer, ReplayOutcome, StopOn};
 pub use settings::ConsumerSettings;
 pub use status::ConsumerStatus;
 pub(crate) use types::{DeliveryOrigin, Halt, RebuildPass};

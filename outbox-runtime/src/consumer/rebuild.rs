@@ -16,7 +16,10 @@ use super::{
 use crate::{
     db::{ConnectionRef, StoreError, Tx, TxError, is_outage, read_committed},
     event::{BoxError, DecodeError, Envelope, UNREADABLE_EVENT},
-    store::inbox::{ParkReason, rebuild::RebuildPhase},
+    store::inbox::{
+        ParkReason,
+        rebuild::{PositionTable, RebuildPhase},
+    },
 };
 
 /// Which failures are returned to the replay instead of parking the event.
@@ -45,14 +48,6 @@ pub(crate) enum ReplayOutcome {
     Failed(BoxError),
 }
 
-/// The sequences that a rebuild restores.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Coverage<'a> {
-    pub(crate) producer_id: &'a str,
-    /// `None` for all of the producer's sequences.
-    pub(crate) sequence_name: Option<&'a str>,
-}
-
 /// The result of [`ReplayConsumer::clear`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cleared {
@@ -70,8 +65,6 @@ pub(crate) enum ClearError {
     Superseded,
     /// The consumer has processed this aggregate type, which the rebuild would not restore.
     NotCovered(String),
-    /// The consumer has processed events of this producer, which are not in the rebuild's log.
-    OtherProducer(String),
     /// The application's reset callback failed.
     Reset(HandlerError),
     Halt(Halt),
@@ -89,7 +82,6 @@ enum ClearAttempt {
     Unnecessary(Cleared),
     Superseded,
     NotCovered(String),
-    OtherProducer(String),
     ResetFailed {
         error: HandlerError,
         is_transient: bool,
@@ -265,49 +257,85 @@ impl ReplayConsumer {
         Err(format!("the event is parked with reason `{reason}`").into())
     }
 
-    /// Acquires the rebuild lock, clears the inbox and calls `reset`. The state is cleared at most once per rebuild.
+    /// Requests the rebuild lock, so that new deliveries park their events. Returns any rebuild that was first.
     ///
     /// `replaces` is an abandoned rebuild to take over from.
-    pub(crate) async fn clear<R>(
-        &self,
-        rebuild: Uuid,
-        replaces: Option<Uuid>,
-        coverage: Coverage<'_>,
-        reset: &R,
-    ) -> Result<Cleared, ClearError>
-    where
-        R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
-    {
+    pub(crate) async fn request(&self, rebuild: Uuid, replaces: Option<Uuid>) -> Result<Option<Uuid>, Halt> {
         let instance = self.processor.instance();
         let (db, lock) = (&instance.db, &instance.store.rebuild_lock);
         if let Some(previous) = replaces {
             with_retry(instance, || lock.take_over(db, rebuild, previous)).await?;
         }
-        if let Some(other) = with_retry(instance, || lock.request(db, rebuild)).await? {
-            return Err(ClearError::LockedBy(other));
+        with_retry(instance, || lock.request(db, rebuild)).await
+    }
+
+    /// Withdraws the request, so that a rebuild that failed to start or has finished does not block live deliveries.
+    pub(crate) async fn cancel_request(&self, rebuild: Uuid) -> Result<(), Halt> {
+        let instance = self.processor.instance();
+        with_retry(instance, || instance.store.rebuild_lock.cancel_request(&instance.db, rebuild)).await
+    }
+
+    /// Waits for the deliveries that began before the request, and returns the phase of `rebuild`.
+    pub(crate) async fn wait_for_deliveries(&self, rebuild: Uuid) -> Result<RebuildPhase, Halt> {
+        let instance = self.processor.instance();
+        with_retry(instance, || read_phase(instance, rebuild)).await
+    }
+
+    /// Returns the ordering keys and numbers of up to `limit` positions that follow the key `after`.
+    pub(crate) async fn positions(
+        &self,
+        table: PositionTable,
+        after: &str,
+        limit: u16,
+    ) -> Result<Vec<(String, i64)>, Halt> {
+        let instance = self.processor.instance();
+        with_retry(instance, || instance.store.rebuild_lock.positions(&instance.db, table, after, limit)).await
+    }
+
+    /// Returns the IDs, ordering keys and numbers of up to `limit` parked events that follow the ID `after`.
+    pub(crate) async fn parked(&self, after: Uuid, limit: u16) -> Result<Vec<(Uuid, String, i64)>, Halt> {
+        let instance = self.processor.instance();
+        with_retry(instance, || instance.store.parked.list(&instance.db, after, limit)).await
+    }
+
+    /// Discards a parked event whose commit was lost. Returns `false` if another rebuild has taken over.
+    pub(crate) async fn discard_lost(&self, rebuild: Uuid, key: &str, event_id: Uuid) -> Result<bool, Halt> {
+        let instance = self.processor.instance();
+        let is_owner = with_retry(instance, || discard_parked(instance, rebuild, key, event_id)).await?;
+        if is_owner {
+            tracing::warn!(consumer = self.name(), %event_id, "discarded a parked event that its log has lost");
         }
-        let result = self.clear_with_retry(rebuild, coverage, reset).await;
+        Ok(is_owner)
+    }
+
+    /// Acquires the [requested](Self::request) lock, clears the inbox and calls `reset`. The state is cleared at most
+    /// once per rebuild.
+    ///
+    /// `selected` is the name of the sequences that the rebuild restores, or `None` for all.
+    pub(crate) async fn clear<R>(&self, rebuild: Uuid, selected: Option<&str>, reset: &R) -> Result<Cleared, ClearError>
+    where
+        R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
+    {
+        let result = self.clear_with_retry(rebuild, selected, reset).await;
         if !matches!(result, Ok(Cleared::InProgress) | Err(ClearError::LockedBy(_) | ClearError::Superseded)) {
-            // A rebuild that failed to start or has finished must not block live deliveries.
-            with_retry(instance, || lock.cancel_request(db, rebuild)).await?;
+            self.cancel_request(rebuild).await?;
         }
         result
     }
 
-    async fn clear_with_retry<R>(&self, rebuild: Uuid, coverage: Coverage<'_>, reset: &R) -> Result<Cleared, ClearError>
+    async fn clear_with_retry<R>(&self, rebuild: Uuid, selected: Option<&str>, reset: &R) -> Result<Cleared, ClearError>
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
     {
         let instance = self.processor.instance();
         let (mut retry, mut disconnects, mut final_error) = (Retry::new(instance), 0, None);
         loop {
-            match with_retry(instance, || self.try_clear(rebuild, coverage, reset, final_error.as_ref())).await? {
+            match with_retry(instance, || self.try_clear(rebuild, selected, reset, final_error.as_ref())).await? {
                 ClearAttempt::Succeeded => return Ok(Cleared::InProgress),
                 ClearAttempt::Unnecessary(cleared) => return Ok(cleared),
                 ClearAttempt::Superseded => {
                     return Err(self.active_rebuild().await?.map_or(ClearError::Superseded, ClearError::LockedBy));
                 }
-                ClearAttempt::OtherProducer(other) => return Err(ClearError::OtherProducer(other)),
                 ClearAttempt::NotCovered(other) => return Err(ClearError::NotCovered(other)),
                 ClearAttempt::ResetFailed { error, is_transient } => {
                     if is_transient && let Some(delay) = retry.next_conflict_delay() {
@@ -328,7 +356,7 @@ impl ReplayConsumer {
     async fn try_clear<R>(
         &self,
         rebuild: Uuid,
-        coverage: Coverage<'_>,
+        selected: Option<&str>,
         reset: &R,
         final_error: Option<&DbErr>,
     ) -> Result<ClearAttempt, StoreError>
@@ -348,15 +376,9 @@ impl ReplayConsumer {
             if let Some(error) = final_error {
                 return Ok(ClearAttempt::ResetFailed { error: error.clone().into(), is_transient: false });
             }
-            for (producer_id, name) in lock.processed_names(&tx).await? {
+            for name in lock.processed_names(&tx).await? {
                 // Unreadable messages never reach a handler.
-                if name == UNREADABLE_EVENT {
-                    continue;
-                }
-                if producer_id != coverage.producer_id {
-                    return Ok(ClearAttempt::OtherProducer(producer_id));
-                }
-                if coverage.sequence_name.is_some_and(|selected| selected != name) {
+                if name != UNREADABLE_EVENT && selected.is_some_and(|selected| selected != name) {
                     return Ok(ClearAttempt::NotCovered(name));
                 }
             }
@@ -404,6 +426,34 @@ impl ReplayConsumer {
         let instance = self.processor.instance();
         with_retry(instance, || instance.store.rebuild_lock.is_last_finished(&instance.db, rebuild)).await
     }
+}
+
+async fn read_phase(instance: &Instance, rebuild: Uuid) -> Result<RebuildPhase, StoreError> {
+    let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
+    let phase = instance.store.rebuild_lock.lock_exclusive(&tx, rebuild).await;
+    tx.abort().await;
+    Ok(phase?)
+}
+
+async fn discard_parked(instance: &Instance, rebuild: Uuid, key: &str, event_id: Uuid) -> Result<bool, StoreError> {
+    let Instance { db, store, .. } = instance;
+    let tx = Tx::open(db, read_committed(db)).await?;
+    let attempt = async {
+        if store.rebuild_lock.share_as_owner(&tx, rebuild, key, event_id).await?.is_none() {
+            return Ok(false);
+        }
+        store.positions.lock(&tx, key).await?;
+        store.rebuild_lock.record_loss(&tx, rebuild, event_id).await?;
+        store.parked.remove(&tx, event_id).await?;
+        Ok(true)
+    };
+    let result: Result<bool, StoreError> = Box::pin(attempt).await;
+    if result.is_ok() {
+        tx.finish().await?;
+    } else {
+        tx.abort().await;
+    }
+    result
 }
 
 async fn release_lock(instance: &Instance, rebuild: Uuid) -> Result<bool, StoreError> {

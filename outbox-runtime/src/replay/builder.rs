@@ -21,10 +21,7 @@ use super::{
 use crate::{
     consumer::{ConsumerBuilder, HandlerError},
     db::Tx,
-    store::{
-        migrations::Schema,
-        outbox::replays::{self, ReplaySpec},
-    },
+    store::{migrations::Schema, outbox::replays::ReplaySpec},
     transport::Publisher,
 };
 
@@ -40,7 +37,8 @@ enum StartMode {
 #[must_use = "a replay does nothing until `run` is called"]
 #[doc(alias("backfill", "republish", "reprocess"))]
 pub struct Replay<T> {
-    db: DatabaseConnection,
+    /// Not empty. Only a rebuild can have several.
+    logs: Vec<DatabaseConnection>,
     id: Uuid,
     /// `None` when resuming, which uses the stored selection.
     selection: Option<Selection>,
@@ -143,7 +141,9 @@ where
     /// consumer's.
     ///
     /// `selection` must include everything that the consumer processes: use [`Selection::all`], or [`Selection::of`]
-    /// if it processes one aggregate type. Other filters are rejected.
+    /// if it processes one aggregate type. Other filters are rejected. If the consumer has applied events that are not
+    /// in the log, the rebuild fails before it clears anything: see [`add_log`](Replay::add_log) and
+    /// [`accept_lost_events`](Replay::accept_lost_events).
     ///
     /// ```
     /// use outbox_runtime::{
@@ -198,6 +198,33 @@ where
         self.config.replaces = Some(replay_id);
         self
     }
+
+    /// Adds the log of another shard or service that the consumer reads. Each log needs a running relay.
+    ///
+    /// The logs are applied one after another. An aggregate's events may be split over several of them, or be copied
+    /// in several: each sequence number is applied once, in order. Such events can be counted more than once in the
+    /// [`Outcome`]. If two logs have different events with the same ordering key and number, only one is applied.
+    ///
+    /// Each log stores its own progress. To resume the rebuild, pass the same logs in any order.
+    #[doc(alias("shard", "producers"))]
+    pub fn add_log(mut self, db: DatabaseConnection) -> Self {
+        self.logs.push(db);
+        self
+    }
+
+    /// Sets whether to rebuild without events whose commits were lost in a failover or restore. Defaults to `false`,
+    /// which fails with [`ReplayError::ConsumerAhead`] if the consumer has applied such an event.
+    ///
+    /// The rebuild then also discards the parked events that were lost, and records them in `consumer_repairs`. It
+    /// cannot see those that are still in the broker, so let the consumer catch up first. External effects and emitted
+    /// events are not undone.
+    ///
+    /// **Add every shard first.** The events of an omitted shard may be indistinguishable from lost ones.
+    #[doc(alias("failover", "force"))]
+    pub fn accept_lost_events(mut self, accept: bool) -> Self {
+        self.config.accepts_lost_events = accept;
+        self
+    }
 }
 
 impl<T: ReplayTarget> Replay<T> {
@@ -208,7 +235,7 @@ impl<T: ReplayTarget> Replay<T> {
         };
         let shutdown = CancellationToken::new();
         let target = make_target(shutdown.clone());
-        Self { db, id, selection, target, config: ReplayConfig::default(), on_progress: None, shutdown }
+        Self { logs: vec![db], id, selection, target, config: ReplayConfig::default(), on_progress: None, shutdown }
     }
 
     fn for_consumer(db: DatabaseConnection, mode: StartMode, make_target: impl FnOnce(CancellationToken) -> T) -> Self {
@@ -310,25 +337,28 @@ impl<T: ReplayTarget> Replay<T> {
     }
 
     async fn run_inner(self) -> Result<Outcome, ReplayError> {
-        let Self { db, id, selection, target, config, on_progress, shutdown } = self;
+        let Self { logs, id, selection, target, config, on_progress, shutdown } = self;
         if config.lease <= config.publish_timeout.saturating_mul(2) {
             return Err(ReplayError::LeaseTooShort);
         }
         if config.publish_timeout.is_zero() {
             return Err(ReplayError::InvalidConfig("the publish timeout must be greater than zero".into()));
         }
-        Schema::Outbox.check_settings(&db).await?;
-        let (requested_at, checkpoint) = if let Some(selection) = selection {
+        for db in &logs {
+            Schema::Outbox.check_settings(db).await?;
+        }
+        let requested_at = Instant::now();
+        let mut others = if let Some(selection) = selection {
             if let Some(filter) = target.unsupported_filter(&selection) {
                 return Err(ReplayError::PartialRebuild(filter));
             }
-            let spec = replays::resolve(&db, ReplaySpec { target: target.name(), ..selection.0 }).await?;
-            (Instant::now(), start::create(&db, id, spec, &config).await?)
+            start::create(&logs, id, ReplaySpec { target: target.name(), ..selection.0 }, &config).await?
         } else {
-            (Instant::now(), start::resume(&db, id, target.name(), &config).await?)
+            start::resume(&logs, id, target.name(), &config).await?
         };
-        let lease = ReplayLease::new(db.clone(), checkpoint, requested_at, &config, on_progress, shutdown);
-        Runner::new(db, target, config, lease).run().await
+        let first = others.remove(0);
+        let lease = ReplayLease::new(first, others, requested_at, &config, on_progress, shutdown);
+        Runner::new(logs, target, config, lease).run().await
     }
 }
 

@@ -40,6 +40,7 @@ pub(super) struct ReplayConfig {
     pub(super) on_rejected: OnBadEvent,
     /// The unfinished rebuild that this one replaces.
     pub(super) replaces: Option<Uuid>,
+    pub(super) accepts_lost_events: bool,
     pub(super) events_per_second: Option<u32>,
     pub(super) max_buffer_bytes: usize,
     pub(super) lease: Duration,
@@ -55,6 +56,7 @@ impl Default for ReplayConfig {
             on_undecodable: OnBadEvent::default(),
             on_rejected: OnBadEvent::default(),
             replaces: None,
+            accepts_lost_events: false,
             events_per_second: None,
             max_buffer_bytes: 16 * 1024 * 1024,
             lease: Duration::from_mins(1),

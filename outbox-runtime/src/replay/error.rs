@@ -4,7 +4,10 @@ use uuid::Uuid;
 
 use super::outcome::ReportedEvent;
 use crate::{
-    consumer::ConsumerError, db::StoreError, event::BoxError, store::outbox::replays::LogPosition,
+    consumer::{ConsumerError, Halt},
+    db::StoreError,
+    event::BoxError,
+    store::outbox::replays::LogPosition,
     transport::PublishError,
 };
 
@@ -93,16 +96,29 @@ pub enum ReplayError {
         /// The omitted aggregate type.
         aggregate_type: String,
     },
-    /// The consumer has processed events that are not from this outbox, so a rebuild could lose part of its state.
-    /// Nothing was changed.
+    /// The consumer has processed events of a producer whose log was not given, so a rebuild could lose part of its
+    /// state. Nothing was changed.
     #[error(
-        "cannot rebuild: the consumer has processed events of another producer, `{producer_id}`; redeliver each \
-         producer's log to a new consumer instead"
+        "cannot rebuild: the consumer has processed events of another producer, `{producer_id}`; add its log with \
+         `Replay::add_log`"
     )]
     #[non_exhaustive]
     OtherProducer {
         /// The [ID](crate::EventContext::producer_id) of the other producer.
         producer_id: String,
+    },
+    /// The consumer has applied an event whose sequence number none of the logs has reached. The event is in another
+    /// copy of the database, or was lost in a failover or restore. Nothing was changed.
+    #[error(
+        "cannot rebuild: the consumer has applied sequence {position} of `{ordering_key}`, which no log has reached; \
+         add the other shards with `Replay::add_log`, or use `Replay::accept_lost_events` after a failover"
+    )]
+    #[non_exhaustive]
+    ConsumerAhead {
+        /// The displayed [`OrderingKey`](crate::event::OrderingKey) of the first such aggregate.
+        ordering_key: String,
+        /// The last sequence number that the consumer has applied.
+        position: i64,
     },
     /// The consumer runs a saga, whose commands a rebuild could send again. Nothing was changed.
     #[error("cannot rebuild a consumer that runs a saga; move the handlers to rebuild to a separate consumer")]
@@ -113,7 +129,7 @@ pub enum ReplayError {
     /// The rebuild's `reset` function failed. The consumer's state is unchanged.
     #[error("failed to reset the consumer's state; nothing was changed")]
     Reset(#[source] BoxError),
-    /// The consumer's configuration is invalid.
+    /// The configuration of the replay or its consumer is invalid.
     #[error("invalid replay configuration: {0}")]
     InvalidConfig(String),
     /// The consumer failed permanently, for example because its tables are missing.
@@ -143,6 +159,15 @@ pub enum Interrupt {
 impl From<ReplayError> for Interrupt {
     fn from(error: ReplayError) -> Self {
         Self::Error(error)
+    }
+}
+
+impl From<Halt> for Interrupt {
+    fn from(halt: Halt) -> Self {
+        match halt {
+            Halt::Shutdown => Self::Stopped,
+            Halt::Fatal(error) => Self::Error(ReplayError::Consumer(error)),
+        }
     }
 }
 

@@ -1,28 +1,67 @@
 //! Detects selected events that have been deleted from the log.
 
+use std::collections::BTreeMap;
+
 use sea_orm::DatabaseConnection;
 
 use super::{config::Gaps, error::ReplayError};
-use crate::store::outbox::replays::{self, HistoryGap, LogPosition, ReplaySpec};
+use crate::store::{
+    outbox::replays::{self, HistoryGap, LogPosition, ReplaySpec},
+    stats::coverage,
+};
 
-/// Checks that the log has the event that follows `cursor`, and the first selected event of every later sequence.
+/// Checks that the log `db` or one of the `others` has the event that follows `cursor`, and the first selected event of
+/// every later sequence of `db`.
 pub(super) async fn check_history(
     db: &DatabaseConnection,
+    others: &[DatabaseConnection],
     spec: &ReplaySpec,
     policy: Gaps,
     cursor: &LogPosition,
 ) -> Result<(), ReplayError> {
     if policy == Gaps::Reject
         && let Some(expected) = expected_start(spec)
-        && let Some(gap) = replays::find_history_gap(db, spec, cursor).await?
     {
-        let HistoryGap { sequence_name, sequence_id, first_found: found } = gap;
-        return Err(ReplayError::HistoryGap { sequence_name, sequence_id, expected, found });
+        let (mut after, limit) = (cursor.clone(), if others.is_empty() { 1 } else { 1_000 });
+        loop {
+            let gaps = replays::find_history_gaps(db, spec, &after, limit).await?;
+            let Some(last) = gaps.last() else { break };
+            after.sequence_name.clone_from(&last.sequence_name);
+            after.sequence_id.clone_from(&last.sequence_id);
+            check_elsewhere(others, gaps, expected).await?;
+        }
     }
     // The cursor is at `i64::MAX` if its sequence was deferred.
     if (1..i64::MAX).contains(&cursor.sequence) {
         let next = LogPosition { sequence: cursor.sequence + 1, ..cursor.clone() };
-        check_not_deleted(db, spec, policy, &next).await?;
+        check_not_deleted(db, others, spec, policy, &next).await?;
+    }
+    Ok(())
+}
+
+/// Fails unless one of the `others` has the event numbered `expected` of each gap, because its aggregate has moved.
+async fn check_elsewhere(
+    others: &[DatabaseConnection],
+    gaps: Vec<HistoryGap>,
+    expected: i64,
+) -> Result<(), ReplayError> {
+    let mut by_name: BTreeMap<String, Vec<HistoryGap>> = BTreeMap::new();
+    for gap in gaps {
+        by_name.entry(gap.sequence_name.clone()).or_default().push(gap);
+    }
+    for (name, mut open) in by_name {
+        for other in others {
+            let events: Vec<_> = open.iter().map(|gap| (gap.sequence_id.clone(), expected)).collect();
+            let mut traces = coverage::traces(other, &name, &events, false).await?.into_iter();
+            open.retain(|gap| {
+                traces.next().is_none_or(|trace| {
+                    trace.event_id.is_none() || gap.producer_id.as_ref().is_some_and(|id| *id != trace.producer_id)
+                })
+            });
+        }
+        if let Some(HistoryGap { sequence_name, sequence_id, first_found: found, .. }) = open.into_iter().next() {
+            return Err(ReplayError::HistoryGap { sequence_name, sequence_id, expected, found });
+        }
     }
     Ok(())
 }
@@ -30,13 +69,16 @@ pub(super) async fn check_history(
 /// Fails if the replay needs the event at `position` and it has been deleted.
 pub(super) async fn check_not_deleted(
     db: &DatabaseConnection,
+    others: &[DatabaseConnection],
     spec: &ReplaySpec,
     policy: Gaps,
     position: &LogPosition,
 ) -> Result<(), ReplayError> {
     let is_selected = spec.last_sequence.is_none_or(|last| position.sequence <= last);
     if is_selected && must_be_contiguous(spec, policy) && replays::is_missing(db, position).await? {
-        return Err(ReplayError::history_gap(position.clone(), None));
+        let LogPosition { sequence_name, sequence_id, sequence } = position.clone();
+        let gap = HistoryGap { sequence_name, sequence_id, first_found: None, producer_id: None };
+        check_elsewhere(others, vec![gap], sequence).await?;
     }
     Ok(())
 }

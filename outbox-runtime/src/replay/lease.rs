@@ -1,6 +1,6 @@
-//! Saves a replay's progress and renews its lease. One write does both.
+//! Saves a replay's progress and renews its lease. One write per log does both.
 
-use std::{pin::pin, time::Duration};
+use std::{mem, pin::pin, slice, time::Duration};
 
 use sea_orm::DatabaseConnection;
 use tokio::{
@@ -22,10 +22,30 @@ use crate::{
 
 pub(super) type ProgressCallback = Box<dyn Fn(&ReplayProgress) + Send + Sync>;
 
-/// Exclusive ownership of a replay and its checkpoint.
+/// A log and the replay's progress in it.
+#[derive(Default)]
+pub(super) struct Log {
+    pub(super) db: DatabaseConnection,
+    pub(super) checkpoint: Checkpoint,
+}
+
+/// Writes every checkpoint, even if one fails, so that an unreachable log does not keep the others leased. Returns
+/// `false` if another owner has claimed any of them.
+pub(super) async fn save_all(logs: &mut [Log], state: ReplayState, lease: Duration) -> Result<bool, StoreError> {
+    let mut result: Result<bool, StoreError> = Ok(true);
+    for log in logs {
+        let saved = replays::save(&log.db, &mut log.checkpoint, state, lease).await;
+        result = result.and_then(|is_owner| Ok(saved? && is_owner));
+    }
+    result
+}
+
+/// Exclusive ownership of a replay and its checkpoints.
 pub(super) struct ReplayLease {
-    db: DatabaseConnection,
-    checkpoint: Checkpoint,
+    /// The log that is being read.
+    current: Log,
+    /// Leased all along, so that cleanup keeps their events.
+    others: Vec<Log>,
     duration: Duration,
     /// Measured from before the request, so it is never later than the expiry in the database.
     expires_at: Instant,
@@ -36,10 +56,10 @@ pub(super) struct ReplayLease {
 }
 
 impl ReplayLease {
-    /// Wraps a leased checkpoint. `requested_at` must precede the statement that acquired the lease.
+    /// Wraps leased checkpoints. `requested_at` must precede the statement that acquired the first lease.
     pub(super) fn new(
-        db: DatabaseConnection,
-        checkpoint: Checkpoint,
+        current: Log,
+        others: Vec<Log>,
         requested_at: Instant,
         config: &ReplayConfig,
         on_progress: Option<ProgressCallback>,
@@ -47,8 +67,8 @@ impl ReplayLease {
     ) -> Self {
         let (duration, publish_timeout) = (config.lease, config.publish_timeout);
         Self {
-            db,
-            checkpoint,
+            current,
+            others,
             duration,
             expires_at: requested_at + duration,
             publish_timeout,
@@ -58,21 +78,52 @@ impl ReplayLease {
         }
     }
 
+    pub(super) fn db(&self) -> &DatabaseConnection {
+        &self.current.db
+    }
+
+    pub(super) fn other_dbs(&self) -> Vec<DatabaseConnection> {
+        self.others.iter().map(|log| log.db.clone()).collect()
+    }
+
+    /// Makes the next log current. The first one follows the last.
+    pub(super) fn next_log(&mut self) {
+        if let Some(next) = self.others.first_mut() {
+            mem::swap(&mut self.current, next);
+            self.others.rotate_left(1);
+        }
+    }
+
+    fn checkpoints(&self) -> impl Iterator<Item = &Checkpoint> {
+        self.others.iter().map(|log| &log.checkpoint).chain([&self.current.checkpoint])
+    }
+
+    /// Returns whether any run has sent events or finished the initial scan of a log.
+    pub(super) fn has_progress(&self) -> bool {
+        self.checkpoints().any(|checkpoint| checkpoint.sent > 0 || checkpoint.pass > 0)
+    }
+
     pub(super) fn checkpoint(&self) -> &Checkpoint {
-        &self.checkpoint
+        &self.current.checkpoint
     }
 
     /// Returns the checkpoint for modification. The next save or renewal writes the changes.
     pub(super) fn checkpoint_mut(&mut self) -> &mut Checkpoint {
-        &mut self.checkpoint
+        &mut self.current.checkpoint
+    }
+
+    async fn write(&mut self, state: ReplayState) -> Result<bool, StoreError> {
+        let current = save_all(slice::from_mut(&mut self.current), state, self.duration).await;
+        let others = save_all(&mut self.others, state, self.duration).await;
+        Ok(current? && others?)
     }
 
     /// Writes the checkpoint, renews the lease and reports progress.
     pub(super) async fn save(&mut self, state: ReplayState) -> Result<(), ReplayError> {
         let expires_at = Instant::now() + self.duration;
         reach(FaultPoint::DuringReplay).await.map_err(StoreError::from)?;
-        if !replays::save(&self.db, &mut self.checkpoint, state, self.duration).await? {
-            return Err(ReplayError::TakenOver(self.checkpoint.id));
+        if !self.write(state).await? {
+            return Err(ReplayError::TakenOver(self.checkpoint().id));
         }
         self.expires_at = expires_at;
         self.report_progress();
@@ -90,11 +141,13 @@ impl ReplayLease {
             }
             let expires_at = Instant::now() + duration;
             // Keep polling `future`, since it may hold the pool's only connection.
-            let mut renewal = pin!(replays::save(&self.db, &mut self.checkpoint, ReplayState::Running, duration));
-            let (output, result) = tokio::select! {
-                biased;
-                output = future.as_mut() => (Some(output), renewal.await),
-                result = renewal.as_mut() => (None, result),
+            let (output, result) = {
+                let mut renewal = pin!(self.write(ReplayState::Running));
+                tokio::select! {
+                    biased;
+                    output = future.as_mut() => (Some(output), renewal.await),
+                    result = renewal.as_mut() => (None, result),
+                }
             };
             let is_renewed = matches!(result, Ok(true));
             if is_renewed {
@@ -137,7 +190,7 @@ impl ReplayLease {
             return;
         }
         if let Some(error) = error.as_deref() {
-            tracing::warn!(replay = %self.checkpoint.id, error, "replay target unavailable; retrying");
+            tracing::warn!(replay = %self.checkpoint().id, error, "replay target unavailable; retrying");
         }
         self.publisher_error = error;
         self.report_progress();
@@ -152,11 +205,11 @@ impl ReplayLease {
     pub(super) fn progress(&self) -> ReplayProgress {
         let unsigned = |count: i64| u64::try_from(count).unwrap_or(0);
         ReplayProgress {
-            replay_id: self.checkpoint.id,
-            sent: unsigned(self.checkpoint.sent),
-            undecodable: unsigned(self.checkpoint.undecodable),
-            rejected: unsigned(self.checkpoint.rejected),
-            pass: unsigned(self.checkpoint.pass),
+            replay_id: self.checkpoint().id,
+            sent: unsigned(self.checkpoints().map(|checkpoint| checkpoint.sent).sum()),
+            undecodable: unsigned(self.checkpoints().map(|checkpoint| checkpoint.undecodable).sum()),
+            rejected: unsigned(self.checkpoints().map(|checkpoint| checkpoint.rejected).sum()),
+            pass: unsigned(self.checkpoint().pass),
             publisher_error: self.publisher_error.clone(),
         }
     }
@@ -170,8 +223,8 @@ mod tests {
 
     #[tokio::test]
     async fn elapsed_deadline_does_not_wait_for_a_timer() {
-        let (db, config, shutdown) = (DatabaseConnection::default(), ReplayConfig::default(), CancellationToken::new());
-        let mut lease = ReplayLease::new(db, Checkpoint::default(), Instant::now(), &config, None, shutdown.clone());
+        let (config, shutdown) = (ReplayConfig::default(), CancellationToken::new());
+        let mut lease = ReplayLease::new(Log::default(), Vec::new(), Instant::now(), &config, None, shutdown.clone());
         assert!(matches!(lease.wait_until(Instant::now()).now_or_never(), Some(Ok(()))));
         shutdown.cancel();
         assert!(matches!(lease.wait_until(Instant::now()).now_or_never(), Some(Err(Interrupt::Stopped))));

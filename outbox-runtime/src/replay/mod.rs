@@ -3,7 +3,7 @@
 //! - [`Replay::publish_history`] publishes events as history, for example to backfill a new topic.
 //! - [`Replay::publish_redelivery`] publishes events that a broker has lost.
 //! - [`Replay::redeliver`] delivers the events that a consumer has missed.
-//! - [`Replay::rebuild`] clears a consumer's state and reapplies the log.
+//! - [`Replay::rebuild`] clears a consumer's state and reapplies one or several logs.
 //!
 //! ```
 //! use outbox_runtime::{
@@ -32,6 +32,7 @@
 
 mod builder;
 mod config;
+mod coverage;
 mod error;
 mod gaps;
 mod lease;

@@ -6,17 +6,19 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
+    coverage,
     error::{Interrupt, ReplayError},
     selection::Selection,
     target::{Receipt, Receive, ReceiveOptions, RunInfo},
 };
 use crate::{
     consumer::{
-        ClearError, Cleared, ConsumerBuilder, ConsumerError, Coverage, DeliveryOrigin, Halt, HandlerError, RebuildPass,
-        ReplayConsumer, ReplayOutcome, StopOn, into_boxed,
+        ClearError, Cleared, ConsumerBuilder, ConsumerError, DeliveryOrigin, HandlerError, RebuildPass, ReplayConsumer,
+        ReplayOutcome, StopOn, into_boxed,
     },
     db::Tx,
     event::{BoxError, Envelope},
+    store::inbox::rebuild::RebuildPhase,
 };
 
 /// A replay target that delivers missed events to a consumer. See [`Replay::redeliver`](super::Replay::redeliver).
@@ -97,7 +99,7 @@ where
             return Err(ReplayError::HasSagas.into());
         }
         consumer.initialize().await?;
-        let RunInfo { id, producer_id, selection, has_progress, replaces } = run;
+        let RunInfo { id, logs, selection, has_progress, config } = run;
         if has_progress && consumer.active_rebuild().await? != Some(id) {
             // The rebuild has finished without saving that fact, or has been replaced. Clearing the state again would
             // lose the events before its checkpoint.
@@ -107,17 +109,32 @@ where
                 Err(ReplayError::TakenOver(id).into())
             };
         }
-        let coverage = Coverage { producer_id, sequence_name: selection.0.sequence_name.as_deref() };
-        let error = match consumer.clear(id, replaces, coverage, &self.reset).await {
+        if let Some(other) = consumer.request(id, config.replaces).await? {
+            return Err(ReplayError::RebuildInProgress(other).into());
+        }
+        // The check precedes the transaction that clears the state, because a log may share the consumer's pool.
+        if consumer.wait_for_deliveries(id).await? == RebuildPhase::Requested
+            && let Err(refusal) = Box::pin(coverage::check(consumer, logs, config)).await
+        {
+            consumer.cancel_request(id).await?;
+            return Err(refusal);
+        }
+        let error = match consumer.clear(id, selection.0.sequence_name.as_deref(), &self.reset).await {
             Ok(cleared) => return Ok(cleared == Cleared::InProgress),
             Err(ClearError::Halt(halt)) => return Err(halt.into()),
             Err(ClearError::LockedBy(other)) => ReplayError::RebuildInProgress(other),
             Err(ClearError::Superseded) => ReplayError::TakenOver(id),
             Err(ClearError::NotCovered(aggregate_type)) => ReplayError::NotCovered { aggregate_type },
-            Err(ClearError::OtherProducer(producer_id)) => ReplayError::OtherProducer { producer_id },
             Err(ClearError::Reset(error)) => ReplayError::Reset(into_boxed(error)),
         };
         Err(error.into())
+    }
+
+    async fn discard_lost(&self, run: RunInfo<'_>) -> Result<(), Interrupt> {
+        if run.config.accepts_lost_events {
+            Box::pin(coverage::discard_lost(validated(&self.consumer)?, run.logs, run.id)).await?;
+        }
+        Ok(())
     }
 
     async fn receive(&self, event: &Envelope, options: ReceiveOptions) -> Result<Receipt, Interrupt> {
@@ -156,15 +173,6 @@ async fn receive(
         ReplayOutcome::Undecodable(error) => Receipt::Undecodable(error),
         ReplayOutcome::Failed(error) => Receipt::Failed(error),
     })
-}
-
-impl From<Halt> for Interrupt {
-    fn from(halt: Halt) -> Self {
-        match halt {
-            Halt::Shutdown => Self::Stopped,
-            Halt::Fatal(error) => Self::Error(ReplayError::Consumer(error)),
-        }
-    }
 }
 
 impl fmt::Debug for Redelivery {

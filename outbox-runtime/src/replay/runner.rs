@@ -2,6 +2,9 @@
 //!
 //! The initial scan reads the selection page by page and defers each sequence at its first pending event. Later
 //! passes revisit the deferred sequences until each is complete or held.
+//!
+//! A rebuild from several logs runs both phases for each log. The scan also defers a sequence that skips a number, and
+//! the later passes read the missing events from the other logs. The consumer ignores events that it receives twice.
 
 use std::time::Duration;
 
@@ -20,10 +23,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    store::outbox::{
-        producer,
-        replays::{self, Checkpoint, DeferralChange, LogPosition, LogRow, ReadScope, ReplayState},
-    },
+    store::outbox::replays::{self, Checkpoint, DeferralChange, LogPosition, LogRow, ReadScope, ReplayState},
 };
 
 const PAGE_SIZE: u16 = 200;
@@ -39,18 +39,18 @@ enum SequenceState {
 }
 
 pub(super) struct Runner<T> {
-    db: DatabaseConnection,
+    logs: Vec<DatabaseConnection>,
     target: T,
     config: ReplayConfig,
     lease: ReplayLease,
     sender: EventSender,
-    /// The sequences found to be held in the latest pass.
+    /// The sequences found to be held in the latest pass over each log.
     held: Vec<(String, String, i64)>,
 }
 
 impl<T: ReplayTarget> Runner<T> {
-    pub(super) fn new(db: DatabaseConnection, target: T, config: ReplayConfig, lease: ReplayLease) -> Self {
-        Self { db, target, config, lease, sender: EventSender::new(config), held: Vec::new() }
+    pub(super) fn new(logs: Vec<DatabaseConnection>, target: T, config: ReplayConfig, lease: ReplayLease) -> Self {
+        Self { logs, target, config, lease, sender: EventSender::new(config), held: Vec::new() }
     }
 
     /// Runs the replay and stores its final state.
@@ -73,24 +73,37 @@ impl<T: ReplayTarget> Runner<T> {
 
     async fn run_phases(&mut self) -> Result<(), Interrupt> {
         let checkpoint = self.lease.checkpoint();
-        let (id, has_progress) = (checkpoint.id, checkpoint.sent > 0 || checkpoint.pass > 0);
-        let selection = Selection(checkpoint.spec.clone());
-        let producer_id = &producer::id(&self.db).await?;
-        let run = RunInfo { id, producer_id, selection: &selection, has_progress, replaces: self.config.replaces };
+        let (id, selection) = (checkpoint.id, Selection(checkpoint.spec.clone()));
+        let (logs, config, has_progress) = (self.logs.clone(), self.config, self.lease.has_progress());
+        let run = RunInfo { id, logs: &logs, selection: &selection, has_progress, config: &config };
         if !self.lease.renew_during(self.target.begin(run)).await? {
             // An earlier run completed but failed to store its final state.
             return Ok(());
         }
         // A rebuild has just cleared everything applied so far, including events committed since the replay was
         // created, so the bound must include them. Events committed from now on arrive through the consumer's source.
-        if !has_progress && !replays::refresh_bound(&self.db, self.lease.checkpoint()).await? {
-            return Err(ReplayError::TakenOver(id).into());
+        for _ in &logs {
+            if !has_progress && !replays::refresh_bound(self.lease.db(), self.lease.checkpoint()).await? {
+                return Err(ReplayError::TakenOver(id).into());
+            }
+            self.lease.next_log();
         }
-        if self.lease.checkpoint().pass == 0 {
-            self.scan_log().await?;
-            self.start_next_pass().await?;
+        self.lease.renew_during(self.target.discard_lost(run)).await?;
+        for _ in &logs {
+            if self.lease.checkpoint().pass == 0 {
+                self.scan_log().await?;
+                self.start_next_pass().await?;
+            }
+            self.drain_deferred().await?;
+            self.lease.next_log();
         }
-        self.drain_deferred().await?;
+        if logs.len() > 1 {
+            // A held event is also reported for each log that has later events of its aggregate.
+            self.held.sort_unstable();
+            self.held.dedup();
+        }
+        // More lost events may have been parked in the meantime.
+        self.lease.renew_during(self.target.discard_lost(run)).await?;
         self.sender.retry_deferred(&self.target, &mut self.lease).await?;
         self.lease.renew_during(self.target.end(id)).await
     }
@@ -108,7 +121,7 @@ impl<T: ReplayTarget> Runner<T> {
         'pages: loop {
             let checkpoint = self.lease.checkpoint();
             let (rows, is_last_page) =
-                read_page(&self.db, checkpoint, &checkpoint.cursor, ReadScope::All, &self.config).await?;
+                read_page(self.lease.db(), checkpoint, &checkpoint.cursor, ReadScope::All, &self.config).await?;
             for row in rows {
                 let position = row.position.clone();
                 let cursor = &self.lease.checkpoint().cursor;
@@ -120,15 +133,17 @@ impl<T: ReplayTarget> Runner<T> {
                 } else {
                     cursor.sequence + 1
                 };
-                if detector.check(expected, &position)? == SequenceCheck::Reread {
+                let is_split = self.logs.len() > 1 && position.sequence != expected;
+                if !is_split && detector.check(expected, &position)? == SequenceCheck::Reread {
                     continue 'pages;
                 }
-                if row.is_pending {
+                if row.is_pending || is_split {
                     // Move past the whole sequence. Its later events may no longer be pending when the next page is
                     // read, and would then overtake this one.
                     let checkpoint = self.lease.checkpoint_mut();
                     checkpoint.cursor = LogPosition { sequence: i64::MAX, ..position.clone() };
-                    checkpoint.deferrals.push(DeferralChange::Set(position));
+                    let sequence = if is_split { expected } else { position.sequence };
+                    checkpoint.deferrals.push(DeferralChange::Set(LogPosition { sequence, ..position }));
                 } else {
                     self.sender.send(&self.target, &mut self.lease, row).await?;
                     self.lease.checkpoint_mut().cursor = position;
@@ -143,13 +158,13 @@ impl<T: ReplayTarget> Runner<T> {
 
     /// Revisits the deferred sequences until each is complete or held.
     async fn drain_deferred(&mut self) -> Result<(), Interrupt> {
-        let id = self.lease.checkpoint().id;
+        let (id, held_in_earlier_logs) = (self.lease.checkpoint().id, self.held.len());
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
         loop {
-            self.held.clear();
+            self.held.truncate(held_in_earlier_logs);
             let (mut has_pending, mut after) = (false, LogPosition::default());
             loop {
-                let deferred = replays::list_deferred(&self.db, id, &after, PAGE_SIZE.into()).await?;
+                let deferred = replays::list_deferred(self.lease.db(), id, &after, PAGE_SIZE.into()).await?;
                 let Some(last) = deferred.last() else { break };
                 after = last.clone();
                 for position in deferred {
@@ -179,13 +194,12 @@ impl<T: ReplayTarget> Runner<T> {
     /// progress of the final page.
     async fn resume_sequence(&mut self, mut next: LogPosition) -> Result<SequenceState, Interrupt> {
         let mut detector = GapDetector::new(&self.lease.checkpoint().spec, self.config.gaps);
+        let others = self.lease.other_dbs();
         'pages: loop {
-            let checkpoint = self.lease.checkpoint();
-            let after = LogPosition { sequence: next.sequence - 1, ..next.clone() };
-            let (rows, is_last_page) =
-                read_page(&self.db, checkpoint, &after, ReadScope::Sequence, &self.config).await?;
+            let (db, checkpoint) = (self.lease.db(), self.lease.checkpoint());
+            let (rows, is_last_page) = read_sequence(db, &others, checkpoint, &next, &self.config).await?;
             if rows.is_empty() {
-                gaps::check_not_deleted(&self.db, &checkpoint.spec, self.config.gaps, &next).await?;
+                gaps::check_not_deleted(db, &others, &checkpoint.spec, self.config.gaps, &next).await?;
             }
             for row in rows {
                 if detector.check(next.sequence, &row.position)? == SequenceCheck::Reread {
@@ -207,6 +221,37 @@ impl<T: ReplayTarget> Runner<T> {
             self.lease.save(ReplayState::Running).await?;
         }
     }
+}
+
+/// Returns the next page of a sequence, starting at `next`, and whether it is the last one. Events that are missing
+/// before an event in `db` are read from the `others`.
+async fn read_sequence(
+    db: &DatabaseConnection,
+    others: &[DatabaseConnection],
+    checkpoint: &Checkpoint,
+    next: &LogPosition,
+    config: &ReplayConfig,
+) -> Result<(Vec<LogRow>, bool), ReplayError> {
+    let after = LogPosition { sequence: next.sequence - 1, ..next.clone() };
+    let (mut rows, mut is_last) = read_page(db, checkpoint, &after, ReadScope::Sequence, config).await?;
+    let Some(own) = rows.first().filter(|_| !others.is_empty()) else { return Ok((rows, is_last)) };
+    let (producer_id, mut first) = (own.producer_id.clone(), own.position.sequence);
+    let own_first = first;
+    for other in others {
+        if first == next.sequence {
+            break;
+        }
+        let (mut earlier, _) = read_page(other, checkpoint, &after, ReadScope::Predecessors, config).await?;
+        earlier.retain(|row| row.producer_id == producer_id && row.position.sequence < own_first);
+        if let Some(number) = earlier.first().map(|row| row.position.sequence).filter(|number| *number < first) {
+            (rows, first, is_last) = (earlier, number, false);
+        }
+    }
+    // End the page at a skipped number, which another log may have.
+    let consecutive = rows.iter().zip(first..).take_while(|(row, number)| row.position.sequence == *number).count();
+    is_last &= consecutive == rows.len();
+    rows.truncate(consecutive);
+    Ok((rows, is_last))
 }
 
 /// Returns the page that follows `after`, and whether it is the last one.

@@ -1,19 +1,25 @@
-//! Creates or claims the stored record of a replay.
+//! Creates or claims the records of a replay, of which each of its logs stores one.
 
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
-use super::{config::ReplayConfig, error::ReplayError, gaps};
+use super::{
+    config::ReplayConfig,
+    error::ReplayError,
+    gaps,
+    lease::{Log, save_all},
+};
 use crate::event::{SHARED_SEQUENCE_ID, is_shared_sequence};
 use crate::store::outbox::replays::{self, Checkpoint, ClaimError, ReplaySpec, ReplayState};
 
 /// Creates and leases a replay, and closes the rebuild that it replaces.
 pub(super) async fn create(
-    db: &DatabaseConnection,
+    dbs: &[DatabaseConnection],
     id: Uuid,
     spec: ReplaySpec,
     config: &ReplayConfig,
-) -> Result<Checkpoint, ReplayError> {
+) -> Result<Vec<Log>, ReplayError> {
+    let spec = resolve(dbs, spec).await?;
     if spec.sequence_name.as_deref().is_some_and(is_shared_sequence)
         && spec.sequence_id.as_ref().is_some_and(|id| id != SHARED_SEQUENCE_ID)
     {
@@ -21,53 +27,95 @@ pub(super) async fn create(
             "cannot select one aggregate of a shared sequence; omit the aggregate ID".into(),
         ));
     }
-    let replaced = claim_replaced(db, &spec, config).await?;
-    // Insert first, so that cleanup cannot delete events after the gap check has seen them.
-    let mut checkpoint = replays::insert(db, id, spec, config.lease).await?;
-    if let Err(error) = gaps::check_history(db, &checkpoint.spec, config.gaps, &checkpoint.cursor).await {
-        replays::save(db, &mut checkpoint, ReplayState::Done, config.lease).await?;
-        if let Some(mut replaced) = replaced {
-            replays::save(db, &mut replaced, ReplayState::Failed, config.lease).await?;
+    let (mut logs, mut replaced) = (Vec::new(), Vec::new());
+    let attempt = async {
+        for db in dbs {
+            if let Some(checkpoint) = claim_replaced(db, &spec, config).await? {
+                replaced.push(Log { db: db.clone(), checkpoint });
+            }
         }
+        // Insert first, so that cleanup cannot delete events after the gap check has seen them.
+        for db in dbs {
+            if !logs.is_empty() && !matches!(replays::claim(db, id, config.lease).await?, Err(ClaimError::NotFound)) {
+                return Err(ReplayError::InvalidConfig("the same log was given twice".into()));
+            }
+            logs.push(Log { db: db.clone(), checkpoint: replays::insert(db, id, spec.clone(), config.lease).await? });
+        }
+        check_history(&logs, config).await?;
+        let is_closed = save_all(&mut replaced, ReplayState::Done, config.lease).await?;
+        config.replaces.filter(|_| !is_closed).map_or(Ok(()), |old| Err(ReplayError::AlreadyRunning(old)))
+    };
+    let result: Result<(), ReplayError> = Box::pin(attempt).await;
+    if let Err(error) = result {
+        let closed = save_all(&mut logs, ReplayState::Done, config.lease).await;
+        save_all(&mut replaced, ReplayState::Failed, config.lease).await.and(closed)?;
         return Err(error);
     }
-    if let Some(mut replaced) = replaced
-        && !replays::save(db, &mut replaced, ReplayState::Done, config.lease).await?
-    {
-        replays::save(db, &mut checkpoint, ReplayState::Done, config.lease).await?;
-        return Err(ReplayError::AlreadyRunning(replaced.id));
-    }
-    Ok(checkpoint)
+    Ok(logs)
 }
 
-/// Leases an existing replay, which must have been started with the same `target`.
+/// Selects the same sequences in every log. Only some of them may know the new name of a renamed aggregate.
+async fn resolve(dbs: &[DatabaseConnection], mut spec: ReplaySpec) -> Result<ReplaySpec, ReplayError> {
+    for db in dbs {
+        spec = replays::resolve(db, spec).await?;
+        if spec.sequence_name != spec.aggregate_type {
+            break;
+        }
+    }
+    Ok(ReplaySpec { other_logs: dbs.len().saturating_sub(1), ..spec })
+}
+
+/// Leases an existing replay, which must have been started with the same `target` and logs.
 pub(super) async fn resume(
-    db: &DatabaseConnection,
+    dbs: &[DatabaseConnection],
     id: Uuid,
     target: Option<String>,
     config: &ReplayConfig,
-) -> Result<Checkpoint, ReplayError> {
-    let mut checkpoint = match replays::claim(db, id, config.lease).await? {
-        Ok(checkpoint) => checkpoint,
-        Err(ClaimError::NotFound) => return Err(ReplayError::NotFound(id)),
-        Err(ClaimError::Done(_)) => return Err(ReplayError::AlreadyCompleted(id)),
-        Err(ClaimError::Running) => return Err(ReplayError::AlreadyRunning(id)),
+) -> Result<Vec<Log>, ReplayError> {
+    let mut logs = Vec::new();
+    let attempt = async {
+        for db in dbs {
+            let checkpoint = match replays::claim(db, id, config.lease).await? {
+                Ok(checkpoint) => checkpoint,
+                Err(ClaimError::NotFound) => return Err(ReplayError::NotFound(id)),
+                Err(ClaimError::Done(_)) => return Err(ReplayError::AlreadyCompleted(id)),
+                Err(ClaimError::Running) => return Err(ReplayError::AlreadyRunning(id)),
+            };
+            let (stored, count) = (checkpoint.spec.target.clone(), checkpoint.spec.other_logs.saturating_add(1));
+            logs.push(Log { db: db.clone(), checkpoint });
+            if stored != target {
+                let describe = |target: Option<String>| target.unwrap_or_else(|| "replay to a publisher".to_owned());
+                let (stored, given) = (describe(stored), describe(target.clone()));
+                return Err(ReplayError::TargetMismatch { replay_id: id, stored, given });
+            }
+            if count != dbs.len() {
+                return Err(ReplayError::InvalidConfig(format!(
+                    "rebuild {id} was started with {count} log(s), not {}; pass the same logs, or replace it",
+                    dbs.len()
+                )));
+            }
+        }
+        check_history(&logs, config).await
     };
-    let validation = if checkpoint.spec.target != target {
-        let describe = |target: Option<String>| target.unwrap_or_else(|| "replay to a publisher".to_owned());
-        let (stored, given) = (describe(checkpoint.spec.target.clone()), describe(target));
-        Err(ReplayError::TargetMismatch { replay_id: id, stored, given })
-    } else if checkpoint.pass == 0 {
-        gaps::check_history(db, &checkpoint.spec, config.gaps, &checkpoint.cursor).await
-    } else {
-        // Later passes check each deferred aggregate when they read it.
-        Ok(())
-    };
-    if let Err(error) = validation {
-        replays::save(db, &mut checkpoint, ReplayState::Failed, config.lease).await?;
+    let result: Result<(), ReplayError> = Box::pin(attempt).await;
+    if let Err(error) = result {
+        save_all(&mut logs, ReplayState::Failed, config.lease).await?;
         return Err(error);
     }
-    Ok(checkpoint)
+    Ok(logs)
+}
+
+/// Checks the part of each log that its initial scan has yet to read. Later passes check each deferred aggregate when
+/// they read it.
+async fn check_history(logs: &[Log], config: &ReplayConfig) -> Result<(), ReplayError> {
+    for (index, Log { db, checkpoint }) in logs.iter().enumerate() {
+        if checkpoint.pass == 0 {
+            let mut others: Vec<_> = logs.iter().map(|log| log.db.clone()).collect();
+            others.remove(index);
+            gaps::check_history(db, &others, &checkpoint.spec, config.gaps, &checkpoint.cursor).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks that `spec` can replace the rebuild in `config.replaces`. If that rebuild is unfinished, leases it so that

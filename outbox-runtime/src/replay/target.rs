@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
-use super::{error::Interrupt, selection::Selection};
+use super::{config::ReplayConfig, error::Interrupt, selection::Selection};
 use crate::{
     event::{BoxError, DecodeError, Envelope},
     transport::{PublishError, Publisher, publish_with_timeout},
@@ -21,13 +22,11 @@ impl<T: Receive> ReplayTarget for T {}
 #[derive(Clone, Copy, Debug)]
 pub struct RunInfo<'r> {
     pub(super) id: Uuid,
-    /// The ID of the outbox whose log is replayed.
-    pub(super) producer_id: &'r str,
+    pub(super) logs: &'r [DatabaseConnection],
     pub(super) selection: &'r Selection,
     /// Whether an earlier run has sent events or finished the initial scan.
     pub(super) has_progress: bool,
-    /// The unfinished rebuild that this one replaces.
-    pub(super) replaces: Option<Uuid>,
+    pub(super) config: &'r ReplayConfig,
 }
 
 /// The settings that a target needs to process an event.
@@ -77,6 +76,11 @@ pub trait Receive {
 
     /// Prepares the target for a run. Returns `false` if the target has already completed this replay.
     async fn begin(&self, run: RunInfo<'_>) -> Result<bool, Interrupt>;
+
+    /// Discards the events that the target has put aside and the logs have lost, if the run accepts such losses.
+    async fn discard_lost(&self, _: RunInfo<'_>) -> Result<(), Interrupt> {
+        Ok(())
+    }
 
     /// Delivers one event.
     async fn receive(&self, event: &Envelope, options: ReceiveOptions) -> Result<Receipt, Interrupt>;

@@ -258,6 +258,24 @@ impl ParkedEvents {
         self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
     }
 
+    /// Returns the IDs, ordering keys and sequences of up to `limit` parked events that follow the ID `after`.
+    pub(crate) async fn list(
+        &self,
+        db: &DatabaseConnection,
+        after: Uuid,
+        limit: u16,
+    ) -> Result<Vec<(Uuid, String, i64)>, StoreError> {
+        let sql = format!(
+            "SELECT event_id, ordering_key, aggregate_sequence FROM consumer_parked
+             WHERE consumer_name = $1 AND event_id > $2 ORDER BY event_id LIMIT {limit}"
+        );
+        let (dialect, statement) = (self.scope.dialect(), self.scope.event_statement(sql, after, []));
+        let rows = autocommit::query_all(db, || statement.clone()).await?;
+        rows.iter()
+            .map(|row| Ok((dialect.get_uuid(row, "event_id")?, row.try_get_by_index(1)?, row.try_get_by_index(2)?)))
+            .collect()
+    }
+
     /// Returns the lowest ordering key after `after` that has a parked event.
     pub(crate) async fn next_key(&self, db: &DatabaseConnection, after: &str) -> Result<Option<String>, StoreError> {
         let collation = if self.scope.dialect() == Dialect::Postgres { r#" COLLATE "C""# } else { "" };

@@ -46,6 +46,14 @@ pub(crate) enum RebuildPhase {
     Superseded,
 }
 
+/// A table of positions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PositionTable {
+    Current,
+    /// The positions that an unfinished rebuild has cleared.
+    Former,
+}
+
 /// The result of [`RebuildLock::try_share`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SharedLock {
@@ -229,15 +237,46 @@ impl RebuildLock {
         })
     }
 
-    /// Returns the distinct producer IDs and sequence names of which the consumer has processed an event.
-    pub(crate) async fn processed_names(&self, tx: &Tx) -> Result<Vec<(String, String)>, StoreError> {
+    /// Returns the keys and numbers of up to `limit` positions above 0 that follow the key `after`.
+    pub(crate) async fn positions(
+        &self,
+        db: &DatabaseConnection,
+        table: PositionTable,
+        after: &str,
+        limit: u16,
+    ) -> Result<Vec<(String, i64)>, StoreError> {
+        let table = match table {
+            PositionTable::Current => "consumer_positions",
+            PositionTable::Former => "consumer_former_positions",
+        };
+        let sql = format!(
+            "SELECT ordering_key, last_sequence FROM {table}
+             WHERE consumer_name = $1 AND ordering_key > $2 AND last_sequence > 0 ORDER BY ordering_key LIMIT {limit}"
+        );
+        let statement = self.scope.key_statement(sql, after, []);
+        let rows = autocommit::query_all(db, || statement.clone()).await?;
+        rows.iter().map(|row| Ok((row.try_get_by_index(0)?, row.try_get_by_index(1)?))).collect()
+    }
+
+    /// Adds a parked event to the history of repairs, as discarded. It has no replacement, so a later rebuild applies
+    /// the event if a log turns out to have it.
+    pub(crate) async fn record_loss(&self, tx: &Tx, rebuild: Uuid, event_id: Uuid) -> Result<(), DbErr> {
+        let sql = "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason)
+                   SELECT $3, consumer_name, event_id, 'discard', envelope, $4, 'the log has lost this event'
+                   FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
+        let values = [self.scope.dialect().uuid(Uuid::now_v7()), format!("rebuild {rebuild}").into()];
+        tx.execute_raw(self.scope.event_statement(sql, event_id, values)).await.map(drop)
+    }
+
+    /// Returns the sequence names of which the consumer has processed an event, once per producer.
+    pub(crate) async fn processed_names(&self, tx: &Tx) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT ordering_key FROM consumer_positions
                    WHERE consumer_name = $1 AND ordering_key >= $2 AND last_sequence > 0 ORDER BY ordering_key LIMIT 1";
         let (mut names, mut from) = (Vec::new(), String::new());
         while let Some(row) = tx.query_one_raw(self.scope.key_statement(sql, &from, [])).await? {
             let text: String = row.try_get("", "ordering_key")?;
             let key = parse_key("consumer_positions", &text)?;
-            names.push((key.producer_id.to_owned(), key.name.to_owned()));
+            names.push(key.name.to_owned());
             from = after_name(key);
         }
         Ok(names)

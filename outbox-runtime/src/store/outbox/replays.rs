@@ -58,6 +58,9 @@ pub(crate) struct ReplaySpec {
     /// The only consumer that processes the published events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) recipient: Option<String>,
+    /// The number of other logs that a rebuild reads. Each stores its own progress under the same replay ID.
+    #[serde(default)]
+    pub(crate) other_logs: usize,
 }
 
 impl ReplaySpec {
@@ -367,6 +370,7 @@ pub(crate) struct LogRow {
     /// [`STALLED_AFTER`]. A failing event does not count while its retry is due, as it is after a repair.
     pub(crate) is_held: bool,
     pub(crate) position: LogPosition,
+    pub(crate) producer_id: String,
     pub(crate) aggregate_type: String,
     pub(crate) aggregate_id: String,
     pub(crate) event_type: String,
@@ -394,6 +398,7 @@ impl LogRow {
             is_pending: row.try_get("", "is_pending")?,
             is_held: row.try_get("", "is_held")?,
             position: LogPosition::from_query_result(row, "")?,
+            producer_id: row.try_get("", "producer_id")?,
             aggregate_type: row.try_get("", "aggregate_type")?,
             aggregate_id: row.try_get("", "aggregate_id")?,
             event_type: row.try_get("", "event_type")?,
@@ -410,6 +415,8 @@ pub(crate) enum ReadScope {
     All,
     /// Only the sequence of the starting position.
     Sequence,
+    /// Like `Sequence`, but ignores the replay's time bound, because a later event in another log is within its own.
+    Predecessors,
 }
 
 /// Returns up to `limit` of the replay's events that follow `after`, in replay order. The page is truncated once its
@@ -426,13 +433,21 @@ pub(crate) async fn read(
     let mut params = Params::new([]);
     let (sequence_name, sequence_id) = match scope {
         ReadScope::All => (checkpoint.spec.sequence_name.as_deref(), checkpoint.spec.sequence_id.as_deref()),
-        ReadScope::Sequence => (Some(after.sequence_name.as_str()), Some(after.sequence_id.as_str())),
+        ReadScope::Sequence | ReadScope::Predecessors => {
+            (Some(after.sequence_name.as_str()), Some(after.sequence_id.as_str()))
+        }
     };
     let range = range_condition(dialect, &mut params, sequence_name, sequence_id, after);
     let events = checkpoint.spec.event_filter(&mut params, dialect);
     let (now, stalled_after) = (dialect.now(), dialect.interval(&params.bind(millis(STALLED_AFTER))));
     let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit.into(), max_bytes);
-    let (id, limit) = (params.bind(dialect.uuid(checkpoint.id)), params.bind(i64::from(limit)));
+    let bound = if matches!(scope, ReadScope::Predecessors) {
+        String::new()
+    } else {
+        let id = params.bind(dialect.uuid(checkpoint.id));
+        format!("e.recorded_at <= (SELECT bound FROM outbox_replays WHERE replay_id = {id}) AND")
+    };
+    let limit = params.bind(i64::from(limit));
     // Without the hint, MariaDB may seek by name only, and so read all earlier pages again.
     let index = if dialect == Dialect::MySql { "FORCE INDEX (outbox_events_sequence)" } else { "" };
     // `envelope` reads columns by index. The zeros take the place of two columns that only pending rows have.
@@ -450,7 +465,7 @@ pub(crate) async fn read(
          FROM outbox_events e {index}
          LEFT JOIN outbox_pending p ON p.event_id = e.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
-         WHERE e.recorded_at <= (SELECT bound FROM outbox_replays WHERE replay_id = {id}) AND {range} {events}
+         WHERE {bound} {range} {events}
          ORDER BY e.sequence_name, e.sequence_id, e.aggregate_sequence LIMIT {limit}"
     );
     let statement = params.into_statement(dialect, sql);
@@ -510,14 +525,17 @@ pub(crate) struct HistoryGap {
     pub(crate) sequence_id: String,
     /// The next number that remains in the log, if any.
     pub(crate) first_found: Option<i64>,
+    /// The producer ID of the remaining events, if any.
+    pub(crate) producer_id: Option<String>,
 }
 
-/// Returns any one gap among the selected sequences that follow the sequence of `after`.
-pub(crate) async fn find_history_gap(
+/// Returns the first `limit` gaps among the selected sequences that follow the sequence of `after`.
+pub(crate) async fn find_history_gaps(
     db: &DatabaseConnection,
     spec: &ReplaySpec,
     after: &LogPosition,
-) -> Result<Option<HistoryGap>, StoreError> {
+    limit: usize,
+) -> Result<Vec<HistoryGap>, StoreError> {
     let dialect = Dialect::of(db)?;
     let [name, id, _] = after.values();
     let mut params = Params::new([name, id, spec.first_sequence.unwrap_or(1).into()]);
@@ -525,14 +543,16 @@ pub(crate) async fn find_history_gap(
     // Unlike `NOT EXISTS`, a scalar subquery is one index lookup per sequence regardless of the statistics.
     let sql = format!(
         "SELECT s.sequence_name, s.sequence_id,
-           (SELECT MIN(e.aggregate_sequence) FROM {EVENTS_OF_SEQUENCE} AND e.aggregate_sequence > $3) AS first_found
+           (SELECT MIN(e.aggregate_sequence) FROM {EVENTS_OF_SEQUENCE} AND e.aggregate_sequence > $3) AS first_found,
+           (SELECT e.producer_id FROM {EVENTS_OF_SEQUENCE} LIMIT 1) AS producer_id
          FROM outbox_sequences s
          WHERE (s.sequence_name, s.sequence_id) > ($1, $2) AND s.last_sequence >= $3 {sequences}
            AND (SELECT 1 FROM {EVENTS_OF_SEQUENCE} AND e.aggregate_sequence = $3) IS NULL
-         LIMIT 1"
+         ORDER BY s.sequence_name, s.sequence_id LIMIT {limit}"
     );
-    let row = autocommit::query_one(db, &params.into_statement(dialect, sql)).await?;
-    Ok(row.map(|row| HistoryGap::from_query_result(&row, "")).transpose()?)
+    let statement = params.into_statement(dialect, sql);
+    let rows = autocommit::query_all(db, || statement.clone()).await?;
+    Ok(rows.iter().map(|row| HistoryGap::from_query_result(row, "")).collect::<Result<_, _>>()?)
 }
 
 /// The parameters of a statement with a variable number of conditions.

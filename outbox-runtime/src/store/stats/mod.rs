@@ -4,6 +4,7 @@ pub(crate) mod activity;
 pub(crate) mod backlog;
 pub(crate) mod consumers;
 pub(crate) mod database;
+pub(crate) mod coverage;
 pub(crate) mod doctor;
 pub(crate) mod names;
 pub(crate) mod overview;

@@ -270,7 +270,7 @@ fn decode_numbered(row: &QueryResult) -> Result<Numbered, StoreError> {
 }
 
 /// Joins `items`, as the columns `j.k` and `j.s`, with a table. Returns one result per item. `scope` is bound to `$1`.
-async fn look_up<T: Clone>(
+pub(super) async fn look_up<T: Clone>(
     db: &DatabaseConnection,
     scope: &str,
     items: &[Numbered],

@@ -1,0 +1,58 @@
+//! Looks up in a log the events that a consumer or another log refers to.
+
+use sea_orm::DatabaseConnection;
+use uuid::Uuid;
+
+use super::verify::{Numbered, look_up};
+use crate::db::{Dialect, StoreError};
+
+/// What a log has recorded about one number of a sequence.
+#[derive(Clone, Debug)]
+pub(crate) struct Trace {
+    /// The producer ID of the outbox itself.
+    pub(crate) outbox_id: String,
+    /// The producer ID in the sequence's ordering key.
+    pub(crate) producer_id: String,
+    /// 0 if the outbox has no counter for the sequence.
+    pub(crate) last_sequence: i64,
+    pub(crate) event_id: Option<Uuid>,
+    /// The number of events up to this one, or 0 if they were not counted.
+    pub(crate) count: i64,
+}
+
+/// Returns a trace for each ID and number among the sequences named `name`. Counting reads the sequences' whole index.
+pub(crate) async fn traces(
+    db: &DatabaseConnection,
+    name: &str,
+    events: &[Numbered],
+    counts: bool,
+) -> Result<Vec<Trace>, StoreError> {
+    const EVENTS: &str = "outbox_events e WHERE e.sequence_name = $1 AND e.sequence_id = j.k";
+    let dialect = Dialect::of(db)?;
+    let event_id = format!("(SELECT e.event_id FROM {EVENTS} AND e.aggregate_sequence = j.s)");
+    let count = if counts {
+        format!(", (SELECT count(*) FROM {EVENTS} AND e.aggregate_sequence <= j.s) AS event_count")
+    } else {
+        String::new()
+    };
+    let columns = format!(
+        "m.producer_id AS outbox_id,
+         COALESCE((SELECT e.producer_id FROM {EVENTS} ORDER BY e.aggregate_sequence DESC LIMIT 1), m.producer_id)
+           AS producer_id,
+         (SELECT s.last_sequence FROM outbox_sequences s WHERE s.sequence_name = $1 AND s.sequence_id = j.k)
+           AS last_sequence,
+         {event_id} AS event_id, {event_id} IS NOT NULL AS is_logged{count}"
+    );
+    let found = look_up(db, name, events, &columns, "outbox_meta m ON true", |row| {
+        let is_logged: bool = row.try_get("", "is_logged")?;
+        Ok(Trace {
+            outbox_id: row.try_get("", "outbox_id")?,
+            producer_id: row.try_get("", "producer_id")?,
+            last_sequence: row.try_get::<Option<i64>>("", "last_sequence")?.unwrap_or(0),
+            event_id: is_logged.then(|| dialect.get_uuid(row, "event_id")).transpose()?,
+            count: if counts { row.try_get("", "event_count")? } else { 0 },
+        })
+    })
+    .await?;
+    found.into_iter().collect::<Option<_>>().ok_or(StoreError::NotMigrated)
+}
