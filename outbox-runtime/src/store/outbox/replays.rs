@@ -525,7 +525,7 @@ pub(crate) struct HistoryGap {
     pub(crate) sequence_id: String,
     /// The next number that remains in the log, if any.
     pub(crate) first_found: Option<i64>,
-    /// The producer ID of the remaining events, if any.
+    /// `None` if the gap was found without reading the sequence's row.
     pub(crate) producer_id: Option<String>,
 }
 
@@ -544,7 +544,7 @@ pub(crate) async fn find_history_gaps(
     let sql = format!(
         "SELECT s.sequence_name, s.sequence_id,
            (SELECT MIN(e.aggregate_sequence) FROM {EVENTS_OF_SEQUENCE} AND e.aggregate_sequence > $3) AS first_found,
-           (SELECT e.producer_id FROM {EVENTS_OF_SEQUENCE} LIMIT 1) AS producer_id
+           s.producer_id
          FROM outbox_sequences s
          WHERE (s.sequence_name, s.sequence_id) > ($1, $2) AND s.last_sequence >= $3 {sequences}
            AND (SELECT 1 FROM {EVENTS_OF_SEQUENCE} AND e.aggregate_sequence = $3) IS NULL

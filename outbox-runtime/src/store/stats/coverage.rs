@@ -28,6 +28,7 @@ pub(crate) async fn traces(
     counts: bool,
 ) -> Result<Vec<Trace>, StoreError> {
     const EVENTS: &str = "outbox_events e WHERE e.sequence_name = $1 AND e.sequence_id = j.k";
+    const SEQUENCE: &str = "outbox_sequences s WHERE s.sequence_name = $1 AND s.sequence_id = j.k";
     let dialect = Dialect::of(db)?;
     let event_id = format!("(SELECT e.event_id FROM {EVENTS} AND e.aggregate_sequence = j.s)");
     let count = if counts {
@@ -37,10 +38,9 @@ pub(crate) async fn traces(
     };
     let columns = format!(
         "m.producer_id AS outbox_id,
-         COALESCE((SELECT e.producer_id FROM {EVENTS} ORDER BY e.aggregate_sequence DESC LIMIT 1), m.producer_id)
+         COALESCE((SELECT s.producer_id FROM {SEQUENCE}), (SELECT e.producer_id FROM {EVENTS} LIMIT 1), m.producer_id)
            AS producer_id,
-         (SELECT s.last_sequence FROM outbox_sequences s WHERE s.sequence_name = $1 AND s.sequence_id = j.k)
-           AS last_sequence,
+         (SELECT s.last_sequence FROM {SEQUENCE}) AS last_sequence,
          {event_id} AS event_id, {event_id} IS NOT NULL AS is_logged{count}"
     );
     let found = look_up(db, name, events, &columns, "outbox_meta m ON true", |row| {
