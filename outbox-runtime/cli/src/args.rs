@@ -184,11 +184,32 @@ pub(super) enum DatabaseCommand {
     Verify(Box<VerifyArgs>),
     /// Delete old published events from the log
     Cleanup(CleanupArgs),
+    /// Permanently clear the sensitive fields of an aggregate's events
+    ///
+    /// Requires the event types, so embed the command line in the service that defines them.
+    Erase(Box<EraseArgs>),
+    /// List the erased aggregates
+    Erasures,
     /// Serve a web dashboard on this machine until Ctrl-C
     #[cfg(feature = "dashboard")]
     Dashboard(DashboardArgs),
     /// Diagnose problems with the database, relays and consumers
     Doctor,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct EraseArgs {
+    /// Aggregate type
+    #[arg(required_unless_present = "from")]
+    pub(super) aggregate_type: Option<String>,
+    /// Aggregate ID, as shown by `events list`
+    #[arg(required_unless_present = "from")]
+    pub(super) aggregate_id: Option<String>,
+    /// Repeat the erasures that `erasures --json` has written to this file
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["aggregate_type", "aggregate_id"])]
+    pub(super) from: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) repair: RepairArgs,
 }
 
 #[derive(Clone, Debug, Args)]

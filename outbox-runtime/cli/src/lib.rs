@@ -36,6 +36,7 @@ mod dashboard;
 mod databases;
 mod debezium;
 mod doctor;
+mod erase;
 mod error;
 mod events;
 mod locked_schema;

@@ -19,7 +19,7 @@ use super::{
     args::{Cli, Command, DatabaseCommand, SchemaCommand},
     asyncapi, cleanup, consumers,
     databases::{self, DEFAULT_CONNECTIONS, Shard},
-    debezium, doctor,
+    debezium, doctor, erase,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
     events, migrate, names,
     output::{Output, sanitize},
@@ -246,6 +246,8 @@ async fn execute_on(
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
         DatabaseCommand::Verify(args) => Box::pin(verify::run(db, args, &cli.publishers)).await?,
         DatabaseCommand::Cleanup(args) => cleanup::run(db, args).await?,
+        DatabaseCommand::Erase(args) => Box::pin(erase::run(db, args)).await?,
+        DatabaseCommand::Erasures => erase::list(db).await?,
         #[cfg(feature = "dashboard")]
         DatabaseCommand::Dashboard(args) => {
             super::dashboard::run(&only(db), args, cli.json, out).await?;
@@ -258,8 +260,8 @@ async fn execute_on(
 /// Returns the schemas whose version must match before `command` can run.
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
     use DatabaseCommand::{
-        Cleanup, Debezium, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Saga, Status, Subscriptions,
-        Top, Verify,
+        Cleanup, Debezium, Doctor, Erase, Erasures, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Saga,
+        Status, Subscriptions, Top, Verify,
     };
 
     Ok(match command {
@@ -273,6 +275,8 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
         | Replay(_)
         | Subscriptions(_)
         | Cleanup { .. }
+        | Erase(_)
+        | Erasures
         | ProducerId { .. } => {
             vec![Schema::Outbox]
         }

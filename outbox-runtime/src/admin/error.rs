@@ -3,6 +3,7 @@
 use uuid::Uuid;
 
 use crate::{
+    aggregate::SaveError,
     db::StoreError,
     event::{DecodeError, MAX_PRODUCER_ID, PayloadError, REDACTED},
     saga::Repair,
@@ -170,6 +171,12 @@ pub enum AdminError {
     /// Debezium is not enabled.
     #[error("Debezium is not enabled for this outbox; run `outbox debezium enable`")]
     DebeziumNotEnabled,
+    /// Neither this program nor the database declares the aggregate type.
+    #[error("unknown aggregate type `{0}`: neither this program nor the database declares it")]
+    UnknownAggregate(String),
+    /// An erasure has failed and was rolled back.
+    #[error("failed to erase the aggregate")]
+    Erase(#[source] Box<SaveError>),
     /// A database operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -10,6 +10,7 @@ mod consumers;
 mod consumption;
 pub mod debezium;
 mod doctor;
+pub mod erasure;
 mod error;
 pub mod events;
 mod idempotency;

@@ -6,6 +6,7 @@ use tracing::Instrument as _;
 
 use super::{
     connection::{OutboxTransaction, sealed::ConnectionKind},
+    erase::{EraseRequest, Erasure, erase_aggregate},
     error::SaveError,
     key, locks,
     pending::PendingEvent,
@@ -94,6 +95,37 @@ pub trait Append: Sized {
             (Into::<ValueTuple>::into(id), event)
         });
         Box::pin(store(tx, Self::__NAME, Self::__SEQUENCE_NAME, events.collect::<Vec<_>>()))
+    }
+
+    /// Permanently clears the fields in `#[event(redact(…))]` from all stored events of the aggregate `id`, adds an
+    /// audit entry and appends [`Erased`](crate::event::Erased), which makes consumers clear their copies.
+    ///
+    /// Each field becomes the first of these values with which the event still decodes: null, an empty value or zero,
+    /// or the `Default` of a redacted field's type. If there is none, each part of the field is cleared in that way.
+    /// Custom headers are removed, and error messages and the reasons of repairs become `[erased]`. The same applies
+    /// to replacement payloads and to the queues of the database transport.
+    ///
+    /// Like [`append`](Self::append), this locks the sequence and does not touch the aggregate's row. In a shared
+    /// sequence, it scans that sequence and only finds the events that have the aggregate's current name.
+    ///
+    /// In a handler of [history](crate::Delivery::is_replay), this changes nothing. If the event's first live delivery
+    /// arrives later, it is quarantined until the consumer is rebuilt or the event is skipped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SaveError::NotErasable`] if an event has a type or version that this program does not declare, or if
+    /// no erased value decodes. Otherwise fails like [`append`](Self::append). An error or a cancellation has the same
+    /// effect on the transaction as there.
+    #[doc(alias("GDPR", "forget", "anonymize"))]
+    fn erase<C: OutboxTransaction>(tx: &C, id: impl Into<Self::Key>) -> BoxFuture<'_, Result<Erasure, SaveError>> {
+        let id: Self::Key = id.into();
+        let request = EraseRequest {
+            aggregate: Self::__NAME,
+            sequence_name: Self::__SEQUENCE_NAME,
+            aggregate_id: key::encode(Self::__NAME, Into::<ValueTuple>::into(id)),
+            audit: ["application".to_owned(), "erased".to_owned()],
+        };
+        Box::pin(erase_aggregate(tx, request))
     }
 }
 

@@ -243,6 +243,20 @@ pub enum SaveError {
         /// The Rust path of the other aggregate.
         other: &'static str,
     },
+    /// [`erase`](crate::aggregate::Append::erase) cannot determine or clear the sensitive fields of an event or of its
+    /// replacement. Nothing was erased.
+    #[error("cannot erase event `{event_type}` version {schema_version} ({event_id}): {problem}")]
+    #[non_exhaustive]
+    NotErasable {
+        /// The event's ID.
+        event_id: Uuid,
+        /// The event's type.
+        event_type: String,
+        /// The event's schema version.
+        schema_version: u16,
+        /// The cause and its remedy.
+        problem: String,
+    },
 }
 
 /// Returns the error of the database or hook unchanged, so that [`DbErr::sql_err`] works. A missing row becomes

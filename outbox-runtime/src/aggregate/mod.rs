@@ -8,6 +8,7 @@ mod append;
 mod children;
 mod connection;
 mod direct;
+mod erase;
 mod error;
 mod hook_connection;
 mod idempotency;
@@ -25,6 +26,8 @@ mod transact;
 
 pub use append::Append;
 pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
+pub use erase::Erasure;
+pub(crate) use erase::{EraseRequest, erase_aggregate};
 pub use error::{LoadError, SaveError, find_cause};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
 pub use pending::PendingEvent;

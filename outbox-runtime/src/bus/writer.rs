@@ -5,7 +5,6 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use sea_orm::DatabaseConnection;
 use tokio::sync::{mpsc::UnboundedReceiver, oneshot};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::{error::DatabaseBusError, feed::Wakeups, task::run_query};
 use crate::{
@@ -35,7 +34,7 @@ pub(super) fn encode(event: &Envelope) -> Result<NewDelivery, serde_json::Error>
     let context = &event.context;
     let is_repeated = [REPLAY_HEADER, REDELIVERY_HEADER].iter().any(|name| context.headers.contains_key(*name));
     Ok(NewDelivery {
-        key_hash: (xxh3_64(context.ordering_key().to_string().as_bytes()) >> 33).cast_signed(),
+        key_hash: deliveries::key_hash(context.ordering_key()),
         event_id: (!is_repeated).then_some(context.event_id),
         envelope: serde_json::to_string(event)?,
     })

@@ -11,7 +11,7 @@ use super::{
     key::{FromAggregateId, KeyError},
 };
 use crate::{
-    event::{COMMAND_HEADER, Envelope, Headers, OrderingKey, REPLAY_HEADER},
+    event::{COMMAND_HEADER, ERASED_TEXT, Envelope, Headers, OrderingKey, REPLAY_HEADER},
     store::inbox::{effects::StoredResponse, history::Withheld},
 };
 
@@ -63,6 +63,7 @@ impl Delivery {
 
     /// Returns the response of an [effect](crate::consumer::ConsumerBuilder::effects) of this event, or `None` if no
     /// step with this name has succeeded. During a replay, returns the response stored for the live delivery.
+    /// After an [erasure](crate::event::Erased), the responses of earlier events are `None`.
     ///
     /// If history precedes the live delivery, there is no response yet. If a handler has asked for one, the live
     /// delivery is quarantined after its effects, until the consumer is rebuilt or the event is skipped.
@@ -76,6 +77,7 @@ impl Delivery {
         if entry.is_none() && self.is_replay() {
             self.missed.lock().unwrap_or_else(PoisonError::into_inner).push(Withheld::Response(self.part, step.into()));
         }
+        let entry = entry.filter(|(_, _, stored)| !stored.as_ref().is_err_and(|reason| reason == ERASED_TEXT));
         entry.map(|(_, _, stored)| decode_response(step, stored)).transpose()
     }
 

@@ -27,7 +27,9 @@ use super::{
 };
 use crate::{
     db::{HistoryScope, StoreError, Tx, default_options, is_outage},
-    event::{BACKFILL, Envelope, EventContext, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, SPLIT_HEADER},
+    event::{
+        BACKFILL, Envelope, EventContext, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, SPLIT_HEADER, is_erasure,
+    },
     fault::{Mutation, is_mutated},
     notify::signal,
     store::{
@@ -52,8 +54,8 @@ pub(super) const PROCEDURE_COMMITTED: &str = "a procedure committed the handler'
                                               work is stored; remove the commit and undo that work before you retry";
 
 const INCOMPLETE_HISTORY: &str = "a handler applied this event as history, without an effect's response or the \
-                                  scheduled events; rebuild the consumer, or skip the event to keep that result and \
-                                  emit nothing";
+                                  scheduled events, or without its erasure; rebuild the consumer, or skip the event \
+                                  to keep that result and emit nothing";
 
 const MAY_HAVE_EXPIRED: &str = "this event is older than `inbox_retention`, so it may be a duplicate; retry it if it \
                                 was never delivered before, and skip it otherwise";
@@ -229,7 +231,7 @@ impl<'a> InboxTx<'a> {
     }
 
     /// Updates the event's mark, and makes saves withhold their events if it is history. For a completion, stores the
-    /// events that were withheld.
+    /// events that were withheld. For an erasure, clears the copies of earlier events.
     pub(super) fn before_handlers(
         self,
         ready: &'a ReadyEvent,
@@ -238,6 +240,10 @@ impl<'a> InboxTx<'a> {
         Box::pin(async move {
             let Self { instance, store, tx } = self;
             let event_id = ready.event.context.event_id;
+            // If the erasure was parked, earlier events may have stored errors and responses since it arrived.
+            if is_erasure(&ready.event) {
+                store.erasures.apply(tx, &ready.event).await?;
+            }
             if is_history(&ready.event)
                 && !instance.config.emit_during_replay
                 && !is_mutated(Mutation::HistoryEmitsEvents)
@@ -296,7 +302,7 @@ impl<'a> InboxTx<'a> {
             match item {
                 Withheld::Event(event) => events.push(NewEvent::from(*event)),
                 Withheld::Response(part, step) if !delivery.has_response(part, &step) => {}
-                Withheld::Response(..) | Withheld::Schedule => {
+                Withheld::Response(..) | Withheld::Schedule | Withheld::Erasure => {
                     return Err(Failure::from_handler(permanent(INCOMPLETE_HISTORY)));
                 }
             }
@@ -413,8 +419,13 @@ impl<'a> InboxTx<'a> {
         let arrival = self.lock_arrival(event, origin, is_ordered, failed).await?;
         let Arrival { position, sequence, mode, head, .. } = arrival;
         let via = ReadyVia::Delivered { has_blocked_events: head.is_some() };
-        let ready = ReadyEvent { event: Arc::clone(event), attempt: 1, mode, position, via, live_copy: None };
         let decision = ordering::decide(&arrival);
+        // An erasure that has overtaken this event has either advanced the position or is parked.
+        let may_be_erased = matches!(decision, DeliveryDecision::Apply | DeliveryDecision::Gap)
+            && (sequence <= position || head.is_some());
+        let erased = if may_be_erased { self.store.erasures.erased_copy(self.tx, event).await? } else { None };
+        let copy = erased.map_or_else(|| Arc::clone(event), Arc::new);
+        let ready = ReadyEvent { event: copy, attempt: 1, mode, position, via, live_copy: None };
         // A direct redelivery lists such events as stale instead.
         if is_ordered
             && origin == DeliveryOrigin::Source
@@ -643,8 +654,15 @@ impl<'a> InboxTx<'a> {
     }
 
     async fn park(self, event: &Arc<Envelope>, state: ParkState) -> Result<Outcome, StoreError> {
-        let envelope = Envelope::clone(event);
-        if !self.retry_if_duplicate(self.store.parked.insert(self.tx, &envelope, &state).await)? {
+        let Self { store, tx, .. } = self;
+        // An erasure must not wait for the events that block it.
+        if is_erasure(event) {
+            // During a rebuild, the caller does not hold the lock yet.
+            store.positions.lock(tx, &key_of(event)).await?;
+            store.erasures.apply(tx, event).await?;
+        }
+        let envelope = store.erasures.erased_copy(tx, event).await?.unwrap_or_else(|| Envelope::clone(event));
+        if !self.retry_if_duplicate(store.parked.insert(tx, &envelope, &state).await)? {
             return self.merge_with_parked(event).await;
         }
         let ParkState { reason, attempts, error, .. } = state;

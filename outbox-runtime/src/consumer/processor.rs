@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     db::{ConnectionRef, PROBE, Session, StoreError, Tx, TxError, default_options, is_outage},
-    event::{DecodeError, Envelope, SKIPPED_EVENT},
+    event::{DecodeError, Envelope, SKIPPED_EVENT, is_erasure},
     fault::{FaultPoint, reach},
     store::inbox::ParkReason,
     telemetry::{chain, span},
@@ -332,9 +332,11 @@ impl Processor {
         let failure = match result {
             Ok(Handling::Accepted) => return Ok(Outcome::Applied { info, more_due, continuity }),
             Ok(Handling::Skipped) => return Ok(Outcome::Ignored { info, more_due, continuity }),
-            // The placeholder of a skipped event never needs a handler.
+            // The library's own events never need a handler.
             Ok(Handling::UnknownType)
-                if self.instance.config.unknown_types == UnknownTypes::Skip || event.event_type == SKIPPED_EVENT =>
+                if self.instance.config.unknown_types == UnknownTypes::Skip
+                    || event.event_type == SKIPPED_EVENT
+                    || is_erasure(event) =>
             {
                 return Ok(Outcome::Ignored { info, more_due, continuity });
             }
@@ -428,6 +430,7 @@ impl Processor {
                 && !is_history(event)
                 && !is_for_another(event, &self.instance.name)
                 && event.event_type != SKIPPED_EVENT
+                && !is_erasure(event)
                 && matches!(self.handlers.effect_mode(&self.decoder, event), Ok(EffectMode::None))
         };
         events.iter().take_while(is_batchable).cloned().collect()

@@ -47,6 +47,9 @@ pub struct EventDescriptor {
     /// The redaction rule of each version, oldest first. Empty if no version has redacted fields.
     #[doc(hidden)]
     pub redactions: &'static [Redaction],
+    /// Returns the default of each redacted field in any version, if its type has one.
+    #[doc(hidden)]
+    pub defaults: fn() -> Vec<Option<serde_json::Value>>,
     // These function pointers force code generation for every version, which only the schema lock and catalogue need.
     #[cfg(feature = "_schemas")]
     #[doc(hidden)]
@@ -77,6 +80,7 @@ impl EventDescriptor {
         rust_path: "",
         retired: false,
         redactions: &[],
+        defaults: Vec::new,
         #[cfg(feature = "_schemas")]
         schemas: &[],
         #[cfg(feature = "_schemas")]

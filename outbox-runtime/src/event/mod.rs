@@ -13,6 +13,9 @@ mod descriptor;
 pub(crate) mod diff;
 mod emitted;
 mod envelope;
+#[cfg(feature = "_database")]
+mod erase;
+mod erased;
 mod error;
 mod foreign;
 mod headers;
@@ -39,6 +42,9 @@ pub use envelope::{
     MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
 };
 pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
+#[cfg(feature = "_database")]
+pub(crate) use erase::{ERASED_TEXT, erase_copy, erase_headers, erase_original, is_erasure};
+pub use erased::Erased;
 pub(crate) use error::chain;
 pub use error::{BoxError, DecodeError};
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};
@@ -61,6 +67,7 @@ pub(crate) mod generated {
     pub use super::{
         descriptor::EventSetDescriptor,
         emitted::EmittedEvent,
+        erased::{FieldDefault, NoDefault},
         upcaster::{ExternalStep, Upcaster, UpcasterDescriptor},
     };
     #[cfg(feature = "_schemas")]

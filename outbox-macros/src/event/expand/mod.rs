@@ -57,6 +57,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
             quote!(#krate::event::Redaction::AllExcept(&[#(#names),*]))
         }
     });
+    let defaults = redacted_defaults(event);
     let optional_assertions = omissible_types.iter().map(|ty| {
         quote! {
             const _: fn() = || {
@@ -79,6 +80,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 rust_path: ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#ident)),
                 retired: #retired,
                 redactions: &[#(#redactions),*],
+                #defaults
                 check: |raw| <#ident as #krate::Payload>::load(raw).map(::core::mem::drop),
             }
             schemas: &[#(#schemas),*],
@@ -86,6 +88,23 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
             upcast: #upcast,
         }
     }
+}
+
+/// Generates the descriptor's `defaults`, from which an erasure chooses values, if any field is redacted.
+fn redacted_defaults(event: &EventDefinition) -> Option<TokenStream> {
+    let krate = &event.krate;
+    let mut defaults = Vec::new();
+    for Version { ident, shape, .. } in &event.versions {
+        let fields = match shape {
+            Shape::Latest => &event.fields,
+            Shape::Fields(fields) => fields,
+            Shape::Json => continue,
+        };
+        for PayloadField { name, .. } in fields.iter().filter(|field| field.is_redacted) {
+            defaults.push(quote!(#krate::__private::FieldDefault::of::<#ident>(|event| &event.#name).json()));
+        }
+    }
+    (!defaults.is_empty()).then(|| quote!(defaults: || ::std::vec::Vec::from([#(#defaults),*]),))
 }
 
 /// Generates a closure that decodes an event as `version` and formats its stored fields.

@@ -120,13 +120,13 @@ impl EffectContext {
     ) -> Result<StepStart, EffectError> {
         self.reserve_name(part, step)?;
         let (db, journal, key) = (&self.instance.db, &self.journal, (part, step));
-        let call_id = Uuid::now_v7();
+        let (call_id, event) = (Uuid::now_v7(), &self.event.context);
         // Each write computes a new deadline, because an outage may outlast the timeout. It does so before the database
         // reads its clock, so that the call is cancelled before other instances see the claim expire.
         loop {
             let start = || async move {
                 let deadline = Instant::now() + timeout;
-                Ok(journal.start(db, key, call_id, timeout).await?.then_some(deadline))
+                Ok(journal.start(db, key, call_id, timeout, event).await?.then_some(deadline))
             };
             if let Some(deadline) = self.with_retry(step, start).await? {
                 return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: false }));

@@ -10,7 +10,7 @@ use super::{
     context::{Claim, EffectContext, Overlap, StepStart},
     error::{CallError, EffectError},
 };
-use crate::{store::inbox::effects::StoredResponse, telemetry::chain};
+use crate::{event::ERASED_TEXT, store::inbox::effects::StoredResponse, telemetry::chain};
 
 /// The maximum size of an effect's response as JSON, in bytes. A larger response is discarded, but the call still
 /// counts as successful.
@@ -203,7 +203,11 @@ pub(in crate::consumer) fn decode_response<T: DeserializeOwned>(
         Ok(json) => {
             serde_json::from_str(json).map_err(|source| EffectError::InvalidResponse { step: step.to_owned(), source })
         }
-        Err(reason) => Err(EffectError::ResponseNotStored { step: step.to_owned(), reason: reason.clone() }),
+        Err(reason) => {
+            // An erased response is still valid as `()` or `None`.
+            let erased = if reason == ERASED_TEXT { serde_json::from_str("null").ok() } else { None };
+            erased.ok_or_else(|| EffectError::ResponseNotStored { step: step.to_owned(), reason: reason.clone() })
+        }
     }
 }
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, SqlErr, Statement, Value};
 use uuid::Uuid;
 
-use super::scope::ConsumerScope;
+use super::scope::{ConsumerScope, aggregate_key_of};
 use crate::{
     db::{Dialect, StoreError, autocommit, dialect::millis},
+    event::EventContext,
     telemetry::metrics,
 };
 
@@ -80,9 +81,10 @@ impl EffectJournal {
         step: StepKey<'_>,
         call_id: Uuid,
         timeout: Duration,
+        event: &EventContext,
     ) -> Result<bool, StoreError> {
         let dialect = self.scope.dialect();
-        let row = format!("$1, $2, $3, $4, 'started', $5, {} + {}", dialect.now(), dialect.interval("$6"));
+        let row = format!("$1, $2, $3, $4, 'started', $5, {} + {}, $7, $8", dialect.now(), dialect.interval("$6"));
         let source = match dialect {
             Dialect::Postgres | Dialect::Sqlite => format!("VALUES ({row}) ON CONFLICT DO NOTHING"),
             Dialect::MySql => format!(
@@ -91,9 +93,12 @@ impl EffectJournal {
             ),
         };
         let sql = format!(
-            "INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until) {source}"
+            "INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until,
+               aggregate_key, aggregate_sequence) {source}"
         );
-        let statement = self.step_statement(sql, step, [dialect.uuid(call_id), millis(timeout).into()]);
+        let (key, sequence) = (aggregate_key_of(event), event.aggregate_sequence);
+        let values: [Value; 4] = [dialect.uuid(call_id), millis(timeout).into(), key.into(), sequence.into()];
+        let statement = self.step_statement(sql, step, values);
         match autocommit::execute(db, &statement).await {
             // On MySQL, two instances can both pass the `NOT EXISTS` check.
             Err(StoreError::Db(error)) if matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))) => {

@@ -46,6 +46,8 @@ pub(crate) enum Withheld {
     Response(i32, String),
     /// Read or change scheduled events, of which the withheld ones are not yet part.
     Schedule,
+    /// Erase an aggregate.
+    Erasure,
 }
 
 /// The stored form of a [`NewEvent`].
@@ -98,7 +100,7 @@ impl From<WithheldEvent> for NewEvent {
 }
 
 /// Allocates each name once. The names are constants of some version of the application, so there are few.
-fn intern(name: String) -> &'static str {
+pub(crate) fn intern(name: String) -> &'static str {
     static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(known) = names.get(name.as_str()).copied() {

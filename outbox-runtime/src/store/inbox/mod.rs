@@ -8,6 +8,7 @@
 pub(crate) mod batch;
 pub(crate) mod effects;
 mod envelope;
+mod erasure;
 pub(crate) mod history;
 pub(crate) mod instances;
 pub(crate) mod lookup;
@@ -27,8 +28,9 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use self::{
-    batch::Batches, effects::EffectJournal, history::History, instances::InstanceRow, parked::ParkedEvents,
-    positions::Positions, processed::ProcessedEvents, rebuild::RebuildLock, scope::ConsumerScope, start::Start,
+    batch::Batches, effects::EffectJournal, erasure::Erasures, history::History, instances::InstanceRow,
+    parked::ParkedEvents, positions::Positions, processed::ProcessedEvents, rebuild::RebuildLock, scope::ConsumerScope,
+    start::Start,
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder, idle_consumers},
@@ -44,6 +46,7 @@ pub(crate) struct Inbox {
     pub(crate) processed: ProcessedEvents,
     pub(crate) history: History,
     pub(crate) parked: ParkedEvents,
+    pub(crate) erasures: Erasures,
     pub(crate) batches: Batches,
     pub(crate) rebuild_lock: RebuildLock,
     pub(crate) heartbeat: InstanceRow,
@@ -64,6 +67,7 @@ impl Inbox {
             processed: ProcessedEvents::new(scope.clone()),
             history: History::new(scope.clone()),
             parked: ParkedEvents::new(scope.clone(), order),
+            erasures: Erasures::new(scope.clone()),
             batches: Batches::new(scope.clone()),
             rebuild_lock: RebuildLock::new(scope.clone()),
             heartbeat: InstanceRow::new(scope.clone()),

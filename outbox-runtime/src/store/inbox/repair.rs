@@ -14,7 +14,7 @@ use super::{
     positions::Positions,
     processed::ProcessedEvents,
     rebuild::{RebuildLock, SharedLock},
-    scope::{ConsumerScope, parked_for},
+    scope::{ConsumerScope, aggregate_key, parked_for},
 };
 use crate::{
     db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
@@ -213,9 +213,7 @@ impl ParkedRepair {
 
     /// Resets the event's attempt count and makes it due.
     pub(crate) async fn retry(self, actor: &str, reason: &str) -> Result<(), StoreError> {
-        let Self { scope, row, .. } = &self;
-        let entry = audit_statement(scope.dialect(), scope.consumer(), row.event_id, None, ["retry", actor, reason]);
-        self.tx.execute_raw(entry).await?;
+        self.record("retry", None, actor, reason).await?;
         self.make_due().await
     }
 
@@ -294,12 +292,17 @@ impl ParkedRepair {
         actor: &str,
         reason: &str,
     ) -> Result<(), DbErr> {
-        let sql = "INSERT INTO consumer_repairs
-                     (repair_id, consumer_name, event_id, kind, original, actor, reason, replacement)
-                   SELECT $3, consumer_name, event_id, $4, envelope, $5, $6, $7
-                   FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
+        // A retry does not change the envelope.
+        let original = if kind == "retry" { "'[null]'" } else { "envelope" };
+        let sql = format!(
+            "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason,
+               replacement, aggregate_key, aggregate_sequence)
+             SELECT $3, consumer_name, event_id, $4, {original}, $5, $6, $7, $8, aggregate_sequence
+             FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2"
+        );
+        let key = aggregate_key(&self.row.ordering_key, &self.row.aggregate_type, &self.row.aggregate_id);
         let repair_id = self.scope.dialect().uuid(Uuid::now_v7());
-        let values: [Value; 5] = [repair_id, kind.into(), actor.into(), reason.into(), replacement.into()];
+        let values: [Value; 6] = [repair_id, kind.into(), actor.into(), reason.into(), replacement.into(), key.into()];
         self.tx.execute_raw(self.scope.event_statement(sql, self.row.event_id, values)).await.map(drop)
     }
 

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::{
     db::{Dialect, StoreError},
-    event::OrderingKey,
+    event::{EventContext, OrderingKey, is_shared_sequence},
 };
 
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -92,6 +92,18 @@ pub(crate) fn after_name(key: OrderingKey<'_>) -> String {
 /// Parses the `ordering_key` column of `table`.
 pub(crate) fn parse_key<'a>(table: &'static str, text: &'a str) -> Result<OrderingKey<'a>, StoreError> {
     OrderingKey::parse(text).ok_or_else(|| StoreError::Corrupt { table, found: format!("ordering key `{text}`") })
+}
+
+/// Returns the value of an `aggregate_key` column. This is the ordering key, unless several aggregates share that.
+pub(super) fn aggregate_key(ordering_key: &str, aggregate_type: &str, aggregate_id: &str) -> String {
+    match OrderingKey::parse(ordering_key) {
+        Some(key) if is_shared_sequence(key.name) => format!("{}/{aggregate_type}/{aggregate_id}", key.producer_id),
+        _ => ordering_key.to_owned(),
+    }
+}
+
+pub(super) fn aggregate_key_of(context: &EventContext) -> String {
+    aggregate_key(&context.ordering_key().to_string(), &context.aggregate_type, &context.aggregate_id)
 }
 
 fn timeouts_sql(limit: Option<Duration>) -> String {

@@ -85,6 +85,9 @@ CREATE TABLE consumer_repairs (
   repair_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key varchar(640),
+  aggregate_sequence bigint,
   kind varchar(16) NOT NULL,
   -- The envelope before a replacement, skip or accepted gap. Otherwise the saga's key or the filter of `retry_all`.
   original longtext NOT NULL,
@@ -94,7 +97,8 @@ CREATE TABLE consumer_repairs (
   -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
   replacement longtext,
   PRIMARY KEY (repair_id),
-  KEY consumer_repairs_event (consumer_name, event_id)
+  KEY consumer_repairs_event (consumer_name, event_id),
+  KEY consumer_repairs_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -188,6 +192,9 @@ CREATE TABLE consumer_starts (
 CREATE TABLE consumer_effects (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key varchar(640),
+  aggregate_sequence bigint,
   -- Distinguishes events that were decoded from the same envelope.
   part integer NOT NULL,
   step varchar(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -201,7 +208,8 @@ CREATE TABLE consumer_effects (
   last_error longtext,
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   ended_at datetime(6),
-  PRIMARY KEY (consumer_name, event_id, part, step)
+  PRIMARY KEY (consumer_name, event_id, part, step),
+  KEY consumer_effects_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

@@ -78,6 +78,9 @@ CREATE TABLE consumer_repairs (
   repair_id uuid PRIMARY KEY,
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key text,
+  aggregate_sequence bigint,
   kind text NOT NULL,
   -- The envelope before a replacement, skip or accepted gap. Otherwise the saga's key or the filter of `retry_all`.
   original jsonb NOT NULL,
@@ -87,6 +90,7 @@ CREATE TABLE consumer_repairs (
   -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
   replacement jsonb
 );
+CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
 
 -- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
@@ -169,6 +173,9 @@ CREATE TABLE consumer_starts (
 CREATE TABLE consumer_effects (
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key text,
+  aggregate_sequence bigint,
   -- Distinguishes events that were decoded from the same envelope.
   part integer NOT NULL,
   step text NOT NULL,
@@ -184,6 +191,7 @@ CREATE TABLE consumer_effects (
   ended_at timestamptz,
   PRIMARY KEY (consumer_name, event_id, part, step)
 );
+CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
 
 -- Saga instances. The row with an empty key stores the saga's start point in started_at.
 CREATE TABLE consumer_sagas (

@@ -77,6 +77,9 @@ CREATE TABLE consumer_repairs (
   repair_id TEXT PRIMARY KEY,
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key TEXT,
+  aggregate_sequence INTEGER,
   kind TEXT NOT NULL,
   -- The envelope before a replacement, skip or accepted gap. Otherwise the saga's key or the filter of `retry_all`.
   original TEXT NOT NULL,
@@ -86,6 +89,7 @@ CREATE TABLE consumer_repairs (
   -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
   replacement TEXT
 );
+CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
 
 -- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
@@ -167,6 +171,9 @@ CREATE TABLE consumer_starts (
 CREATE TABLE consumer_effects (
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key TEXT,
+  aggregate_sequence INTEGER,
   -- Distinguishes events that were decoded from the same envelope.
   part INTEGER NOT NULL,
   step TEXT NOT NULL,
@@ -182,6 +189,7 @@ CREATE TABLE consumer_effects (
   ended_at INTEGER,
   PRIMARY KEY (consumer_name, event_id, part, step)
 );
+CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
 
 -- Saga instances. The row with an empty key stores the saga's start point in started_at.
 CREATE TABLE consumer_sagas (

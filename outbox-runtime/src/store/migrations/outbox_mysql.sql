@@ -16,7 +16,7 @@ CREATE TABLE outbox_meta (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- The event log. Rows are never updated.
+-- The event log. Only an erasure updates its rows.
 CREATE TABLE outbox_events (
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
   aggregate_type varchar(64) NOT NULL,
@@ -248,7 +248,8 @@ CREATE TABLE outbox_audit (
   aggregate_sequence bigint,
   event_type varchar(255),
   PRIMARY KEY (audit_id),
-  KEY outbox_audit_event (event_id)
+  KEY outbox_audit_event (event_id),
+  KEY outbox_audit_aggregate (aggregate_id)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

@@ -11,7 +11,7 @@ CREATE TABLE outbox_meta (
   schema_version INTEGER NOT NULL
 );
 
--- The event log. Rows are never updated.
+-- The event log. Only an erasure updates its rows.
 CREATE TABLE outbox_events (
   event_id TEXT PRIMARY KEY NOT NULL,
   aggregate_type TEXT NOT NULL,
@@ -227,6 +227,7 @@ CREATE TABLE outbox_audit (
   event_type TEXT
 );
 CREATE INDEX outbox_audit_event ON outbox_audit (event_id);
+CREATE INDEX outbox_audit_aggregate ON outbox_audit (aggregate_id);
 
 -- The publication state of every logged event, for operators.
 CREATE VIEW outbox_status AS

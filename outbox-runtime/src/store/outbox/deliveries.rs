@@ -6,11 +6,15 @@
 use sea_orm::{DatabaseConnection, FromQueryResult, Statement, Value};
 use serde_json::json;
 use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64;
 
-use crate::db::{
-    Dialect, StoreError,
-    autocommit::{self, Plan},
-    dialect::{json_list, mysql},
+use crate::{
+    db::{
+        Dialect, StoreError,
+        autocommit::{self, Plan},
+        dialect::{json_list, mysql},
+    },
+    event::OrderingKey,
 };
 
 /// The maximum number of rows that [`scan`] returns for each range.
@@ -24,6 +28,11 @@ pub(crate) struct NewDelivery {
     /// `None` for a replay or redelivery, which does not take the place of the event in a backfill.
     pub(crate) event_id: Option<Uuid>,
     pub(crate) envelope: String,
+}
+
+/// Returns the value of the `key_hash` column.
+pub(crate) fn key_hash(key: OrderingKey<'_>) -> i64 {
+    (xxh3_64(key.to_string().as_bytes()) >> 33).cast_signed()
 }
 
 /// Counts a subscription's queued events, up to 100,000.

@@ -4,6 +4,7 @@ pub(crate) mod append;
 pub(crate) mod completion;
 pub(crate) mod debezium;
 pub(crate) mod deliveries;
+pub(crate) mod erasure;
 pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod idempotency;

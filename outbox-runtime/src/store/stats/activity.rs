@@ -53,8 +53,8 @@ pub struct AuditEntry {
     pub id: Uuid,
     /// The time of the repair, by the database clock.
     pub repaired_at: DateTime<Utc>,
-    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, `unsubscribe`, or for a saga `retry`, `resolve`, `abort`
-    /// or `abandon`.
+    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, `unsubscribe`, `erase`, or for a saga `retry`, `resolve`,
+    /// `abort` or `abandon`.
     pub kind: String,
     /// The subject of the repair.
     pub subject: AuditSubject,

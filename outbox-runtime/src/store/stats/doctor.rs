@@ -268,6 +268,9 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
         "DELETE FROM consumer_parked".into(),
         insert("consumer_positions", "consumer_name, ordering_key, last_sequence"),
         "UPDATE consumer_positions SET last_sequence = 0".into(),
+        insert("consumer_repairs", "repair_id, consumer_name, event_id, kind, original, actor, reason"),
+        "UPDATE consumer_repairs SET original = original".into(),
+        "UPDATE consumer_effects SET response = response".into(),
         "SELECT schema_version FROM consumer_meta".into(),
     ];
     let operator = vec![

@@ -1,0 +1,71 @@
+//! `outbox erase` and `outbox erasures`.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use outbox_runtime::admin::erasure;
+use sea_orm::DatabaseConnection;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{
+    args::EraseArgs,
+    error::{CliError, error_chain},
+    output::{Output, format_time, plural, table},
+    prompt::confirm,
+};
+
+/// An entry in the output of `outbox erasures --json`.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+struct Target {
+    aggregate_type: String,
+    aggregate_id: String,
+}
+
+pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Output, CliError> {
+    let EraseArgs { aggregate_type, aggregate_id, from, repair } = args;
+    repair.audit().validate()?;
+    let targets = match (aggregate_type.clone().zip(aggregate_id.clone()), from) {
+        (Some((aggregate_type, aggregate_id)), _) => BTreeSet::from([Target { aggregate_type, aggregate_id }]),
+        (None, Some(file)) => read(file)?,
+        (None, None) => return Err(CliError::Usage("pass an aggregate type and ID, or --from".into())),
+    };
+    // Checking every aggregate first keeps an unknown event from interrupting a list.
+    let mut events = 0;
+    for target in &targets {
+        events += erasure::check(db, &target.aggregate_type, &target.aggregate_id).await?.events;
+    }
+    let (count, dry_run) = (targets.len() as u64, repair.mode.dry_run);
+    let subject = format!("{} with {}", plural(count, "aggregate", "aggregates"), plural(events, "event", "events"));
+    let json = json!({ "aggregates": count, "events": events, "dry_run": dry_run });
+    if dry_run {
+        return Ok(Output::new(format!("Would erase {subject} in the log."), json));
+    }
+    confirm(&format!("Permanently erase {subject} in the log?"), repair.yes)?;
+    for (done, target) in targets.iter().enumerate() {
+        if let Err(error) = erasure::erase(db, &target.aggregate_type, &target.aggregate_id, repair.audit()).await {
+            return Err(format!("erased {done} of {count} aggregates: {}", error_chain(&error)).into());
+        }
+    }
+    let text = format!("Erased {subject} in the log. Consumers clear their copies when `outbox.erased` reaches them.");
+    Ok(Output::new(text, json))
+}
+
+fn read(file: &Path) -> Result<BTreeSet<Target>, CliError> {
+    let invalid = |problem: String| CliError::Usage(format!("cannot read {}: {problem}", file.display()));
+    let text = fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
+    serde_json::from_str(&text)
+        .map_err(|error| invalid(format!("{error}; expected the output of `outbox erasures --json`")))
+}
+
+pub(super) async fn list(db: &DatabaseConnection) -> Result<Output, CliError> {
+    let (mut rows, mut entries) = (Vec::new(), Vec::new());
+    for erased in erasure::list(db).await? {
+        let time = format_time(erased.erased_at);
+        entries.push(
+            json!({ "aggregate_type": erased.aggregate_type, "aggregate_id": erased.aggregate_id, "erased_at": time }),
+        );
+        rows.push(vec![time, erased.aggregate_type, erased.aggregate_id]);
+    }
+    let text = if rows.is_empty() { "No erasures.".to_owned() } else { table(&["ERASED", "AGGREGATE", "ID"], rows) };
+    Ok(Output::new(text, entries.into()))
+}

@@ -1,0 +1,86 @@
+//! Erasing an aggregate's personal data by name, and listing past erasures.
+//!
+//! [`Append::erase`](crate::aggregate::Append::erase) describes what an erasure does.
+
+use sea_orm::DatabaseConnection;
+
+use super::{error::AdminError, repair::Audit};
+pub use crate::store::outbox::erasure::ErasedAggregate;
+use crate::{
+    aggregate::{EraseRequest, Erasure, SaveError, erase_aggregate},
+    db::{StoreError, Tx, read_committed},
+    event::{AggregateDescriptor, MAX_AGGREGATE_ID},
+    store::{
+        inbox::history::intern,
+        outbox::{erasure, names},
+    },
+};
+
+/// Erases an aggregate in a new transaction. This program must contain the types of its events.
+///
+/// `aggregate_id` is the ID as stored in the log. Repeating an erasure is safe, and also clears any newer events.
+///
+/// # Errors
+/// Returns [`AdminError::InvalidAudit`], [`AdminError::UnknownAggregate`], [`AdminError::Erase`] or
+/// [`AdminError::Store`].
+pub async fn erase(
+    db: &DatabaseConnection,
+    aggregate_type: &str,
+    aggregate_id: &str,
+    audit: Audit<'_>,
+) -> Result<Erasure, AdminError> {
+    audit.validate()?;
+    let (tx, erasure) = Box::pin(begin(db, aggregate_type, aggregate_id, audit)).await?;
+    tx.finish().await.map_err(StoreError::from)?;
+    Ok(erasure)
+}
+
+/// Runs [`erase`] and rolls it back. This takes the same locks and needs the same privileges.
+///
+/// # Errors
+/// Fails like [`erase`].
+pub async fn check(db: &DatabaseConnection, aggregate_type: &str, aggregate_id: &str) -> Result<Erasure, AdminError> {
+    let (tx, erasure) = Box::pin(begin(db, aggregate_type, aggregate_id, Audit::new("", ""))).await?;
+    tx.abort().await;
+    Ok(Erasure { event_id: None, ..erasure })
+}
+
+/// Returns all erasures, oldest first. Keep a copy outside the database, to repeat them after restoring a backup.
+///
+/// # Errors
+/// Returns [`StoreError`] if the outbox tables are missing or the query fails.
+pub async fn list(db: &DatabaseConnection) -> Result<Vec<ErasedAggregate>, StoreError> {
+    erasure::list(db).await
+}
+
+/// Returns an erasure with its open transaction.
+async fn begin(
+    db: &DatabaseConnection,
+    aggregate_type: &str,
+    id: &str,
+    audit: Audit<'_>,
+) -> Result<(Tx, Erasure), AdminError> {
+    let linked = AggregateDescriptor::all().find(|known| known.name == aggregate_type);
+    let (aggregate, sequence_name) = if let Some(known) = linked {
+        (known.name, known.sequence_name)
+    } else {
+        let declared = names::declared(db).await?.remove_entry(aggregate_type);
+        let (name, sequence_name) = declared.ok_or_else(|| AdminError::UnknownAggregate(aggregate_type.to_owned()))?;
+        (intern(name), intern(sequence_name))
+    };
+    let aggregate_id = if id.chars().count() > MAX_AGGREGATE_ID || id.contains('\0') {
+        Err(SaveError::Key { aggregate, problem: "key is too long or contains U+0000".into() })
+    } else {
+        Ok(id.to_owned())
+    };
+    let audit = [audit.actor.to_owned(), audit.reason.to_owned()];
+    let tx = Tx::open(db, read_committed(db)).await.map_err(StoreError::from)?;
+    let result = erase_aggregate(&tx, EraseRequest { aggregate, sequence_name, aggregate_id, audit }).await;
+    match result {
+        Ok(erasure) => Ok((tx, erasure)),
+        Err(error) => {
+            tx.abort().await;
+            Err(AdminError::Erase(Box::new(error)))
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Erases the sensitive fields of an aggregate's events.
+
+use chrono::{SubsecRound as _, Utc};
+use futures_util::future::BoxFuture;
+use sea_orm::DbErr;
+use serde_json::json;
+use uuid::Uuid;
+
+use super::{
+    connection::{OutboxTransaction, sealed::ConnectionKind},
+    error::SaveError,
+    locks,
+    save::{append_events, history_of},
+    save_transaction::{self, EventIds, SaveFailure, Statements},
+};
+use crate::{
+    db::{ConnectionRef, Dialect},
+    event::{Erased, Payload as _, erase_headers},
+    store::{
+        inbox::history::{Withheld, withhold},
+        outbox::{
+            append::NewEvent,
+            erasure::{AggregateErasure, EraseFailure},
+        },
+    },
+    telemetry::propagation,
+};
+
+/// The result of [`erase`](crate::aggregate::Append::erase).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Erasure {
+    /// The number of the aggregate's events in the log, including those that had nothing to erase.
+    pub events: u64,
+    /// The ID of the appended [`Erased`] event. `None` if nothing was changed, as in a dry run or a handler of history.
+    pub event_id: Option<Uuid>,
+}
+
+/// An aggregate to erase, with the actor and reason for the audit log.
+pub(crate) struct EraseRequest {
+    pub(crate) aggregate: &'static str,
+    pub(crate) sequence_name: &'static str,
+    pub(crate) aggregate_id: Result<String, SaveError>,
+    pub(crate) audit: [String; 2],
+}
+
+pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: EraseRequest) -> Result<Erasure, SaveError> {
+    let EraseRequest { aggregate, sequence_name, aggregate_id, audit } = request;
+    if let ConnectionKind::Tx(tx) = tx.connection_kind()
+        && tx.has_open_savepoint()
+    {
+        tx.mark_lost();
+        return Err(SaveError::SavepointOpen { aggregate });
+    }
+    // Repeating an erasure in a rebuild would also clear the events that were stored since.
+    if let Some(scope) = history_of(tx) {
+        withhold(tx, scope, &[Withheld::Erasure]).await.map_err(|source| SaveError::Db { aggregate, source })?;
+        return Ok(Erasure { events: 0, event_id: None });
+    }
+    let marker = aggregate_id.and_then(|id| {
+        if locks::would_wait_forever(tx, sequence_name, || id.clone()) {
+            return Err(SaveError::OutsideTransaction { aggregate });
+        }
+        locks::record(tx, sequence_name, &id);
+        Ok(new_marker(aggregate, sequence_name, id))
+    });
+    let ids = EventIds::appended(marker.as_ref().map(std::slice::from_ref).unwrap_or_default());
+    let work = async move |tx: ConnectionRef<'_>| -> Result<Erasure, SaveFailure> {
+        // The caller may already have deleted the row, so an invalid key must fail the transaction.
+        let marker = marker?;
+        erase_on(tx, marker, audit).await
+    };
+    let (erasure, _) = save_transaction::run(aggregate, tx, ids, Statements::Several, work).await?;
+    Ok(erasure)
+}
+
+/// Returns the [`Erased`] event without its payload.
+fn new_marker(aggregate_type: &'static str, sequence_name: &'static str, aggregate_id: String) -> NewEvent {
+    let mut headers = propagation::headers().headers().clone();
+    erase_headers(&mut headers);
+    NewEvent {
+        event_id: Uuid::now_v7(),
+        sequence_name,
+        aggregate_type,
+        aggregate_id,
+        event_type: Erased::TYPE,
+        schema_version: Erased::VERSION,
+        payload: serde_json::Value::Null,
+        headers,
+        occurred_at: Utc::now().trunc_subsecs(6),
+        available_at: None,
+    }
+}
+
+/// Boxed, so that the caller's future is provably `Send` for every lifetime of `tx`.
+fn erase_on(
+    tx: ConnectionRef<'_>,
+    mut marker: NewEvent,
+    [actor, reason]: [String; 2],
+) -> BoxFuture<'_, Result<Erasure, SaveFailure>> {
+    Box::pin(async move {
+        let (aggregate, event_id) = (marker.aggregate_type, marker.event_id);
+        let failed = move |source: DbErr| SaveError::Db { aggregate, source };
+        let erasure = AggregateErasure {
+            tx,
+            dialect: Dialect::of(&tx).map_err(|error| failed(DbErr::Custom(error.to_string())))?,
+            sequence_name: marker.sequence_name,
+            aggregate_type: aggregate,
+            aggregate_id: marker.aggregate_id.clone(),
+        };
+        let (erased, events) = erasure.run().await.map_err(|failure| match failure {
+            EraseFailure::Db(source) => failed(source),
+            EraseFailure::Event { event_id, event_type, schema_version, problem } => {
+                SaveError::NotErasable { event_id, event_type, schema_version, problem }
+            }
+        })?;
+        marker.payload = json!(erased);
+        append_events(aggregate, tx, std::slice::from_ref(&marker), None).await?;
+        erasure.record(event_id, &actor, &reason).await.map_err(failed)?;
+        Ok(Erasure { events, event_id: Some(event_id) })
+    })
+}

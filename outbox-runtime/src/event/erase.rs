@@ -1,0 +1,231 @@
+//! Clears the sensitive fields and custom headers of an event. A field is sensitive if [`redacted`] hides it.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use serde_json::{Map, Value};
+
+use super::{
+    descriptor::EventDescriptor,
+    envelope::{Envelope, Headers, SKIPPED_EVENT},
+    erased::{Erased, Rule},
+    error::DecodeError,
+    headers::is_reserved,
+    payload::Payload as _,
+    redact::redacted,
+    upcaster::UpcasterError,
+};
+
+/// Replaces free text that may quote an erased value, such as an error message.
+pub(crate) const ERASED_TEXT: &str = "[erased]";
+
+/// Returns whether `event` is an [`Erased`] event from an outbox.
+pub(crate) fn is_erasure(event: &Envelope) -> bool {
+    event.event_type == Erased::TYPE && !event.context.is_foreign()
+}
+
+/// Removes all custom headers.
+pub(crate) fn erase_headers(headers: &mut Headers) {
+    headers.retain(|name, _| is_reserved(name));
+}
+
+/// Erases the payload of a logged event or its repair, and adds the rule for its copies to `marker`.
+///
+/// After an error, which contains no data, the payload may be partly erased.
+pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Result<(), String> {
+    if erase_library_event(event) {
+        return Ok(());
+    }
+    let index = marker.rules.iter().position(|rule| covers(rule, event));
+    let mut rule = match index {
+        Some(index) => marker.rules.remove(index),
+        None => Rule { event_type: event.event_type.clone(), schema_version: event.schema_version, ..Rule::default() },
+    };
+    erase_payload(event, &mut rule)?;
+    marker.rules.push(rule);
+    Ok(())
+}
+
+/// Erases a copy of an event that precedes `marker`. This program need not know the event's type.
+pub(crate) fn erase_copy(event: &mut Envelope, marker: &Erased) {
+    erase_headers(&mut event.context.headers);
+    if erase_library_event(event) {
+        return;
+    }
+    let rule = marker.rules.iter().find(|rule| covers(rule, event));
+    if let Some(rule) = rule {
+        apply(rule, &mut event.payload);
+    }
+    if erase_payload(event, &mut Rule::default()).is_err() && rule.is_none() {
+        event.payload = Value::Object(Map::new());
+    }
+}
+
+/// Returns `false` and changes nothing if the application has defined the event.
+fn erase_library_event(event: &mut Envelope) -> bool {
+    let is_skipped = event.event_type == SKIPPED_EVENT;
+    if is_skipped {
+        set(&mut event.payload, "/reason", ERASED_TEXT.into());
+    }
+    is_skipped || event.event_type == Erased::TYPE
+}
+
+fn covers(rule: &Rule, event: &Envelope) -> bool {
+    rule.event_type == event.event_type && rule.schema_version == event.schema_version
+}
+
+fn apply(rule: &Rule, payload: &mut Value) {
+    for (pointer, value) in &rule.values {
+        // The empty pointer comes from a payload that is not an object.
+        if !pointer.is_empty() || !payload.is_object() {
+            set(payload, pointer, value.clone());
+        }
+    }
+    if rule.removes_other_keys
+        && let Some(fields) = payload.as_object_mut()
+    {
+        fields.retain(|key, _| rule.keys.contains(key));
+    }
+}
+
+/// Erases a payload according to the structs in this program, and records the changes in `rule`.
+fn erase_payload(event: &mut Envelope, rule: &mut Rule) -> Result<(), String> {
+    let Some(eraser) = Eraser::new(event)? else { return Ok(()) };
+    let shown = redacted(&event.event_type, event.schema_version, &event.payload);
+    let mut pointers = Vec::new();
+    match event.payload.clone() {
+        Value::Object(fields) => {
+            for (key, value) in &fields {
+                let is_key_hidden = shown.get(key).is_none();
+                if is_key_hidden && eraser.remove(event, "", key) {
+                    rule.removes_other_keys = true;
+                    continue;
+                }
+                rule.keys.insert(key.clone());
+                if shown.get(key) != Some(value) {
+                    pointers.push(child("", key));
+                }
+            }
+        }
+        payload if payload != shown => pointers.push(String::new()),
+        _ => {}
+    }
+    for pointer in pointers {
+        if !eraser.clear(event, &pointer) {
+            return Err(format!(
+                "no erased value of `{pointer}` decodes; implement `Default` for its type, and accept that value in \
+                 upcasters"
+            ));
+        }
+        // A value that is not known to decode must not replace one that is.
+        if !eraser.checks.is_empty() || !rule.values.contains_key(&pointer) {
+            let value = event.payload.pointer(&pointer).cloned().unwrap_or_default();
+            rule.values.insert(pointer, value);
+        }
+    }
+    Ok(())
+}
+
+type Check = fn(&Envelope) -> Result<(), DecodeError>;
+
+/// Finds erased values by trying them, which respects serde attributes, validation and upcasters.
+struct Eraser {
+    /// The decoders that accept the original payload, and must also accept the erased one.
+    checks: Vec<Check>,
+    /// The defaults of the types of all sensitive fields.
+    defaults: Vec<Value>,
+}
+
+impl Eraser {
+    /// Returns `None` if no version of the event has a sensitive field.
+    fn new(event: &Envelope) -> Result<Option<Self>, String> {
+        let version = event.schema_version;
+        let Some(latest) = EventDescriptor::find(&event.event_type) else {
+            return Err("its type is unknown; link the crate that defines it, or declare it as `retired`".into());
+        };
+        if !(1..=latest.latest_version).contains(&version) {
+            return Err("its version is unknown; erase it with the program that wrote it".into());
+        }
+        let descriptors = || EventDescriptor::all().filter(|known| known.event_type == latest.event_type);
+        if descriptors().all(|known| known.redactions.is_empty()) {
+            return Ok(None);
+        }
+        if descriptors().all(|known| known.redaction(version).is_none()) {
+            return Err("its version has no struct; declare one as `retired`, with a `redact` list".into());
+        }
+        Ok(Some(Self {
+            checks: descriptors().map(|known| known.check).filter(|check| accepts(*check, event)).collect(),
+            defaults: descriptors().flat_map(|known| (known.defaults)()).flatten().collect(),
+        }))
+    }
+
+    fn decodes(&self, event: &Envelope) -> bool {
+        self.checks.iter().all(|check| accepts(*check, event))
+    }
+
+    /// Replaces the value at `pointer` with null, an empty value or a default, or else clears each of its parts.
+    /// Returns `false` if the payload would no longer decode.
+    fn clear(&self, event: &mut Envelope, pointer: &str) -> bool {
+        let Some(original) = event.payload.pointer(pointer).cloned() else { return true };
+        // Without a decoder, keep the JSON type.
+        let null = (!self.checks.is_empty()).then_some(Value::Null);
+        // A flattened field's default contains the defaults of its keys.
+        let key = pointer.rsplit('/').next().unwrap_or_default();
+        let defaults = self.defaults.iter().chain(self.defaults.iter().filter_map(|default| default.get(key)));
+        for candidate in null.into_iter().chain([empty_like(&original)]).chain(defaults.cloned()) {
+            set(&mut event.payload, pointer, candidate);
+            if self.decodes(event) {
+                return true;
+            }
+        }
+        set(&mut event.payload, pointer, original.clone());
+        match original {
+            Value::Object(fields) => {
+                fields.keys().all(|key| self.remove(event, pointer, key) || self.clear(event, &child(pointer, key)))
+            }
+            Value::Array(items) => (0..items.len()).all(|index| self.clear(event, &format!("{pointer}/{index}"))),
+            _ => false,
+        }
+    }
+
+    /// Removes `key` from the object at `pointer`. Returns `false` and keeps it if the payload would no longer decode.
+    fn remove(&self, event: &mut Envelope, pointer: &str, key: &str) -> bool {
+        let fields = event.payload.pointer_mut(pointer).and_then(Value::as_object_mut);
+        let Some(value) = fields.and_then(|fields| fields.remove(key)) else { return true };
+        let decodes = self.decodes(event);
+        if !decodes && let Some(fields) = event.payload.pointer_mut(pointer).and_then(Value::as_object_mut) {
+            fields.insert(key.to_owned(), value);
+        }
+        decodes
+    }
+}
+
+/// Returns whether `event` decodes, up to an upcaster that only consumers have.
+fn accepts(check: Check, event: &Envelope) -> bool {
+    match catch_unwind(AssertUnwindSafe(|| check(event))) {
+        Ok(Ok(())) => true,
+        Ok(Err(error)) => matches!(UpcasterError::cause_of(&error), Some(UpcasterError::Missing { .. })),
+        Err(_) => false,
+    }
+}
+
+fn empty_like(value: &Value) -> Value {
+    match value {
+        Value::Null => Value::Null,
+        Value::Bool(_) => Value::Bool(false),
+        Value::Number(_) => Value::from(0),
+        Value::String(_) => Value::String(String::new()),
+        Value::Array(_) => Value::Array(Vec::new()),
+        Value::Object(_) => Value::Object(Map::new()),
+    }
+}
+
+fn child(pointer: &str, key: &str) -> String {
+    format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"))
+}
+
+/// Replaces the value at `pointer`, if there is one.
+fn set(payload: &mut Value, pointer: &str, value: Value) {
+    if let Some(slot) = payload.pointer_mut(pointer) {
+        *slot = value;
+    }
+}

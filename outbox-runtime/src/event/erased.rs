@@ -1,0 +1,91 @@
+//! The event that announces an erasure, and the defaults that replace erased fields.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    marker::PhantomData,
+    ops::Deref,
+};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{decode::parse, envelope::Envelope, error::DecodeError, payload::Payload};
+
+/// The event `outbox.erased`, which follows the events of an aggregate whose sensitive fields were erased.
+///
+/// A consumer clears its own stored copies of the earlier events when this one arrives. Add a handler to clean a read
+/// model too; the delivery names the aggregate. The event needs no handler, even if unknown types are parked.
+///
+/// A parked event keeps its place, and its handlers see the erased values. If one of its effects had already succeeded,
+/// the call is not repeated. The step then fails, unless its response is `()` or an `Option`, and the event must be
+/// skipped.
+///
+/// The payload tells a consumer which fields to clear, for each type and version that was in the log. The consumer also
+/// applies its own `redact` lists. If it has no struct for a stored event, and cleanup had already deleted all events
+/// of that type and version from the aggregate's log, it replaces the whole payload with an empty object.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[doc(alias("GDPR", "tombstone"))]
+pub struct Erased {
+    pub(super) rules: Vec<Rule>,
+}
+
+impl Payload for Erased {
+    const TYPE: &'static str = "outbox.erased";
+    const VERSION: u16 = 1;
+
+    fn load(raw: &Envelope) -> Result<Self, DecodeError> {
+        parse(raw)
+    }
+}
+
+/// How to erase the payloads of one type and version without their struct.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Rule {
+    pub(super) event_type: String,
+    pub(super) schema_version: u16,
+    /// The erased value of each sensitive field, by JSON pointer.
+    pub(super) values: BTreeMap<String, Value>,
+    /// Whether to remove the keys that are not in `keys`. They cannot be listed, because they may be data.
+    pub(super) removes_other_keys: bool,
+    pub(super) keys: BTreeSet<String>,
+}
+
+/// Serializes the default of a field's type. Method lookup falls back to [`NoDefault`] if the bounds do not hold.
+#[derive(Debug)]
+pub struct FieldDefault<T>(PhantomData<T>);
+
+/// Stands for a type that has no serializable default.
+#[derive(Debug)]
+pub struct NoDefault;
+
+impl<T> FieldDefault<T> {
+    /// Infers the type from a function that selects the field.
+    pub fn of<E>(_: fn(&E) -> &T) -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<T: Default + Serialize> FieldDefault<T> {
+    /// Returns the default as JSON.
+    #[allow(clippy::unused_self, reason = "found by method lookup")]
+    pub fn json(&self) -> Option<Value> {
+        serde_json::to_value(T::default()).ok()
+    }
+}
+
+impl NoDefault {
+    /// Returns `None`.
+    #[allow(clippy::unused_self, reason = "found by method lookup")]
+    pub fn json(&self) -> Option<Value> {
+        None
+    }
+}
+
+impl<T> Deref for FieldDefault<T> {
+    type Target = NoDefault;
+    fn deref(&self) -> &Self::Target {
+        &NoDefault
+    }
+}

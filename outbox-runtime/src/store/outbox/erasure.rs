@@ -1,0 +1,251 @@
+//! Erases one aggregate's sensitive data from the producer's tables. This is the only code that updates the log.
+
+use std::collections::BTreeSet;
+
+use chrono::{DateTime, Utc};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::{append::lock_sequence, deliveries::key_hash, repair};
+use crate::{
+    db::{ConnectionRef, Dialect, StoreError, autocommit},
+    event::{
+        ERASED_TEXT, Envelope, Erased, Headers, OrderingKey, Payload as _, SKIPPED_EVENT, erase_copy, erase_headers,
+        erase_original, is_shared_sequence, sequence_id,
+    },
+    store::{preview::as_text, quarantine::error_group},
+};
+
+const PAGE_ROWS: usize = 100;
+
+/// Why an erasure has failed.
+#[derive(Debug)]
+pub(crate) enum EraseFailure {
+    Db(DbErr),
+    Event { event_id: Uuid, event_type: String, schema_version: u16, problem: String },
+}
+
+impl From<DbErr> for EraseFailure {
+    fn from(error: DbErr) -> Self {
+        Self::Db(error)
+    }
+}
+
+/// The erasure of one aggregate, within a transaction.
+pub(crate) struct AggregateErasure<'a> {
+    pub(crate) tx: ConnectionRef<'a>,
+    pub(crate) dialect: Dialect,
+    pub(crate) sequence_name: &'static str,
+    pub(crate) aggregate_type: &'static str,
+    pub(crate) aggregate_id: String,
+}
+
+impl AggregateErasure<'_> {
+    /// Locks the sequence and clears the tables. Returns the payload of the marker, which the caller must append, and
+    /// the number of logged events.
+    pub(crate) async fn run(&self) -> Result<(Erased, u64), EraseFailure> {
+        lock_sequence(&self.tx, self.sequence_name, self.sequence_id()).await?;
+        let sql = "SELECT event_id FROM outbox_holds WHERE sequence_name = $1 AND sequence_id = $2";
+        let hold = self.query(sql, vec![self.sequence_name.into(), self.sequence_id().into()]).await?.pop();
+        let blocking_event = hold.map(|row| self.dialect.get_uuid(&row, "event_id")).transpose()?;
+        let mut names = BTreeSet::from([self.aggregate_type.to_owned(), self.sequence_name.to_owned()]);
+        let (mut marker, mut events, mut after) = (Erased::default(), 0, 0_i64);
+        loop {
+            let rows = self.log_page(after).await?;
+            for row in &rows {
+                after = row.try_get("", "aggregate_sequence")?;
+                names.insert(row.try_get("", "aggregate_type")?);
+                let event_id = self.dialect.get_uuid(row, "event_id")?;
+                self.erase_event(event_id, row, &mut marker).await?;
+                if blocking_event == Some(event_id) {
+                    self.erase_hold(event_id).await?;
+                }
+                events += 1;
+            }
+            if rows.len() < PAGE_ROWS {
+                break;
+            }
+        }
+        self.erase_audit_reasons(&names).await?;
+        self.erase_deliveries(&marker).await?;
+        Ok((marker, events))
+    }
+
+    /// Adds the audit entry of an appended marker.
+    pub(crate) async fn record(&self, marker: Uuid, actor: &str, reason: &str) -> Result<(), DbErr> {
+        repair::audit(&self.tx, self.dialect, marker, ["erase", actor, reason]).await
+    }
+
+    fn sequence_id(&self) -> &str {
+        sequence_id(self.sequence_name, &self.aggregate_id)
+    }
+
+    async fn log_page(&self, after: i64) -> Result<Vec<QueryResult>, DbErr> {
+        let mut values: Vec<Value> = vec![self.sequence_name.into(), self.sequence_id().into(), after.into()];
+        let filter = if is_shared_sequence(self.sequence_name) {
+            values.extend([Value::from(self.aggregate_type), Value::from(self.aggregate_id.as_str())]);
+            "AND e.aggregate_type = $4 AND e.aggregate_id = $5"
+        } else {
+            ""
+        };
+        // On MySQL, only a locking read sees the events that were committed after the transaction's snapshot.
+        let lock = if self.dialect == Dialect::MySql { "LOCK IN SHARE MODE" } else { "" };
+        let [payload, headers, repaired] =
+            ["e.payload", "e.headers", "r.payload"].map(|column| as_text(self.dialect, column));
+        let sql = format!(
+            "SELECT e.event_id, e.aggregate_type, e.aggregate_sequence, e.event_type, e.schema_version,
+               {payload} AS payload, {headers} AS headers, r.kind, r.schema_version AS repaired_version,
+               {repaired} AS repaired
+             FROM outbox_events e LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
+             WHERE e.sequence_name = $1 AND e.sequence_id = $2 AND e.aggregate_sequence > $3 {filter}
+               AND e.event_type <> '{}'
+             ORDER BY e.aggregate_sequence LIMIT {PAGE_ROWS} {lock}",
+            Erased::TYPE
+        );
+        self.query(&sql, values).await
+    }
+
+    async fn erase_event(&self, event_id: Uuid, row: &QueryResult, marker: &mut Erased) -> Result<(), EraseFailure> {
+        let id = self.dialect.uuid(event_id);
+        let (event_type, version): (String, i32) = (row.try_get("", "event_type")?, row.try_get("", "schema_version")?);
+        let original = parse(row.try_get("", "payload")?);
+        let payload = erased_payload(event_id, &event_type, version, original.clone(), marker)?;
+        if payload != original {
+            let sql = "UPDATE outbox_events SET payload = $2 WHERE event_id = $1";
+            self.execute(sql, vec![id.clone(), payload.into()]).await?;
+        }
+        let stored = serde_json::from_str::<Headers>(&row.try_get::<String>("", "headers")?).ok();
+        let mut headers = stored.clone().unwrap_or_default();
+        erase_headers(&mut headers);
+        if stored.as_ref() != Some(&headers) {
+            let sql = "UPDATE outbox_events SET headers = $2 WHERE event_id = $1";
+            self.execute(sql, vec![id.clone(), json!(headers).into()]).await?;
+        }
+        let Some(kind) = row.try_get::<Option<String>>("", "kind")? else { return Ok(()) };
+        let repaired_type = if kind == "skip" { SKIPPED_EVENT } else { event_type.as_str() };
+        let repaired_version = row.try_get::<Option<i32>>("", "repaired_version")?.unwrap_or(version);
+        let repaired = row.try_get::<Option<String>>("", "repaired")?.map(parse);
+        let repaired = repaired
+            .map(|payload| erased_payload(event_id, repaired_type, repaired_version, payload, marker))
+            .transpose()?;
+        let sql = "UPDATE outbox_repairs SET payload = $2, reason = $3 WHERE event_id = $1";
+        Ok(self.execute(sql, vec![id, repaired.into(), ERASED_TEXT.into()]).await?)
+    }
+
+    async fn erase_hold(&self, event_id: Uuid) -> Result<(), DbErr> {
+        let sql = "UPDATE outbox_holds SET last_error = $4, error_group = $5
+                   WHERE sequence_name = $1 AND sequence_id = $2 AND event_id = $3 AND last_error IS NOT NULL";
+        let (name, id, event_id) = (self.sequence_name, self.sequence_id(), self.dialect.uuid(event_id));
+        let group = error_group(ERASED_TEXT);
+        self.execute(sql, vec![name.into(), id.into(), event_id, ERASED_TEXT.into(), group.into()]).await
+    }
+
+    /// Clears the reasons of repairs, which may quote an error. The entries outlive their events.
+    async fn erase_audit_reasons(&self, aggregate_types: &BTreeSet<String>) -> Result<(), DbErr> {
+        let select = "SELECT audit_id, aggregate_type FROM outbox_audit WHERE aggregate_id = $1 AND kind <> 'erase'";
+        for row in self.query(select, vec![self.aggregate_id.as_str().into()]).await? {
+            if aggregate_types.contains(&row.try_get::<String>("", "aggregate_type")?) {
+                let id = self.dialect.uuid(self.dialect.get_uuid(&row, "audit_id")?);
+                let update = "UPDATE outbox_audit SET reason = $2 WHERE audit_id = $1";
+                self.execute(update, vec![id, ERASED_TEXT.into()]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Clears the copies in the queues of the database transport.
+    async fn erase_deliveries(&self, marker: &Erased) -> Result<(), DbErr> {
+        let Some(meta) = self.query("SELECT producer_id FROM outbox_meta", Vec::new()).await?.pop() else {
+            return Ok(());
+        };
+        let producer_id: String = meta.try_get("", "producer_id")?;
+        let key = OrderingKey { producer_id: &producer_id, name: self.sequence_name, id: self.sequence_id() };
+        let select = format!(
+            "SELECT subscription_id, position, envelope FROM outbox_deliveries WHERE key_hash = $1 AND position > $2
+             ORDER BY position LIMIT {PAGE_ROWS}"
+        );
+        let update =
+            "UPDATE outbox_deliveries SET envelope = $3, size_bytes = $4 WHERE subscription_id = $1 AND position = $2";
+        let mut after = 0_i64;
+        loop {
+            let rows = self.query(&select, vec![key_hash(key).into(), after.into()]).await?;
+            for row in &rows {
+                after = row.try_get("", "position")?;
+                let Ok(mut event) = serde_json::from_str::<Envelope>(&row.try_get::<String>("", "envelope")?) else {
+                    continue;
+                };
+                let context = &event.context;
+                let is_own = context.ordering_key() == key
+                    && context.aggregate_id == self.aggregate_id
+                    && (!is_shared_sequence(key.name) || context.aggregate_type == self.aggregate_type);
+                if is_own {
+                    erase_copy(&mut event, marker);
+                    let text = serde_json::to_string(&event).map_err(|error| DbErr::Json(error.to_string()))?;
+                    let size = i64::try_from(text.len()).unwrap_or(i64::MAX);
+                    let subscription: i64 = row.try_get("", "subscription_id")?;
+                    self.execute(update, vec![subscription.into(), after.into(), text.into(), size.into()]).await?;
+                }
+            }
+            if rows.len() < PAGE_ROWS {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn query(&self, sql: &str, values: Vec<Value>) -> Result<Vec<QueryResult>, DbErr> {
+        ConnectionTrait::query_all_raw(&self.tx, self.dialect.statement(sql, values)).await
+    }
+
+    async fn execute(&self, sql: &str, values: Vec<Value>) -> Result<(), DbErr> {
+        ConnectionTrait::execute_raw(&self.tx, self.dialect.statement(sql, values)).await.map(drop)
+    }
+}
+
+/// Returns corrupt JSON as a string, which is then erased as a whole.
+fn parse(text: String) -> serde_json::Value {
+    serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text))
+}
+
+fn erased_payload(
+    event_id: Uuid,
+    event_type: &str,
+    version: i32,
+    payload: serde_json::Value,
+    marker: &mut Erased,
+) -> Result<serde_json::Value, EraseFailure> {
+    let schema_version = u16::try_from(version).unwrap_or(0);
+    let mut event = Envelope::new(event_type, schema_version, payload);
+    match erase_original(&mut event, marker) {
+        Ok(()) => Ok(event.payload),
+        Err(problem) => Err(EraseFailure::Event { event_id, event_type: event.event_type, schema_version, problem }),
+    }
+}
+
+/// An erasure in the audit log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ErasedAggregate {
+    /// The aggregate's name.
+    pub aggregate_type: String,
+    /// The aggregate's ID.
+    pub aggregate_id: String,
+    /// The time of the erasure, by the database clock.
+    pub erased_at: DateTime<Utc>,
+}
+
+/// Returns all erasures, oldest first.
+pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<ErasedAggregate>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = "SELECT aggregate_type, aggregate_id, repaired_at FROM outbox_audit
+               WHERE kind = 'erase' ORDER BY audit_id";
+    let mut erasures = Vec::new();
+    for row in autocommit::query_all(db, || dialect.statement(sql, [])).await? {
+        erasures.push(ErasedAggregate {
+            aggregate_type: row.try_get("", "aggregate_type")?,
+            aggregate_id: row.try_get("", "aggregate_id")?,
+            erased_at: dialect.get_timestamp(&row, "repaired_at")?,
+        });
+    }
+    Ok(erasures)
+}
