@@ -1,6 +1,7 @@
 //! The `admin` API and database roles.
 
 mod debezium;
+mod erasure;
 mod producer_id;
 pub mod publication;
 pub mod repair_inbox;

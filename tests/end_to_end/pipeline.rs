@@ -12,17 +12,18 @@ use std::{
 
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, EventSet, HandlerError, RetryPolicy, Tx,
+    Consumer, Delivery, Envelope, EventSet, HandlerError, Payload as _, RetryPolicy, Tx,
     admin::{
         self, Cleanup,
         repair::{self, Audit, Change, Reason, Target},
     },
     aggregate::{Append as _, Schedule as _, ScheduleOutcome, TxPolicy},
     consumer::{ConsumerBuilder, effects::Effects, permanent, unavailable},
-    event::SKIPPED_EVENT,
+    event::{Erased, SKIPPED_EVENT},
     replay::{Gaps, Replay, Selection},
     transact,
     transport::{DatabaseBus, PublishError, Publisher, Routes, StartFrom},
+    with_headers,
 };
 use sea_orm::{ConnectionTrait as _, EntityTrait as _};
 use serde_json::json;
@@ -55,6 +56,8 @@ pub const EXCESS_EVENT: &str = "unexpected event";
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A custom header on the events of orders, which an erasure must remove.
+const PERSONAL: [(&str, &str); 1] = [("user", "s3cr3t")];
 const AUDIT: Audit<'_> = Audit::new("ada", "test repair");
 
 fn order_id(order: usize) -> Uuid {
@@ -122,7 +125,8 @@ impl Publisher for FaultyPublisher {
             return Err(PublishError::unavailable("broker is down"));
         }
         let order = order_index(&event.context.aggregate_id);
-        if order.is_some_and(|order| self.rejects[order].load(Ordering::SeqCst)) && event.event_type != SKIPPED_EVENT {
+        let is_marker = [SKIPPED_EVENT, Erased::TYPE].contains(&event.event_type.as_str());
+        if order.is_some_and(|order| self.rejects[order].load(Ordering::SeqCst)) && !is_marker {
             return Err(PublishError::rejected("order is rejected"));
         }
         self.bus.publish(event).await?;
@@ -301,13 +305,40 @@ impl Pipeline {
     pub async fn run(&mut self, reference: &Reference, step: Step) {
         timeout(TIMEOUT, Box::pin(self.execute(reference, step))).await.expect("the step did not finish");
         self.converge(reference).await;
+        Box::pin(self.assert_erased(reference)).await;
+    }
+
+    /// Checks that no personal data precedes an erasure in the log, or in a consumer that has received the erasure.
+    async fn assert_erased(&self, reference: &Reference) {
+        for order in (0..ORDERS).filter(|order| reference.order(*order).erased_at() > 0) {
+            let (id, sequence) = (order_id(order), reference.order(order).erased_at());
+            let earlier = format!("aggregate_id = '{id}' AND aggregate_sequence < {sequence}");
+            let logged = format!("outbox_events WHERE {earlier} AND CAST(headers AS text)");
+            let mut sources = vec![logged];
+            for (role, subscriber) in reference.subscribers.iter().filter(|(_, subscriber)| subscriber.is_active()) {
+                let inbox = subscriber.inboxes.get(&Key::Order(order));
+                if inbox.is_some_and(|inbox| inbox.position >= sequence || inbox.parked.contains(&sequence)) {
+                    let own = format!("consumer_name = '{}'", name(*role));
+                    sources.push(format!("consumer_parked WHERE {own} AND {earlier} AND CAST(envelope AS text)"));
+                    sources.push(format!(
+                        "consumer_repairs WHERE {own} AND aggregate_key LIKE '%/{id}' \
+                         AND aggregate_sequence < {sequence} AND CAST(original AS text)"
+                    ));
+                }
+            }
+            for source in sources {
+                self.db.until(&format!("SELECT count(*) FROM {source} LIKE '%s3cr3t%'"), 0).await;
+            }
+        }
     }
 
     async fn execute(&mut self, reference: &Reference, step: Step) {
         let db = self.db.conn.clone();
         match step {
-            Step::Change { order, events, outcome } => Box::pin(self.change(order_id(order), events, outcome)).await,
-            Step::Schedule { order } => Box::pin(self.schedule(order_id(order))).await,
+            Step::Change { order, events, outcome } => {
+                with_headers(PERSONAL, Box::pin(self.change(order_id(order), events, outcome))).await;
+            }
+            Step::Schedule { order } => with_headers(PERSONAL, Box::pin(self.schedule(order_id(order)))).await,
             Step::ChangeSchedule { order, sequence, change } => {
                 Box::pin(self.change_schedule(order, sequence, change)).await;
             }
@@ -336,6 +367,7 @@ impl Pipeline {
                 };
                 self.repair(Target::Outbox, self.event_id(order, sequence).await, change).await;
             }
+            Step::Erase { order } => Box::pin(self.erase(order_id(order))).await,
             Step::Cleanup => {
                 Box::pin(Cleanup::older_than(Duration::ZERO).run(&db)).await.unwrap();
             }
@@ -429,6 +461,14 @@ impl Pipeline {
             Ok::<(), Failed>(())
         });
         saved.await.unwrap();
+    }
+
+    async fn erase(&self, id: Uuid) {
+        let erased = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
+            Order::erase(tx, id).await?;
+            Ok::<(), Failed>(())
+        });
+        erased.await.unwrap();
     }
 
     async fn change_schedule(&self, order: usize, sequence: usize, change: ScheduleChange) {

@@ -128,6 +128,10 @@ pub enum Step {
         order: usize,
         repair: Repair,
     },
+    /// Erases an order, which removes a header from its events.
+    Erase {
+        order: usize,
+    },
     Cleanup,
     /// Publishes the log again, as a redelivery or as history.
     Replay(Origin),
@@ -170,6 +174,8 @@ pub enum Payload {
     Cents(i64),
     /// Replaces a skipped or cancelled event.
     SkipMarker,
+    /// Announces an erasure.
+    Erased,
 }
 
 /// Why a relay has stopped at an aggregate's next event.
@@ -194,6 +200,11 @@ pub struct Stream {
 }
 
 impl Stream {
+    /// Returns the sequence of the latest erasure, or 0.
+    pub fn erased_at(&self) -> usize {
+        self.events.iter().rposition(|event| *event == Payload::Erased).map_or(0, |index| index + 1)
+    }
+
     fn needs_relay(&self) -> bool {
         self.hold.is_none() && self.published < self.events.len()
     }
@@ -209,7 +220,7 @@ impl Stream {
         }
         if self.is_next_scheduled() {
             self.hold = Some(Hold::Scheduled);
-        } else if rejects && self.events[self.published] != Payload::SkipMarker {
+        } else if rejects && matches!(self.events[self.published], Payload::Cents(_)) {
             self.hold = Some(Hold::Quarantined);
         } else {
             self.published += 1;
@@ -423,6 +434,7 @@ impl Reference {
                 operation(12, &roles, |role| Step::Relay { lost_for: Some(role) }),
                 operation(3, &[Step::Outage], |step| step),
                 operation(8, &repairs, |(order, repair)| Step::Repair { order, repair }),
+                operation(3, &orders, |order| Step::Erase { order }),
                 operation(1, &[Step::Cleanup], |step| step),
                 operation(6, &[Origin::Live, Origin::History], Step::Replay),
                 operation(10, &with_flag, |(role, batches)| Step::Join { role, from_now: false, batches }),
@@ -461,6 +473,7 @@ impl Reference {
             }
             Step::Outage => self.streams.values().any(|stream| stream.needs_relay() && !stream.is_next_scheduled()),
             Step::Repair { order, .. } => self.order(order).hold == Some(Hold::Quarantined),
+            Step::Erase { order } => !self.order(order).events.is_empty(),
             // Lost events could no longer be restored.
             Step::Cleanup => self.published() > 0 && self.subscribers.values().all(|one| !one.has_lost),
             Step::Replay(_) => can_replay,
@@ -509,6 +522,7 @@ impl Reference {
                 }
                 stream.hold = None;
             }
+            Step::Erase { order } => self.order_mut(order).events.push(Payload::Erased),
             Step::Cleanup => self.streams.values_mut().for_each(|stream| stream.cleaned = stream.published),
             Step::Replay(origin) => {
                 self.log(origin).into_iter().for_each(|message| self.send(message, None));

@@ -18,7 +18,7 @@ use outbox_runtime::{
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
-    consumer::fixture::{Added, Broker, add, event, fast_retries, parked, until, within},
+    consumer::fixture::{Added, Broker, add, event, event_of, fast_retries, parked, until, within},
     relay::age,
     saga::fixture::{self as saga, Orchestrator},
     support::ConsumerBuilderExt as _,
@@ -36,7 +36,7 @@ async fn handle(added: Added, delivery: Delivery, tx: &Tx) -> Result<(), Handler
     add(added, delivery, tx).await
 }
 
-/// Exercises delivery, deduplication, gaps, retries, quarantine, history and batching.
+/// Exercises delivery, deduplication, gaps, retries, quarantine, history, erasure and batching.
 async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let consumer = Consumer::builder(db.clone(), "billing").retries(fast_retries()).batch_size(10).on(handle);
     let mut status = consumer.status();
@@ -57,6 +57,11 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let mut history = event("h", 1);
     history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
     broker.settle(&history).await;
+    let retry = "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason, \
+                 aggregate_key, aggregate_sequence) SELECT event_id, consumer_name, event_id, 'retry', envelope, \
+                 'ada', 'again', ordering_key, aggregate_sequence FROM consumer_parked";
+    fixture.db.run(retry).await;
+    broker.settle(&event_of("outbox.erased", 1, "a", 15)).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
 

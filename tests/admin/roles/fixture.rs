@@ -94,6 +94,7 @@ impl RoleFixture {
                 "outbox_consumer",
                 "outbox_operator",
                 "outbox_schedule",
+                "outbox_eraser",
                 "shop",
                 "shop_rights",
             ];

@@ -8,11 +8,14 @@ use outbox_runtime::{
     aggregate::{IdempotencyKey, SaveError, Schedule as _, ScheduleOutcome, TxPolicy, save_all},
     notify::Notifier,
     transact, transact_once,
+    transport::{DatabaseBus, Publisher as _, StartFrom},
 };
 use sea_orm::ConnectionTrait as _;
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
+    admin::erasure::{admit, erase},
+    consumer::fixture::event,
     fixtures::{account::Account, order::Order},
     relay::{cancelled::save_scheduled, fast_relay},
     support::{Failed, Kind, publisher::Recorder},
@@ -120,4 +123,37 @@ async fn schedule_privileges_are_sufficient_and_minimal() {
     };
     assert_minimal("outbox_schedule", workload, &["SELECT payload FROM outbox_events", "DELETE FROM outbox_pending"])
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn erasing_needs_its_own_privileges() {
+    let workload = async |fixture: &RoleFixture, client: &Client| {
+        let db = &fixture.db;
+        admit(db, 1, &[1]).await;
+        let rows = [
+            "outbox_repairs (event_id, kind, payload, schema_version, actor, reason) \
+             SELECT event_id, 'replace', payload, schema_version, 'ada', 'typo'",
+            "outbox_audit (audit_id, event_id, kind, actor, reason, aggregate_type, aggregate_id) \
+             SELECT event_id, event_id, 'replace', 'ada', 'typo', aggregate_type, aggregate_id",
+            "outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state, last_error) \
+             SELECT sequence_name, sequence_id, 0, event_id, 1, 'quarantined', 'rejected'",
+        ];
+        for row in rows {
+            db.run(&format!("INSERT INTO {row} FROM outbox_events")).await;
+        }
+        let (bus, mut queued) = (DatabaseBus::new(db.conn.clone()), event("1", 1));
+        queued.context.aggregate_type = "patient".into();
+        queued.context.producer_id = admin::producer_id(&db.conn).await.unwrap();
+        bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+        bus.publish(&queued).await.unwrap();
+
+        assert!(erase(&fixture.login_as(&["outbox_writer"]).await.db, 1).await.is_err());
+        let combined = fixture.login_as(&["outbox_writer", "outbox_eraser"]).await;
+        erase(&combined.db, 1).await.unwrap();
+        client.merge_statements(&combined, "outbox_");
+    };
+    let denied =
+        ["DELETE FROM outbox_events", "UPDATE outbox_events SET aggregate_sequence = 1", "DELETE FROM outbox_audit"];
+    assert_minimal("outbox_eraser", workload, &denied).await;
 }

@@ -1,0 +1,506 @@
+//! Erasing an aggregate's sensitive data from the tables of producers and consumers.
+
+use std::{
+    collections::BTreeMap,
+    process::ExitCode,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use outbox_runtime::{
+    admin::{
+        self, AdminError, Cleanup, debezium, erasure,
+        repair::{self, Audit, Change, Target},
+        verify::Verify,
+    },
+    aggregate::SaveError,
+    consumer::{OrderPolicy, UnknownTypes, effects::CallError, permanent},
+    event::Erased,
+    prelude::*,
+    relay::QuarantinePolicy,
+    replay::{Replay, Selection},
+    transport::StartFrom,
+};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection};
+use serde_json::{Value, json};
+
+use crate::{
+    cli::outbox::{outbox, outbox_ok},
+    consumer::fixture::{Broker, parked, within},
+    relay::long_lease_relay,
+    support::{
+        Failed, Kind, TestDb, each_database,
+        publisher::{Failing, Gated, Recorder},
+        replace,
+    },
+};
+
+/// Every sensitive value contains this text.
+const SECRET: &str = "s3cr3t";
+const AUDIT: Audit<'static> = Audit::new("ada", "requested");
+const QUOTING_AUDIT: Audit<'static> = Audit::new("ada", "s3cr3t is misspelled");
+const NOWHERE: [&str; 0] = [];
+
+/// Has no `Default`, so its fields are cleared one by one.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Address {
+    street: String,
+    floor: u8,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub enum Insurance {
+    #[default]
+    Unknown,
+    Policy(String),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "patient.admitted", version = 3, redact(email, phone, nickname, address, insurance))]
+#[changed(in = 2, removed(phone: String))]
+#[changed(in = 3, renamed(mail => email))]
+pub struct Admitted {
+    email: String,
+    nickname: Option<String>,
+    address: Address,
+    insurance: Insurance,
+    ward: i64,
+}
+
+/// Has no `Default`, and no empty value.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub enum Diet {
+    Vegan,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "patient.fed", version = 1, redact(diet))]
+pub struct Fed {
+    diet: Diet,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "patient.examined", version = 1, redact(findings))]
+pub struct Examined {
+    #[serde(flatten)]
+    findings: BTreeMap<String, String>,
+    ward: i64,
+}
+
+#[aggregate(name = "patient", key = i64, events(Admitted, Fed, Examined))]
+pub struct Patient;
+
+#[aggregate(name = "outpatient", key = i64, sequence = "clinic", events(Admitted))]
+pub struct Outpatient;
+
+fn admitted(ward: i64) -> Admitted {
+    Admitted {
+        email: format!("{SECRET}@example.com"),
+        nickname: Some(SECRET.into()),
+        address: Address { street: SECRET.into(), floor: 7 },
+        insurance: Insurance::Policy(SECRET.into()),
+        ward,
+    }
+}
+
+fn erased_payload(ward: i64) -> Value {
+    let address = json!({ "street": "", "floor": 0 });
+    json!({ "email": "", "nickname": null, "address": address, "insurance": "Unknown", "ward": ward })
+}
+
+/// Appends one event per ward, with a sensitive header.
+pub async fn admit(db: &TestDb, id: i64, wards: &[i64]) {
+    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let events: Vec<(i64, Admitted)> = wards.iter().map(|ward| (id, admitted(*ward))).collect();
+        Patient::append_all(tx, events).await?;
+        Ok::<(), Failed>(())
+    });
+    Box::pin(outbox_runtime::with_headers([("user", SECRET)], saved)).await.unwrap();
+}
+
+pub async fn erase(db: &DatabaseConnection, id: i64) -> Result<(), Failed> {
+    Box::pin(transact(db, TxPolicy::default(), async |tx: &Tx| {
+        Patient::erase(tx, id).await?;
+        Ok::<(), Failed>(())
+    }))
+    .await
+}
+
+/// Searches every column of the database, and returns the tables that contain the secret.
+async fn leaks(db: &TestDb) -> Vec<String> {
+    let list = db.by_kind(
+        "SELECT t.name || ' ' || c.name FROM sqlite_master t JOIN pragma_table_info(t.name) c WHERE t.type = 'table'",
+        "SELECT CAST(concat(table_name, ' ', column_name) AS text) FROM information_schema.columns \
+         WHERE table_schema = 'public'",
+        "SELECT CAST(concat(table_name, ' ', column_name) AS text) FROM information_schema.columns \
+         WHERE table_schema = DATABASE()",
+    );
+    let mut conditions = BTreeMap::<String, Vec<String>>::new();
+    for line in db.texts(list).await {
+        let (table, column) = line.split_once(' ').unwrap();
+        conditions.entry(table.to_owned()).or_default().push(format!("CAST(t.{column} AS text) LIKE '%{SECRET}%'"));
+    }
+    conditions.remove("outbox_status");
+    assert!(conditions.len() > 20, "{conditions:?}");
+    let mut found = Vec::new();
+    for (table, conditions) in conditions {
+        if db.count(&format!("SELECT count(*) FROM {table} t WHERE {}", conditions.join(" OR "))).await > 0 {
+            found.push(table);
+        }
+    }
+    found
+}
+
+/// Runs a relay until it has published `count` events.
+async fn publish(db: &TestDb, count: usize) -> Vec<Envelope> {
+    let recorder = Recorder::new();
+    let relay = Box::pin(long_lease_relay(&db.conn, recorder.clone()).start()).await.unwrap();
+    within(recorder.wait_for(count)).await;
+    relay.stop().await.unwrap();
+    recorder.log()
+}
+
+/// A consumer's database, and the email addresses that its handler has seen.
+struct Clinic {
+    db: TestDb,
+    seen: Arc<Mutex<Vec<String>>>,
+}
+
+impl Clinic {
+    async fn new(kind: Kind) -> Self {
+        let db = TestDb::new(kind).await;
+        db.run("CREATE TABLE contacts (email text)").await;
+        Self { db, seen: Arc::default() }
+    }
+
+    /// Returns a consumer that fails for every ward but the first, and quotes the event in its errors and responses.
+    fn consumer(&self) -> ConsumerBuilder {
+        let seen = Arc::clone(&self.seen);
+        Consumer::builder(self.db.conn.clone(), "clinic")
+            .effects(async |event: Admitted, _: Delivery, effects: Effects| {
+                effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
+                Ok(())
+            })
+            .on(async move |event: Admitted, delivery: Delivery, tx: &Tx| {
+                if event.ward != 1 {
+                    return Err(permanent(anyhow::anyhow!("550 no such user {}", event.email)));
+                }
+                delivery.response::<String>("mail")?;
+                tx.execute_unprepared(&format!("INSERT INTO contacts VALUES ('{}')", event.email)).await?;
+                seen.lock().unwrap().push(event.email);
+                Ok(())
+            })
+            .on(async |_: Erased, _: Delivery, tx: &Tx| {
+                tx.execute_unprepared("DELETE FROM contacts").await?;
+                Ok(())
+            })
+    }
+
+    /// Delivers `events`, and waits until the parked events of aggregate 1 are the `expected` ones.
+    async fn run(&self, consumer: ConsumerBuilder, events: &[Envelope], expected: &[&str]) {
+        let (mut broker, source) = Broker::new();
+        let running = tokio::spawn(consumer.run(source));
+        for event in events {
+            broker.settle(event).await;
+        }
+        within(async {
+            while parked(&self.db.conn, "1").await != expected {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await;
+        drop(broker);
+        within(running).await.unwrap().unwrap();
+    }
+
+    async fn consume(&self, events: &[Envelope], expected: &[&str]) {
+        Box::pin(self.run(self.consumer(), events, expected)).await;
+    }
+
+    async fn repair(&self, event: &Envelope, change: Change) {
+        let (target, id) = (Target::Consumer("clinic"), event.context.event_id);
+        Box::pin(repair::apply(&self.db.conn, target, id, None, change, QUOTING_AUDIT)).await.unwrap();
+    }
+
+    async fn parked_payloads(&self) -> Vec<Value> {
+        let sql = "SELECT CAST(envelope AS text) FROM consumer_parked ORDER BY aggregate_sequence";
+        let envelopes = self.db.texts(sql).await;
+        envelopes.iter().map(|text| serde_json::from_str::<Value>(text).unwrap()["payload"].take()).collect()
+    }
+}
+
+each_database! {
+    async fn renamed_and_removed_fields_are_cleared_and_still_decode(db: TestDb) {
+        admit(&db, 1, &[1, 2]).await;
+        admit(&db, 2, &[3]).await;
+        let mut old = json!(admitted(1));
+        old["mail"] = old.as_object_mut().unwrap().remove("email").unwrap();
+        old["phone"] = SECRET.into();
+        let first = "aggregate_id = '1' AND aggregate_sequence = 1";
+        db.run(&format!("UPDATE outbox_events SET schema_version = 1, payload = '{old}' WHERE {first}")).await;
+
+        erase(&db.conn, 1).await.unwrap();
+        let log = db.log().await;
+        assert_eq!(json!([log[0].payload["mail"], log[0].payload["phone"]]), json!(["", ""]));
+        assert_eq!(json!(log[0].decode::<Admitted>()), json!([erased_payload(1)]));
+        assert_eq!(log[1].payload, erased_payload(2));
+        assert_eq!((log[2].event_type.as_str(), log[2].sequence), ("outbox.erased", 3));
+        assert_eq!(log[3].payload, json!(admitted(3)));
+
+        erase(&db.conn, 1).await.unwrap();
+        assert_eq!(db.log().await[..3], log[..3]);
+        erase(&db.conn, 2).await.unwrap();
+        assert_eq!(leaks(&db).await, NOWHERE);
+    }
+}
+
+each_database! {
+    async fn keys_of_a_flattened_map_are_removed(db: TestDb) {
+        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            let findings = BTreeMap::from([(SECRET.to_owned(), SECRET.to_owned())]);
+            Patient::append(tx, 1_i64, Examined { findings, ward: 4 }).await?;
+            Patient::erase(tx, 1_i64).await?;
+            Ok::<(), Failed>(())
+        });
+        Box::pin(saved).await.unwrap();
+        assert_eq!(db.log().await[0].payload, json!({ "ward": 4 }));
+        assert_eq!(leaks(&db).await, NOWHERE);
+    }
+}
+
+each_database! {
+    async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
+        admit(&db, 1, &[1, 1]).await;
+        let cases = [
+            ("patient.gone", 1, "type is unknown"),
+            ("patient.admitted", 4, "version is unknown"),
+            ("patient.fed", 1, "`/diet`"),
+        ];
+        for (event_type, version, cause) in cases {
+            let payload = json!(Fed { diet: Diet::Vegan });
+            db.run(&format!(
+                "UPDATE outbox_events SET event_type = '{event_type}', schema_version = {version}, \
+                 payload = '{payload}' WHERE aggregate_sequence = 2"
+            ))
+            .await;
+            let log = db.log().await;
+            let Err(AdminError::Erase(error)) = erasure::erase(&db.conn, "patient", "1", AUDIT).await else {
+                panic!("{event_type} was erased");
+            };
+            assert!(matches!(*error, SaveError::NotErasable { .. }), "{error:?}");
+            let message = error.to_string();
+            for part in [event_type, cause, log[1].event_id.as_str()] {
+                assert!(message.contains(part), "{message}");
+            }
+
+            let ignored = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+                Patient::erase(tx, 1_i64).await.unwrap_err();
+                Ok::<(), Failed>(())
+            });
+            assert!(Box::pin(ignored).await.is_err());
+            assert_eq!((db.log().await, db.rows("outbox_audit").await), (log, 0));
+        }
+    }
+}
+
+each_database! {
+    async fn held_repaired_skipped_and_queued_events_are_cleared(db: TestDb) {
+        let decide = |event: &Envelope| {
+            let is_rejected = event.event_type == Admitted::TYPE;
+            if is_rejected { Err(PublishError::rejected(format!("invalid: {}", event.payload))) } else { Ok(()) }
+        };
+        let rejecting = || {
+            long_lease_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
+                .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
+        };
+        admit(&db, 1, &[1]).await;
+        let relay = Box::pin(rejecting().quarantine_policy(QuarantinePolicy::Skip).start()).await.unwrap();
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        relay.stop().await.unwrap();
+        admit(&db, 2, &[1, 1]).await;
+        admit(&db, 3, &[1]).await;
+        let relay = Box::pin(rejecting().start()).await.unwrap();
+        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 2).await;
+        relay.stop().await.unwrap();
+        let (id, change) = (db.log().await[3].event_id.parse().unwrap(), replace(&admitted(2)));
+        Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, change, QUOTING_AUDIT)).await.unwrap();
+        let bus = DatabaseBus::new(db.conn.clone());
+        bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+        let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
+        db.until("SELECT count(*) FROM outbox_pending", 2).await;
+        relay.stop().await.unwrap();
+        let tables = ["outbox_audit", "outbox_deliveries", "outbox_events", "outbox_holds", "outbox_repairs"];
+        assert_eq!(leaks(&db).await, tables);
+
+        for id in 1..=3 {
+            erase(&db.conn, id).await.unwrap();
+        }
+        assert_eq!(leaks(&db).await, NOWHERE);
+        let queued = db.texts("SELECT envelope FROM outbox_deliveries").await;
+        assert_eq!(serde_json::from_str::<Envelope>(&queued[0]).unwrap().payload, erased_payload(2));
+    }
+}
+
+each_database! {
+    async fn consumer_clears_its_copies_behind_a_quarantined_event_and_can_be_rebuilt(kind: Kind) {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        admit(&db, 1, &[1, 2, 2, 1]).await;
+        let events = publish(&db, 4).await;
+        clinic.consume(&events, &["2 quarantined 1", "3 behind_parked 0", "4 behind_parked 0"]).await;
+        clinic.repair(&events[1], Change::Skip).await;
+        let blocked = ["3 quarantined 1", "4 behind_parked 0", "5 behind_parked 0"];
+        clinic.consume(&[], &blocked[..2]).await;
+        for change in [Change::Retry, replace(&admitted(3))] {
+            clinic.repair(&events[2], change).await;
+            clinic.consume(&[], &blocked[..2]).await;
+        }
+        assert_eq!(leaks(&clinic.db).await, ["consumer_effects", "consumer_parked", "consumer_repairs", "contacts"]);
+
+        erase(&db.conn, 1).await.unwrap();
+        clinic.consume(&publish(&db, 1).await, &blocked).await;
+        assert_eq!(leaks(&clinic.db).await, ["contacts"]);
+        assert_eq!(clinic.parked_payloads().await[..2], [erased_payload(3), erased_payload(1)]);
+
+        clinic.repair(&events[2], Change::Skip).await;
+        clinic.consume(&[], &[]).await;
+        // The originals are now duplicates.
+        clinic.consume(&events, &[]).await;
+        assert_eq!(leaks(&db).await, NOWHERE);
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+
+        clinic.seen.lock().unwrap().clear();
+        let reset = async move |_: &Tx| -> Result<(), HandlerError> { Ok(()) };
+        Box::pin(Replay::rebuild(db.conn.clone(), Selection::all(), clinic.consumer(), reset).run()).await.unwrap();
+        assert_eq!(*clinic.seen.lock().unwrap(), ["", ""]);
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        let verification = Verify::new(clinic.db.conn.clone(), "clinic").grace(Duration::ZERO).outbox(db.conn.clone());
+        let report = Box::pin(verification.run()).await.unwrap();
+        assert!(report.sequences == 1 && report.ranges.iter().all(|range| !range.state.is_problem()), "{report:?}");
+
+        let recorder = Recorder::new();
+        Box::pin(Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run()).await.unwrap();
+        assert_eq!(recorder.sequences("1"), [1, 2, 3, 4, 5]);
+        assert!(!json!(recorder.log()).to_string().contains(SECRET));
+    }
+}
+
+each_database! {
+    async fn marker_follows_an_original_that_a_relay_has_buffered(kind: Kind) {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        admit(&db, 1, &[1]).await;
+        let publisher = Gated::new();
+        let relay = Box::pin(long_lease_relay(&db.conn, publisher.clone()).start()).await.unwrap();
+        within(publisher.wait_for_arrivals(1)).await;
+        erase(&db.conn, 1).await.unwrap();
+        publisher.let_through(2);
+        within(publisher.recorder.wait_for(2)).await;
+        relay.stop().await.unwrap();
+        let events = publisher.recorder.log();
+        assert_eq!((&events[0].payload, events[1].event_type.as_str()), (&json!(admitted(1)), Erased::TYPE));
+
+        // This consumer has no handler for the marker.
+        let strict = Consumer::builder(clinic.db.conn.clone(), "strict")
+            .unknown_types(UnknownTypes::Park)
+            .on(async |_: Admitted, _: Delivery, _: &Tx| Ok(()));
+        Box::pin(clinic.run(strict, &events, &[])).await;
+        clinic.consume(&events, &[]).await;
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    }
+}
+
+each_database! {
+    async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        admit(&db, 1, &[1]).await;
+        let original = publish(&db, 1).await.remove(0);
+        // The consumer's own struct must suffice.
+        Box::pin(Cleanup::older_than(Duration::ZERO).run(&db.conn)).await.unwrap();
+        erase(&db.conn, 1).await.unwrap();
+        let events = [publish(&db, 1).await.remove(0), original];
+        clinic.consume(&events, &[]).await;
+        assert_eq!(*clinic.seen.lock().unwrap(), [""]);
+
+        // Without its inbox row, a duplicate is a conflict.
+        clinic.db.run("DELETE FROM processed_events").await;
+        clinic.consume(&events[1..], &["1 sequence_conflict 0"]).await;
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+
+        let unordered = Box::pin(Clinic::new(kind)).await;
+        Box::pin(unordered.run(unordered.consumer().order(OrderPolicy::Ignore), &events, &[])).await;
+        assert_eq!(*unordered.seen.lock().unwrap(), [""]);
+        assert_eq!(leaks(&unordered.db).await, NOWHERE);
+    }
+}
+
+each_database! {
+    async fn shared_sequence_is_erased_per_aggregate_without_the_struct(kind: Kind) {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            Outpatient::append_all(tx, [(2_i64, admitted(1)), (1, admitted(2)), (2, admitted(3))]).await?;
+            Ok::<(), Failed>(())
+        });
+        Box::pin(saved).await.unwrap();
+        let mut events = publish(&db, 3).await;
+        assert_eq!(erasure::erase(&db.conn, "outpatient", "1", AUDIT).await.unwrap().events, 1);
+        assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'").await, 2);
+
+        events.extend(publish(&db, 1).await);
+        let text = json!(events[1..]).to_string().replace("patient.admitted", "patient.unlinked");
+        let events: Vec<Envelope> = serde_json::from_str(&text).unwrap();
+        clinic.consume(&events, &["2 gap 0", "4 behind_parked 0"]).await;
+        assert_eq!(clinic.parked_payloads().await[..2], [erased_payload(2), json!(admitted(3))]);
+    }
+}
+
+each_database! {
+    async fn exported_erasures_are_repeated_after_a_restore(kind: Kind) {
+        let (db, restored) = (TestDb::new(kind).await, TestDb::new(kind).await);
+        for id in [1, 2] {
+            admit(&db, id, &[1, 2]).await;
+            admit(&restored, id, &[1]).await;
+        }
+        let command = |target: [&'static str; 2], flag: &'static str| {
+            ["erase", target[0], target[1], "--actor", "ada", "--reason", "requested", "--json", flag]
+        };
+        let planned = outbox_ok(&db, &command(["patient", "1"], "--dry-run")).await.json();
+        assert_eq!(planned, json!({ "aggregates": 1, "events": 2, "dry_run": true }));
+        assert_eq!(outbox(&db, &command(["patient", "1"], "")[..8]).await.code, ExitCode::from(4));
+        let unknown = outbox(&db, &command(["patent", "1"], "--yes")).await;
+        assert!(unknown.stderr.contains("unknown aggregate type"), "{unknown:?}");
+        assert_eq!((db.rows("outbox_events").await, db.rows("outbox_audit").await), (4, 0));
+        assert_eq!(db.log().await[0].payload, json!(admitted(1)));
+
+        outbox_ok(&db, &command(["patient", "1"], "--yes")).await;
+        let entry = admin::audit_log(&db.conn, None, 10).await.unwrap().remove(0);
+        assert_eq!([entry.kind, entry.actor, entry.reason], ["erase", "ada", "requested"]);
+        erase(&db.conn, 2).await.unwrap();
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let exported = outbox_ok(&db, &["erasures", "--json"]).await.stdout;
+        std::fs::write(file.path(), exported).unwrap();
+        let path = file.path().to_str().unwrap();
+        outbox_ok(&restored, &["erase", "--from", path, "--actor", "ada", "--reason", "restored", "--yes"]).await;
+        assert_eq!(leaks(&restored).await, NOWHERE);
+        assert_eq!(erasure::list(&restored.conn).await.unwrap().len(), 2);
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn debezium_receives_only_the_marker() {
+    let (db, slot) = (TestDb::new(Kind::Postgres).await, format!("erasure_{}", std::process::id()));
+    debezium::enable(&db.conn, &slot).await.unwrap();
+    admit(&db, 1, &[1, 2]).await;
+    db.run(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")).await;
+    erase(&db.conn, 1).await.unwrap();
+    // Decoding stops at the last flushed record.
+    db.run("CHECKPOINT").await;
+    let changes = format!(
+        "SELECT chr(get_byte(data, 0)) FROM pg_logical_slot_get_binary_changes('{slot}', NULL, NULL, \
+         'proto_version', '1', 'publication_names', '{slot}') WHERE chr(get_byte(data, 0)) IN ('I', 'U', 'D')"
+    );
+    let changes = db.texts(&changes).await;
+    db.run(&format!("SELECT pg_drop_replication_slot('{slot}')")).await;
+    assert_eq!(changes, ["I"]);
+    assert_eq!(leaks(&db).await, NOWHERE);
+}
