@@ -1,4 +1,4 @@
-//! Clears the sensitive fields and custom headers of an event. A field is sensitive if [`redacted`] hides it.
+//! Clears the sensitive fields and custom headers of an event. A field is sensitive if a `redact` list covers it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -11,7 +11,7 @@ use super::{
     error::DecodeError,
     headers::is_reserved,
     payload::Payload as _,
-    redact::redacted,
+    redact::Redactor,
     upcaster::UpcasterError,
 };
 
@@ -90,7 +90,7 @@ fn apply(rule: &Rule, payload: &mut Value) {
 /// Erases a payload according to the structs in this program, and records the changes in `rule`.
 fn erase_payload(event: &mut Envelope, rule: &mut Rule) -> Result<(), String> {
     let Some(eraser) = Eraser::new(event)? else { return Ok(()) };
-    let shown = redacted(&event.event_type, event.schema_version, &event.payload);
+    let shown = Redactor::new(&event.event_type, event.schema_version).redact(&event.payload);
     let mut pointers = Vec::new();
     match event.payload.clone() {
         Value::Object(fields) => {

@@ -90,7 +90,7 @@ impl Redactor {
         Self::Known(rules)
     }
 
-    fn redact(&self, payload: &Value) -> Value {
+    pub(super) fn redact(&self, payload: &Value) -> Value {
         match (self, payload) {
             (Self::Known(rules), _) if rules.is_empty() => payload.clone(),
             (Self::Unknown, Value::Object(fields)) => {
