@@ -92,12 +92,32 @@ async fn request_has_idempotency_key_and_valid_signature() {
     let request = receiver.take();
     let id = event.context.event_id.to_string();
     assert_eq!((&request.headers["idempotency-key"], &request.headers["webhook-id"]), (&id, &id));
-    assert_eq!(request.headers["ce-type"], "ledger.added");
     let webhook = Webhook::new(secret).unwrap();
     webhook.verify(request.body.as_bytes(), &request.raw).unwrap();
     assert!(webhook.verify(b"{}", &request.raw).is_err());
     assert!(matches!(HttpPublisher::new("nowhere"), Err(BrokerError::Client { .. })));
     assert!(matches!(publisher.signed("?"), Err(BrokerError::Client { .. })));
+}
+
+#[tokio::test]
+async fn signature_covers_every_attribute_and_requires_a_long_key() {
+    let secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+    let (receiver, event) = (Receiver::start().await, event("1", 1));
+    let unsigned = HttpPublisher::new(receiver.url()).unwrap();
+    let signed = unsigned.clone().signed(secret).unwrap();
+    for publisher in [signed.clone(), signed.format(outbox_runtime::event::CloudEvents::default())] {
+        publisher.publish(&event).await.unwrap();
+        let request = receiver.take();
+        assert!(!request.raw.keys().any(|name| name.as_str().starts_with("ce-")), "{:?}", request.raw);
+        let body: serde_json::Value = serde_json::from_str(&request.body).unwrap();
+        assert_eq!(body["id"], event.context.event_id.to_string());
+        assert_eq!(body["type"], "ledger.added");
+        assert_eq!(body["subject"], "1");
+    }
+    // The last key has 23 bytes.
+    for short in ["", "whsec_", "whsec_YQ==", "MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaQ="] {
+        assert!(matches!(unsigned.clone().signed(short), Err(BrokerError::Client { .. })), "{short}");
+    }
 }
 
 #[tokio::test]

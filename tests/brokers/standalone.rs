@@ -307,6 +307,7 @@ async fn startup_errors_set_exit_code_and_omit_secrets() {
         (&["--retention", "0s"], 2, "delete-on-ack"),
         (&["--destination", "shop"], 2, "does not apply to a webhook"),
         (&["--webhook-secret", "hunter2!"], 2, "base64"),
+        (&["--webhook-secret", "whsec_"], 2, "at least 24 bytes"),
         (&["--webhook-secret", ""], 2, "--webhook-secret"),
         (&["--webhook-secret", "hunter2", "--to", "redis://host"], 2, "requires an http"),
         (&["--to", "htps://ada:hunter2@host/hunter2"], 2, "unknown broker `htps`"),

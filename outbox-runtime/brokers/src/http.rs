@@ -24,6 +24,8 @@ use super::{
 
 /// Request timeout. Must be shorter than the relay's default publish timeout of 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(8);
+/// The shortest key that Standard Webhooks allows.
+const MIN_KEY_BYTES: usize = 24;
 
 /// Publishes each event as an HTTP POST request. Any 2xx response acknowledges the event.
 ///
@@ -116,16 +118,28 @@ impl HttpPublisher {
     /// Adds the headers `webhook-id`, `webhook-timestamp` and `webhook-signature`, an HMAC-SHA256 of the ID, timestamp
     /// and body. `secret` is base64 with an optional `whsec_` prefix.
     ///
+    /// The signature cannot cover other headers, so signed requests always use
+    /// [structured mode](CloudEvents::structured), in which the body contains the event's attributes.
+    ///
     /// # Errors
-    /// Returns [`BrokerError::Client`] if the secret is not valid base64.
+    /// Returns [`BrokerError::Client`] if the secret is not valid base64, or encodes fewer than 24 bytes.
     pub fn signed(mut self, secret: &str) -> Result<Self, BrokerError> {
-        self.signer = Some(Arc::new(Webhook::new(secret).map_err(client_error)?));
+        // The decoder's error quotes a part of the secret.
+        let signer = Webhook::new(secret).map_err(|_| client_error("the webhook secret is not valid base64"))?;
+        let encoded = secret.strip_prefix("whsec_").unwrap_or(secret).trim_end_matches('=');
+        if encoded.len() * 3 / 4 < MIN_KEY_BYTES {
+            return Err(client_error(format!(
+                "the webhook secret is shorter than {MIN_KEY_BYTES} bytes; generate one with `openssl rand -base64 32`"
+            )));
+        }
+        self.signer = Some(Arc::new(signer));
+        self.format = self.format.structured();
         Ok(self)
     }
 
     /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
     pub fn format(mut self, format: CloudEvents) -> Self {
-        self.format = format;
+        self.format = if self.signer.is_some() { format.structured() } else { format };
         self
     }
 

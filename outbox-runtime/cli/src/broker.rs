@@ -111,8 +111,7 @@ pub(super) async fn publisher(
 
             let mut http = if scheme == "https" { HttpPublisher::with_tls(to, &tls)? } else { HttpPublisher::new(to)? };
             if let Some(secret) = &args.webhook_secret {
-                // The decoder's error quotes a part of the secret.
-                http = http.signed(secret).map_err(|_| "--webhook-secret is not valid base64")?;
+                http = http.signed(secret).map_err(|_| "--webhook-secret must be at least 24 bytes in base64")?;
             }
             Ok(http.format(format).boxed())
         }
