@@ -52,6 +52,9 @@ use proc_macro::TokenStream;
 /// Redaction covers a field's entire contents and follows it through renames into generated older versions. Removed
 /// fields can be listed too. A handwritten older struct needs its own `redact`.
 ///
+/// A misplaced value must not escape, so an event with a `redact` list also hides the values of undeclared keys, and
+/// all values of a payload that does not decode. Its decoding errors contain only paths and types.
+///
 /// # Versioning
 ///
 /// The struct defines the latest version. Each version after the first needs one `#[changed]` attribute. From this

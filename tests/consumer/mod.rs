@@ -28,6 +28,7 @@ pub mod ordering_key;
 pub mod outage;
 pub mod pause;
 pub mod plans;
+pub mod producers;
 pub mod readiness;
 pub mod resources;
 pub mod retries;

@@ -37,6 +37,7 @@ fn every_key_has_the_effect_of_its_method() {
         .start_from(StartFrom::Now)
         .join_mid_stream(true)
         .accept_foreign_events(true)
+        .accept_producers(["shop"])
         .redelivery_window(seconds(10))
         .inbox_retention(seconds(11))
         .cleanup_config(CleanupConfig::default().interval(seconds(12)));
@@ -55,6 +56,7 @@ fn every_key_has_the_effect_of_its_method() {
         "start_from": "now",
         "join_mid_stream": true,
         "accept_foreign_events": true,
+        "accept_producers": ["shop"],
         "redelivery_window": "10s",
         "inbox_retention": "11s",
         "cleanup_config": { "interval": "12s" },

@@ -111,9 +111,10 @@ def repair_quarantined_event(url):
     assert shows("These events will never be processed")
     capture("group")
     press_enter(select("tbody a"))
-    assert shows("the amount must be positive") and shows("#2") and shows("#3") and not shows("DE02")
+    assert shows("[redacted: error group") and shows("#2") and shows("#3") and not shows("DE02")
     capture("quarantined-event")
     follow("Edit payload")
+    assert shows("the amount must be positive")
     select("#replace [name=reason]").send_keys("The sign was wrong")
     replace_in_payload("-2933", '"2933"')
     assert "cents" in select("[role=alert]").text

@@ -73,11 +73,13 @@ each_database! {
             for user in ["reader", "operator", "admin"] {
                 let page = site.get(user, path).await;
                 assert!(page.status == 200 && !page.body.contains("<script"), "{path}: {page:?}");
-                assert!(user == "admin" || !page.body.contains(SECRET), "{path}: {page:?}");
+                assert!(!page.body.contains(SECRET), "{path}: {page:?}");
                 assert!(!page.body.contains("411155559999"), "{path}: {page:?}");
             }
         }
-        site.get("admin", "quarantine").await.assert(200, "&lt;script&gt;error");
+        site.get("admin", "quarantine").await.assert(200, "[redacted: error group ");
+        site.get("admin", "quarantine?reveal=true").await.assert(200, "&lt;script&gt;error");
+        site.get("operator", "quarantine?reveal=true").await.assert(403, "");
         site.get("reader", "events").await.assert(200, "&lt;script&gt;id");
         assert!(!site.get("admin", &details[1]).await.body.contains(SECRET));
         for path in &details[..2] {

@@ -18,7 +18,8 @@ use tokio::sync::mpsc;
 
 use self::shapes::PassportShown;
 use crate::{
-    consumer::fixture::{Broker, event_of, last_errors, until, within},
+    cli::outbox::outbox_ok,
+    consumer::fixture::{Broker, event_of, fast_retries, last_errors, until, within},
     support::{ConsumerBuilderExt as _, Kind, TestDb, log::Logged},
 };
 
@@ -85,10 +86,11 @@ proptest! {
         let payload = if is_array { secrets.clone().into() } else { fields.collect() };
         let raw = Envelope::new(ty, version, payload);
         let shown = redacted(ty, version, &raw.payload);
-        if !is_array {
-            assert!(visible_names.iter().all(|name| shown[name] == "not secret"), "{shown}");
-        }
         let read = EventDescriptor::find(ty).map_or(Ok(()), |known| (known.check)(&raw));
+        if !is_array {
+            let expected = if read.is_ok() { "not secret" } else { "[redacted]" };
+            assert!(visible_names.iter().all(|name| shown[name] == expected), "{shown}");
+        }
         let message = read.err().map_or_else(String::new, |error| error_chain(&error));
         assert_no_secrets(&[shown.to_string(), format!("{raw:?}"), message, format!("{raw:#?}")]);
     }
@@ -98,11 +100,87 @@ proptest! {
 fn decode_errors_keep_non_secret_details() {
     let load = |payload| PassportShown::load(&Envelope::new("passport.shown", 4, payload)).unwrap_err();
     let error = load(json!({ "documentNumber": "s3cr3t", "sort": "P", "country": 5 }));
-    assert!(error_chain(&error).contains("invalid type: integer `5`"), "{error:?}");
+    assert!(error_chain(&error).contains("at `country`"), "{error:?}");
+    assert!(error_chain(&error).ends_with("invalid type: integer, expected a string: "), "{error:?}");
     let error = load(json!({ "documentNumber": 987_654, "sort": "P", "country": "IN" }));
     assert!(matches!(&error, DecodeError::Payload { path, .. } if path == "documentNumber"), "{error:?}");
     let error = load(json!({ "documentNumber": "s3cr3t", "country": "IN" }));
     assert!(error_chain(&error).contains("missing field `sort`"), "{error:?}");
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Desk {
+    pub city: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "visa.paid", version = 1, redact(card))]
+pub struct VisaPaid {
+    pub card: String,
+    pub cents: i64,
+    pub desks: Vec<Option<Desk>>,
+    pub tags: BTreeMap<String, Value>,
+}
+
+#[test]
+fn values_of_undeclared_keys_are_redacted() {
+    let payload = |secret: &str| {
+        json!({
+            "card": secret, "crad": secret, "cents": 5,
+            "desks": [{ "city": "Pune", "card": secret }, null], "tags": { "a": { "b": [1] } },
+        })
+    };
+    assert_eq!(redacted("visa.paid", 1, &payload("s3cr3t")), payload("[redacted]"));
+    let old = json!({ "number": "s3cr3t", "sort": 1, "country": "IN", "documentnumber": "s3cr3t" });
+    let shown = redacted("passport.shown", 2, &old);
+    assert_eq!(shown["country"], "IN");
+    assert_no_secrets(&[shown.to_string()]);
+}
+
+#[test]
+fn secret_in_a_field_of_another_type_is_not_quoted() {
+    let payload = json!({ "card": "x", "cents": "s3cr3t, expected s3cr3t", "desks": [], "tags": {} });
+    let raw = Envelope::new("visa.paid", 1, payload);
+    let message = error_chain(&VisaPaid::load(&raw).unwrap_err());
+    assert!(message.contains("at `cents`") && message.contains("invalid type: string, expected i64"), "{message}");
+    assert_no_secrets(&[message, format!("{raw:?}")]);
+
+    // Correcting only some fields of the redacted output must not store the placeholder in the others.
+    let mut copied = redacted("passport.shown", 4, &json!({ "country": "IN" }));
+    copied["documentNumber"] = "P1".into();
+    let result = repair::Replacement::unchecked("passport.shown", 4, &copied);
+    assert!(matches!(&result, Err(AdminError::Redacted(name)) if name == "country"), "{result:?}");
+}
+
+/// Uses a current-thread runtime because the subscriber is thread-local.
+#[tokio::test]
+#[ignore = "installs a tracing subscriber; requires nextest"]
+async fn handler_error_that_quotes_a_secret_is_not_logged() {
+    let log_file = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log_file.reopen().unwrap())).finish();
+    let _guard = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
+    let db = TestDb::new(Kind::Sqlite).await;
+    let consumer = Consumer::builder(db.conn.clone(), "visas").retries(fast_retries().max_attempts(2)).on(
+        async |event: VisaPaid, _: Delivery, _: &Tx| {
+            anyhow::ensure!(event.cents > 0, "declined {}", event.card);
+            Ok(())
+        },
+    );
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let mut event = event_of("visa.paid", 1, "a", 1);
+    event.payload = json!({ "card": "s3cr3t", "cents": 0, "desks": [], "tags": {} });
+    broker.settle(&event).await;
+    until(&mut status, |status| status.quarantined == 1).await;
+
+    let id = event.context.event_id.to_string();
+    let shown = outbox_ok(&db, &["quarantine", "show", &id, "--consumer", "visas", "--reveal"]).await;
+    assert!(shown.stdout.contains("declined s3cr3t"), "{shown:?}");
+    let logs = fs::read_to_string(log_file.path()).unwrap();
+    assert_eq!(logs.matches("[redacted: error group ").count(), 2, "{logs}");
+    assert!(logs.contains("payload revealed"), "{logs}");
+    assert_no_secrets(&[logs]);
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

@@ -371,7 +371,7 @@ pub(super) struct PageArgs {
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct DisplayArgs {
-    /// Show the full payload, including redacted fields and values of unknown event types
+    /// Show redacted fields, the values of unknown event types, and errors that may quote them
     #[arg(long)]
     pub(super) reveal: bool,
     /// Show the fields that the lock files in this directory do not mark as sensitive
@@ -479,6 +479,9 @@ pub(super) enum QuarantineCommand {
         /// Maximum number of groups to list, largest first
         #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
         limit: u32,
+        /// Show error messages that may quote redacted fields
+        #[arg(long)]
+        reveal: bool,
     },
     /// List quarantined events, or a consumer's parked events
     List {
@@ -488,6 +491,9 @@ pub(super) enum QuarantineCommand {
         filter: FilterArgs,
         #[command(flatten)]
         page: PageArgs,
+        /// Show error messages that may quote redacted fields
+        #[arg(long)]
+        reveal: bool,
     },
     /// Show an event's error and payload
     Show {
@@ -686,7 +692,7 @@ pub(super) struct BrokerArgs {
     /// Topic, subject prefix, exchange or stream; defaults to `outbox`
     #[arg(long, value_name = "NAME", env = "OUTBOX_DESTINATION", value_parser = parse_destination)]
     pub(super) destination: Option<String>,
-    /// Base64 secret for signing webhook requests, with an optional `whsec_` prefix
+    /// Base64 secret of at least 24 bytes for signing webhook requests, with an optional `whsec_` prefix
     #[arg(long, value_name = "SECRET", env = "OUTBOX_WEBHOOK_SECRET", hide_env_values = true)]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     #[debug(skip)]
@@ -694,7 +700,7 @@ pub(super) struct BrokerArgs {
     /// CloudEvents `source` attribute; defaults to `urn:outbox:` and the aggregate type
     #[arg(long, value_name = "URI", env = "OUTBOX_SOURCE", value_parser = NonEmptyStringValueParser::new())]
     pub(super) source: Option<String>,
-    /// Send the CloudEvents attributes in the body instead of in headers
+    /// Send the CloudEvents attributes in the body instead of in headers; implied by --webhook-secret
     #[arg(long, env = "OUTBOX_STRUCTURED")]
     pub(super) structured: bool,
     /// PEM file with the certificate authority of the broker

@@ -36,7 +36,7 @@ pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<O
     let report = result.map_err(|error| match deleted {
         0 => CliError::from(error),
         _ => {
-            format!("{}\n{} deleted before the error", error_chain(&error), plural(deleted, "event was", "events were"))
+            format!("{}; {} deleted before the error", error_chain(&error), plural(deleted, "event was", "events were"))
                 .into()
         }
     })?;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{
     args::{ConsumerArgs, ConsumersCommand},
     error::CliError,
-    output::{Output, format_age, table, with_fields},
+    output::{Output, escape, format_age, table, with_fields},
     prompt::confirm,
 };
 
@@ -55,14 +55,15 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
     });
     let mut text = table(&["CONSUMER", "STATE", "READY", "LAG", "PROGRESS"], rows);
     for ConsumerHealth { name, instances, paused_for, last_error, has_lost_messages, .. } in consumers {
+        let name = escape(name);
         if let Some(time) = paused_for {
             let _ = write!(text, "\n\nConsumer `{name}` has been paused for {}.", format_age(*time));
         }
         if let Some(problem) = instances.iter().find_map(|instance| instance.problem.as_ref()) {
-            let _ = write!(text, "\n\nAn instance of `{name}` is not ready: {problem}");
+            let _ = write!(text, "\n\nAn instance of `{name}` is not ready: {}", escape(problem));
         }
         if let Some((age, error)) = last_error {
-            let _ = write!(text, "\n\nLast error of `{name}`, {} ago: {error}", format_age(*age));
+            let _ = write!(text, "\n\nLast error of `{name}`, {} ago: {}", format_age(*age), escape(error));
         }
         if *has_lost_messages {
             let _ =

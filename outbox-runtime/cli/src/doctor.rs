@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     error::{CliError, EXIT_PROBLEMS_FOUND},
-    output::{Output, plural, table},
+    output::{Output, escape, plural, table},
 };
 
 pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
@@ -26,7 +26,7 @@ pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
             .map(|finding| vec![label(finding.severity).into(), finding.subject.into(), finding.found.clone()]),
     );
     for finding in findings.iter().filter(|finding| !finding.remedy.is_empty()) {
-        let _ = write!(text, "\n\n{}: {}\n  → {}", finding.subject, finding.found, finding.remedy);
+        let _ = write!(text, "\n\n{}: {}\n  → {}", finding.subject, escape(&finding.found), escape(&finding.remedy));
     }
     let problems = findings.iter().filter(|finding| finding.severity == Severity::Problem).count();
     let _ = write!(text, "\n\n{}", plural(problems as u64, "problem", "problems"));

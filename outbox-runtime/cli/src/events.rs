@@ -7,6 +7,7 @@ use outbox_runtime::{
     admin::{
         AdminError,
         events::{self, EventFilter, EventState, LoggedEvent},
+        redacted_error,
         repair::{self, Change, Target},
     },
     event::OrderingKey,
@@ -19,11 +20,14 @@ use uuid::Uuid;
 use super::{
     args::{DisplayArgs, EventsCommand, RepairArgs, UnpublishedState},
     error::CliError,
-    locked_schema::visible_payload,
+    locked_schema::{visible_error, visible_payload},
     names,
-    output::{Output, format_elapsed, format_time, table, truncate, with_fields},
+    output::{Output, escape, format_elapsed, format_time, table, truncate, with_fields},
     prompt::confirm,
 };
+
+/// Precedes the publisher's error in the reason of a repair.
+const AUTOMATIC_SKIP: &str = "skipped automatically: ";
 
 pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {
     match command {
@@ -53,7 +57,10 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
             filter.only_unpublished = *unpublished;
             filter.state = state.as_ref();
             filter.after = page.after;
-            let found = events::list(db, &filter, page.limit).await?;
+            let mut found = events::list(db, &filter, page.limit).await?;
+            for event in &mut found {
+                event.error = event.error.as_deref().map(|error| redacted_error(Some(&event.event_type), error));
+            }
             if found.is_empty() {
                 names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;
                 names::check_event_type(db, Target::Outbox, event_type.as_deref()).await?;
@@ -61,7 +68,11 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
             Ok(list(&found, page.limit))
         }
         EventsCommand::Show { event_id, display } => match events::find(db, *event_id).await? {
-            Some((event, stored)) => show(&event, &stored, events::scheduled_for(db, *event_id).await?, display),
+            Some((mut event, stored)) => {
+                event.error =
+                    event.error.as_deref().map(|error| visible_error(&event.event_type, error, display)).transpose()?;
+                show(&event, &stored, events::scheduled_for(db, *event_id).await?, display)
+            }
             None => Err(format!(
                 "event {event_id} is not in the log; it was never committed, or was deleted after publication"
             )
@@ -145,7 +156,7 @@ fn show(
     let payload = visible_payload(&event.event_type, event.schema_version, &stored.payload, display)?;
     let mut text = String::new();
     let mut line = |name: &str, value: &dyn std::fmt::Display| {
-        let _ = writeln!(text, "{name:<12}{value}");
+        let _ = writeln!(text, "{name:<12}{}", escape(&value.to_string()));
     };
     line("event", &event.event_id);
     line("type", &format_args!("{} version {}", event.event_type, event.schema_version));
@@ -174,7 +185,11 @@ fn show(
     }
     let repair = stored.repair.as_ref().map(|repair| -> Result<Value, CliError> {
         let repaired_at = format_time(repair.repaired_at);
-        line("repaired", &format_args!("{} by {}, {repaired_at}: {}", repair.kind, repair.actor, repair.reason));
+        let reason = match repair.reason.strip_prefix(AUTOMATIC_SKIP) {
+            Some(error) => format!("{AUTOMATIC_SKIP}{}", visible_error(&event.event_type, error, display)?),
+            None => repair.reason.clone(),
+        };
+        line("repaired", &format_args!("{} by {}, {repaired_at}: {reason}", repair.kind, repair.actor));
         let version = repair.schema_version.and_then(|version| u16::try_from(version).ok()).unwrap_or(0);
         let payload = repair.payload.as_ref().filter(|_| repair.kind == "replace");
         let payload =
@@ -182,7 +197,7 @@ fn show(
         Ok(json!({
             "kind": repair.kind,
             "actor": repair.actor,
-            "reason": repair.reason,
+            "reason": reason,
             "repaired_at": repaired_at,
             "payload": payload,
         }))

@@ -5,11 +5,9 @@
 //! relay or replay to your own publishers.
 //!
 //! ```no_run
-//! use outbox_cli::{Cli, clap::Parser as _};
-//!
 //! #[tokio::main]
 //! async fn main() -> std::process::ExitCode {
-//!     outbox_cli::run(Cli::parse()).await
+//!     outbox_cli::run(outbox_cli::parse()).await
 //! }
 //! ```
 //!
@@ -60,4 +58,4 @@ mod verify;
 
 pub use args::Cli;
 pub use clap;
-pub use run::{run, run_to};
+pub use run::{parse, run, run_to};

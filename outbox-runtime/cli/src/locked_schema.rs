@@ -4,7 +4,11 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use outbox_runtime::event::{EventDescriptor, redacted};
+use jsonschema::Validator;
+use outbox_runtime::{
+    admin::redacted_error,
+    event::{EventDescriptor, redacted, redacted_by_schema},
+};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::{Map, Number, Value};
 
@@ -53,16 +57,63 @@ pub(super) fn visible_payload(
     if display.reveal {
         return Ok(payload.clone());
     }
-    let rules = match &display.schemas {
-        Some(directory) if event_types(directory)?.iter().any(|locked| locked == event_type) => {
-            read(directory, event_type)?.remove(&version).and_then(|locked| locked.redaction)
-        }
-        _ => None,
+    let mut versions = locked_versions(event_type, display)?;
+    let is_sensitive = has_rules(&versions);
+    let Some(LockedSchema { redaction: Some(rules), keywords, .. }) = versions.remove(&version) else {
+        return Ok(redacted(event_type, version, payload));
     };
-    Ok(match rules {
-        Some(rules) if EventDescriptor::find(event_type).is_none() => redact(&rules, payload.clone()),
-        rules => redact(&rules.unwrap_or_default(), redacted(event_type, version, payload)),
+    let schema = Value::Object(keywords);
+    let is_valid = || validator(&schema).is_ok_and(|validator| validator.is_valid(payload));
+    let visible = if EventDescriptor::find(event_type).is_some() || (is_sensitive && !is_valid()) {
+        redacted(event_type, version, payload)
+    } else if is_sensitive {
+        redacted_by_schema(&schema, payload)
+    } else {
+        payload.clone()
+    };
+    Ok(redact(&rules, visible))
+}
+
+/// Returns the form of an event's stored error to print. It is hidden if it may quote a value that is hidden.
+pub(super) fn visible_error(event_type: &str, error: &str, display: &DisplayArgs) -> Result<String, CliError> {
+    if display.reveal {
+        return Ok(error.to_owned());
+    }
+    let versions = locked_versions(event_type, display)?;
+    let is_locked = !versions.is_empty() && versions.values().all(|locked| locked.redaction.is_some());
+    Ok(if has_rules(&versions) {
+        redacted_error(None, error)
+    } else if is_locked && EventDescriptor::find(event_type).is_none() {
+        error.to_owned()
+    } else {
+        redacted_error(Some(event_type), error)
     })
+}
+
+/// Returns no versions without `--schemas`, or if the event type has no lock file.
+fn locked_versions(event_type: &str, display: &DisplayArgs) -> Result<BTreeMap<u16, LockedSchema>, String> {
+    match &display.schemas {
+        Some(directory) if event_types(directory)?.iter().any(|locked| locked == event_type) => {
+            read(directory, event_type)
+        }
+        _ => Ok(BTreeMap::new()),
+    }
+}
+
+fn has_rules(versions: &BTreeMap<u16, LockedSchema>) -> bool {
+    versions.values().any(|locked| locked.redaction.as_ref().is_some_and(|rules| !rules.is_empty()))
+}
+
+fn validator(schema: &Value) -> Result<Validator, String> {
+    // schemars gives these integers a format but no upper bound.
+    jsonschema::options()
+        .with_number_format("int32", fits::<i32>)
+        .with_number_format("uint32", fits::<u32>)
+        .with_number_format("int64", fits::<i64>)
+        .with_number_format("uint64", fits::<u64>)
+        .should_validate_formats(true)
+        .build(schema)
+        .map_err(|error| error.to_string())
 }
 
 fn redact(rules: &[RedactionRule], payload: Value) -> Value {
@@ -95,24 +146,17 @@ pub(super) fn validate(directory: &Path, event_type: &str, payload: &Value) -> R
         return Err(format!("the lock file of `{event_type}` contains no versions").into());
     };
     let schema = Value::Object(locked.keywords);
-    // schemars gives these integers a format but no upper bound.
-    let validator = jsonschema::options()
-        .with_number_format("int32", fits::<i32>)
-        .with_number_format("uint32", fits::<u32>)
-        .with_number_format("int64", fits::<i64>)
-        .with_number_format("uint64", fits::<u64>)
-        .should_validate_formats(true)
-        .build(&schema)
+    let validator = validator(&schema)
         .map_err(|error| format!("invalid locked schema for `{event_type}` version {version}: {error}"))?;
     // Mask all values, because an invalid payload may have a sensitive value in any field.
     let problems: Vec<String> = validator
         .iter_errors(payload)
-        .map(|error| format!("  payload{}: {}", error.instance_path(), error.masked()))
+        .map(|error| format!("payload{}: {}", error.instance_path(), error.masked()))
         .collect();
     if problems.is_empty() {
         return Ok(version);
     }
-    Err(format!("replacement does not match `{event_type}` version {version}:\n{}", problems.join("\n")).into())
+    Err(format!("replacement does not match `{event_type}` version {version}: {}", problems.join("; ")).into())
 }
 
 /// Returns the event types that have a lock file, in sorted order.

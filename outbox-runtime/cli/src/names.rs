@@ -12,7 +12,7 @@ use outbox_runtime::{
 };
 use sea_orm::DatabaseConnection;
 
-use super::error::CliError;
+use super::{error::CliError, output::escape};
 
 pub(super) async fn check_consumer(db: &DatabaseConnection, name: &str) -> Result<(), CliError> {
     check("consumer", name, &admin::consumers(db).await?)
@@ -77,5 +77,9 @@ fn check(kind: &str, name: &str, known: &BTreeSet<String>) -> Result<(), CliErro
 }
 
 pub(super) fn format_list(names: &BTreeSet<String>) -> String {
-    if names.is_empty() { "none".to_owned() } else { names.iter().map(String::as_str).collect::<Vec<_>>().join(", ") }
+    if names.is_empty() {
+        "none".to_owned()
+    } else {
+        names.iter().map(|name| escape(name)).collect::<Vec<_>>().join(", ")
+    }
 }

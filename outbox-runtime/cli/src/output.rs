@@ -1,6 +1,6 @@
 //! Command output and formatting helpers.
 
-use std::time::Duration;
+use std::{fmt::Write as _, time::Duration};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use comfy_table::{Table, presets::NOTHING};
@@ -20,9 +20,38 @@ impl Output {
     }
 }
 
-/// Replaces control characters other than newlines, so that stored text cannot inject terminal escape sequences.
+/// Escapes the characters with which stored text could control a terminal, start a line, or hide or reorder text.
+///
+/// The escapes are those of JSON, so applying this to serialized JSON does not change its value.
+pub(super) fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        let is_invisible = matches!(
+            c,
+            '\u{61c}'
+                | '\u{200b}'..='\u{200f}'
+                | '\u{2028}'..='\u{202e}'
+                | '\u{2060}'..='\u{206f}'
+                | '\u{feff}'
+                | '\u{e0000}'..='\u{e007f}'
+        );
+        if c == '\n' {
+            escaped.push_str("\\n");
+        } else if c.is_control() || is_invisible {
+            for unit in c.encode_utf16(&mut [0; 2]) {
+                let _ = write!(escaped, "\\u{unit:04x}");
+            }
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+/// [Escapes](escape) each line of a command's output. A value that may contain a newline must already be escaped.
 pub(super) fn sanitize(text: &str) -> String {
-    text.replace(|c: char| c.is_control() && c != '\n', " ")
+    // Scripts and lock files may have been checked out with CRLF.
+    text.split('\n').map(|line| escape(line.trim_end_matches('\r'))).collect::<Vec<_>>().join("\n")
 }
 
 /// Adds `fields` to a JSON object.
@@ -38,7 +67,7 @@ pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>
     let mut table = Table::new();
     table.load_style(NOTHING).set_header(header.iter().copied());
     for row in rows {
-        table.add_row(row.into_iter().map(|cell| cell.replace(['\n', '\r', '\t'], " ")));
+        table.add_row(row.into_iter().map(|cell| escape(&cell)));
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));

@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 
 use dialoguer::Confirm;
 
-use super::error::CliError;
+use super::{error::CliError, output::escape};
 
 /// Prompts for confirmation unless `yes` is set. Fails if the user declines or standard input is not a terminal.
 pub(super) fn confirm(question: &str, yes: bool) -> Result<(), CliError> {
@@ -15,7 +15,7 @@ pub(super) fn confirm(question: &str, yes: bool) -> Result<(), CliError> {
         let message = format!("cannot prompt without a terminal; pass --yes to confirm: {question}");
         return Err(CliError::NotConfirmed(message));
     }
-    match Confirm::new().with_prompt(question).default(false).interact_opt() {
+    match Confirm::new().with_prompt(escape(question)).default(false).interact_opt() {
         Ok(Some(true)) => Ok(()),
         Ok(_) => Err(CliError::NotConfirmed("not confirmed; nothing was changed".into())),
         Err(error) => Err(CliError::Failed(error.into())),

@@ -5,7 +5,7 @@ use std::{fmt::Write as _, io, path::Path};
 use outbox_runtime::{
     Envelope,
     admin::{
-        self, AdminError,
+        self, AdminError, redacted_error,
         repair::{self, Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
     },
     event::EventDescriptor,
@@ -18,9 +18,11 @@ use super::{
     args::{DisplayArgs, PageArgs, QuarantineCommand, RepairArgs},
     error::{CliError, EXIT_FAILURE, error_chain},
     locked_schema, names,
-    output::{Output, format_elapsed, format_time, plural, table, truncate, with_fields},
+    output::{Output, escape, format_elapsed, format_time, plural, table, truncate, with_fields},
     prompt::confirm,
 };
+
+const REVEAL_HINT: &str = "\n\nSome errors may quote redacted fields. Add --reveal to show them.";
 
 pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {
     let target = command.target();
@@ -28,8 +30,12 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
         names::check_consumer(db, consumer).await?;
     }
     match command {
-        QuarantineCommand::Groups { filter, limit, .. } => groups(db, target, &filter.filter(), *limit).await,
-        QuarantineCommand::List { filter, page, .. } => list(db, target, &filter.filter(), *page).await,
+        QuarantineCommand::Groups { filter, limit, reveal, .. } => {
+            groups(db, target, &filter.filter(), *limit, *reveal).await
+        }
+        QuarantineCommand::List { filter, page, reveal, .. } => {
+            list(db, target, &filter.filter(), *page, *reveal).await
+        }
         QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display).await,
         QuarantineCommand::Retry { event_id: Some(id), actor, reason, mode, .. } => {
             retry(db, target, *id, Audit::new(actor, reason), mode.dry_run).await
@@ -66,8 +72,19 @@ async fn nothing_found(
         Target::Outbox => "No quarantined events in the outbox.".to_owned(),
         Target::Consumer(consumer) => format!("Consumer `{consumer}` has no events awaiting repair."),
     };
-    let hint = consumer_hint(db, target).await?;
+    let hint = consumer_hint(db, target, "\nTo").await?;
     Ok(Output::new(format!("{text}{hint}"), json!([])))
+}
+
+/// Redacts errors, each paired with its event type. Returns whether any was hidden.
+fn redact_errors<'a>(errors: impl Iterator<Item = (&'a str, &'a mut Option<String>)>) -> bool {
+    let mut is_hidden = false;
+    for (event_type, error) in errors {
+        let visible = error.as_deref().map(|error| redacted_error(Some(event_type), error));
+        is_hidden |= visible != *error;
+        *error = visible;
+    }
+    is_hidden
 }
 
 async fn groups(
@@ -75,8 +92,10 @@ async fn groups(
     target: Target<'_>,
     filter: &RepairFilter<'_>,
     limit: u32,
+    reveal: bool,
 ) -> Result<Output, CliError> {
-    let groups = repair::groups(db, target, filter, limit).await?;
+    let mut groups = repair::groups(db, target, filter, limit).await?;
+    let is_hidden = !reveal && redact_errors(groups.iter_mut().map(|group| (&*group.event_type, &mut group.error)));
     if groups.is_empty() {
         return nothing_found(db, target, filter).await;
     }
@@ -91,6 +110,9 @@ async fn groups(
         ]
     });
     let mut text = table(&["EVENTS", "OLDEST", "CAUSE", "TYPE", "ERROR GROUP", "EXAMPLE"], rows);
+    if is_hidden {
+        text.push_str(REVEAL_HINT);
+    }
     if groups.len() == limit as usize {
         text.push_str("\n\nThere may be smaller groups; raise --limit or add a filter.");
     }
@@ -112,8 +134,10 @@ async fn list(
     target: Target<'_>,
     filter: &RepairFilter<'_>,
     page: PageArgs,
+    reveal: bool,
 ) -> Result<Output, CliError> {
-    let events = repair::search(db, target, filter, page.after, page.limit).await?;
+    let mut events = repair::search(db, target, filter, page.after, page.limit).await?;
+    let is_hidden = !reveal && redact_errors(events.iter_mut().map(|event| (&*event.event_type, &mut event.error)));
     let Some(last) = events.last() else { return nothing_found(db, target, filter).await };
     let rows = events.iter().map(|event| {
         vec![
@@ -127,6 +151,9 @@ async fn list(
         ]
     });
     let mut text = table(&["EVENT", "AGE", "TYPE", "AGGREGATE", "ATTEMPTS", "REASON", "ERROR"], rows);
+    if is_hidden {
+        text.push_str(REVEAL_HINT);
+    }
     if events.len() == page.limit as usize {
         let _ = write!(text, "\n\nNext page: --after {}", last.event_id);
     }
@@ -139,7 +166,9 @@ async fn show(
     event_id: Uuid,
     display: &DisplayArgs,
 ) -> Result<Output, CliError> {
-    let event = find(db, target, event_id).await?;
+    let mut event = find(db, target, event_id).await?;
+    let error = event.error.as_deref().map(|error| locked_schema::visible_error(&event.event_type, error, display));
+    event.error = error.transpose()?;
     let envelope = repair::envelope(db, target, event_id).await?;
     let headers = json!(envelope.as_ref().filter(|_| target != Target::Outbox).map(|found| &found.context.headers));
     let Envelope { event_type, schema_version, payload, .. } =
@@ -155,15 +184,15 @@ async fn show(
          since       {} ({} ago)\n\
          error       {}\n\
          {headers_line}payload\n{payload:#}",
-        event.event_type,
-        event.aggregate_type,
-        event.aggregate_id,
+        escape(&event.event_type),
+        escape(&event.aggregate_type),
+        escape(&event.aggregate_id),
         event.aggregate_sequence,
         event.reason,
         event.attempts,
         format_time(event.since),
         format_elapsed(event.since),
-        explain(&event).as_deref().unwrap_or("none"),
+        escape(explain(&event).as_deref().unwrap_or("none")),
     );
     Ok(Output::new(
         text,
@@ -236,7 +265,7 @@ async fn skip_all(
     let mut errors = Vec::new();
     for (event_id, error) in &report.errors {
         let error = error_chain(error);
-        let _ = write!(text, "\n{event_id}: {error}");
+        let _ = write!(text, "\n{event_id}: {}", escape(&error));
         errors.push(json!({ "event_id": event_id, "error": error }));
     }
     let json =
@@ -353,19 +382,22 @@ async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Re
         Target::Outbox => "is not quarantined or being retried; check its state with `outbox events show`",
         Target::Consumer(_) => "is not awaiting repair; it may have been applied or be blocked by an earlier event",
     };
-    let hint = consumer_hint(db, target).await?;
+    let hint = consumer_hint(db, target, "; to").await?;
     Err(format!("event {event_id} {advice}{hint}").into())
 }
 
 /// Lists the other consumers with parked events, in case `--consumer` is missing or names the wrong one.
-async fn consumer_hint(db: &DatabaseConnection, target: Target<'_>) -> Result<String, CliError> {
+async fn consumer_hint(db: &DatabaseConnection, target: Target<'_>, start: &str) -> Result<String, CliError> {
     let mut consumers: Vec<_> = admin::status(db).await?.parked.into_iter().map(|parked| parked.consumer).collect();
     consumers.dedup();
     consumers.retain(|consumer| Target::Consumer(consumer.as_str()) != target);
     if consumers.is_empty() {
         return Ok(String::new());
     }
-    Ok(format!("\nTo see a consumer's parked events, pass --consumer with one of: {}", consumers.join(", ")))
+    Ok(format!(
+        "{start} see a consumer's parked events, pass --consumer with one of: {}",
+        escape(&consumers.join(", "))
+    ))
 }
 
 fn read_payload(file: &Path) -> Result<Value, CliError> {
@@ -379,7 +411,7 @@ fn read_payload(file: &Path) -> Result<Value, CliError> {
 
 fn report(event: &QuarantinedEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
     let verb = if dry_run { "would be" } else { "was" };
-    let text = format!("Event {} {verb} {outcome}.", describe(event));
+    let text = format!("Event {} {verb} {outcome}.", escape(&describe(event)));
     Output::new(text, json!({ "event_id": event.event_id, "action": action, "dry_run": dry_run }))
 }
 

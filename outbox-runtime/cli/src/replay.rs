@@ -18,7 +18,7 @@ use super::{
     broker::{self, Connect},
     error::{CliError, EXIT_FAILURE, error_chain},
     names,
-    output::{Output, plural},
+    output::{Output, escape, plural},
     prompt::confirm,
 };
 
@@ -95,6 +95,7 @@ pub(super) async fn run(
             outcome = &mut running => break outcome,
             Some(error) = errors.recv() => {
                 stall_checked = true;
+                let error = escape(&error);
                 let _ = bar.suspend(|| writeln!(err, "warning: {error}. Still retrying; press Ctrl-C to stop."));
             }
             () = &mut stall_timer, if !stall_checked => {
@@ -122,7 +123,7 @@ fn describe_error(id: Uuid, error: &ReplayError) -> String {
         ReplayError::NotFound(_) | ReplayError::AlreadyCompleted(_) => "omit --resume to start a new replay".to_owned(),
         _ => format!("continue with --resume {id}"),
     };
-    format!("{}\n{remedy}", error_chain(error))
+    format!("{}; {remedy}", error_chain(error))
 }
 
 fn report(id: Uuid, outcome: &Outcome) -> Output {
@@ -133,13 +134,14 @@ fn report(id: Uuid, outcome: &Outcome) -> Output {
         format!("{sent} replayed, {} undecodable, {} rejected.", outcome.undecodable, outcome.rejected)
     };
     for event in &outcome.bad_events {
-        let _ = write!(text, "\n{event}: {}", event.problem.replace('\n', " "));
+        let _ = write!(text, "\n{}: {}", escape(&event.to_string()), escape(&event.problem));
     }
     let omitted = (outcome.undecodable + outcome.rejected).saturating_sub(outcome.bad_events.len() as u64);
     if omitted > 0 {
         let _ = write!(text, "\n{omitted} more not shown (from an earlier run, or beyond the first 1,000).");
     }
     for (aggregate_type, aggregate_id, from) in &outcome.held {
+        let (aggregate_type, aggregate_id) = (escape(aggregate_type), escape(aggregate_id));
         let _ = write!(text, "\n{aggregate_type} {aggregate_id} is held; sequence {from} and later were not sent.");
     }
     let held: Vec<_> = outcome

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use clap::CommandFactory as _;
+use clap::{CommandFactory as _, Parser};
 use futures_util::future::join_all;
 use outbox_runtime::{
     StoreError,
@@ -16,13 +16,13 @@ use sea_orm::DatabaseConnection;
 use tokio::sync::Semaphore;
 
 use super::{
-    args::{Cli, Command, DatabaseCommand, SchemaCommand},
+    args::{Cli, Command, DatabaseCommand, EventsCommand, QuarantineCommand, SagaCommand, SchemaCommand},
     asyncapi, cleanup, consumers,
     databases::{self, DEFAULT_CONNECTIONS, Shard},
     debezium, doctor, erase,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
     events, migrate, names,
-    output::{Output, sanitize},
+    output::{Output, escape, sanitize},
     producer, quarantine, relay, replay, saga, status, subscriptions, top, verify,
 };
 
@@ -30,6 +30,33 @@ use super::{
 const MAX_CONCURRENT_REPORTS: usize = 8;
 /// Keeps an unresponsive database from withholding the reports of the others.
 const REPORT_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Parses the process's arguments like [`Parser::parse`], but keeps credentials out of usage errors.
+///
+/// `P` is [`Cli`], or a parser that embeds it. Exits the process after printing a usage error, the help or the version.
+pub fn parse<P: Parser>() -> P {
+    P::try_parse().unwrap_or_else(|error| {
+        let original = error.to_string();
+        let arguments = std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
+        let message = sanitize(&arguments.fold(original.clone(), |text, argument| hide_credentials(text, &argument)));
+        if !error.use_stderr() || message == original {
+            error.exit();
+        }
+        let _ = io::stderr().write_all(message.as_bytes());
+        std::process::exit(EXIT_USAGE.into())
+    })
+}
+
+/// Removes `argument` from `message` if it resembles a URL, a connection string or a webhook secret.
+fn hide_credentials(message: String, argument: &str) -> String {
+    let value = argument.strip_prefix("--").and_then(|option| option.split_once('=')).map_or(argument, |pair| pair.1);
+    let has_user = value.split_once('@').is_some_and(|(user, _)| user.contains(':'));
+    if has_user || ["://", "password=", "whsec_"].iter().any(|marker| value.contains(*marker)) {
+        message.replace(value, "<redacted>")
+    } else {
+        message
+    }
+}
 
 /// Runs the command, printing results to standard output and errors to standard error.
 ///
@@ -65,8 +92,8 @@ pub async fn run_to(cli: Cli, out: &mut (dyn Write + Send), err: &mut (dyn Write
     match execute(&cli, out, err).await {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(output)) => {
-            let text = if cli.json { format!("{:#}", output.json) } else { sanitize(&output.text) };
-            let _ = writeln!(out, "{text}");
+            let text = if cli.json { format!("{:#}", output.json) } else { output.text };
+            let _ = writeln!(out, "{}", sanitize(&text));
             ExitCode::from(output.exit_code)
         }
         Err(error) => {
@@ -75,12 +102,15 @@ pub async fn run_to(cli: Cli, out: &mut (dyn Write + Send), err: &mut (dyn Write
                 CliError::NotConfirmed(_) => EXIT_NOT_CONFIRMED,
                 CliError::Failed(_) => EXIT_FAILURE,
             };
-            let message = redact_urls(&cli, sanitize(&error.message()));
-            let _ = if cli.json {
-                writeln!(err, "{}", serde_json::json!({ "error": message }))
+            let message = redact_urls(&cli, error.message());
+            let text = if cli.json {
+                serde_json::json!({ "error": message }).to_string()
             } else {
-                writeln!(err, "error: {message}")
+                format!("error: {message}")
             };
+            // Only errors about lock files have several lines, and they quote no stored text.
+            let text = if matches!(cli.command, Command::Schema(_)) { sanitize(&text) } else { escape(&text) };
+            let _ = writeln!(err, "{text}");
             ExitCode::from(exit_code)
         }
     }
@@ -225,6 +255,9 @@ async fn execute_on(
     for schema in required_schemas(db, command).await? {
         check_schema(db, command, schema).await?;
     }
+    if let Some(subject) = revealed_subject(command) {
+        log_reveal(&subject, cli.json, err);
+    }
     Ok(Some(match command {
         DatabaseCommand::Migrate { part, lanes, mode, .. } => migrate::run(db, *part, *lanes, mode.dry_run).await?,
         DatabaseCommand::ProducerId { set } => producer::run(db, set.as_deref()).await?,
@@ -255,6 +288,35 @@ async fn execute_on(
         }
         DatabaseCommand::Doctor => doctor::run(db).await?,
     }))
+}
+
+/// Describes the data that the command shows because of `--reveal`.
+fn revealed_subject(command: &DatabaseCommand) -> Option<String> {
+    match command {
+        DatabaseCommand::Events(EventsCommand::Show { event_id, display })
+        | DatabaseCommand::Quarantine(QuarantineCommand::Show { event_id, display, .. }) => {
+            display.reveal.then(|| format!("event {event_id}"))
+        }
+        DatabaseCommand::Quarantine(
+            QuarantineCommand::Groups { reveal, .. } | QuarantineCommand::List { reveal, .. },
+        ) => reveal.then(|| "the errors of quarantined events".to_owned()),
+        DatabaseCommand::Saga(SagaCommand::Show { instance, display }) => {
+            display.reveal.then(|| format!("saga {}/{}", instance.name, instance.key))
+        }
+        _ => None,
+    }
+}
+
+/// Logs a reveal like the dashboard does. Also writes it to `err`, because the program may have no subscriber.
+fn log_reveal(subject: &str, as_json: bool, err: &mut (dyn Write + Send)) {
+    let user = std::env::var("USER").unwrap_or_else(|_| "unknown".to_owned());
+    tracing::info!(user, subject, "payload revealed");
+    let line = if as_json {
+        serde_json::json!({ "revealed": subject, "user": user }).to_string()
+    } else {
+        format!("note: revealing {subject} to {user}")
+    };
+    let _ = writeln!(err, "{}", escape(&line));
 }
 
 /// Returns the schemas whose version must match before `command` can run.

@@ -3,7 +3,10 @@
 use std::fmt::Write as _;
 
 use outbox_runtime::{
-    admin::sagas::{self, SagaFilter, SagaInstance, SagaSummary},
+    admin::{
+        redacted_error,
+        sagas::{self, SagaFilter, SagaInstance, SagaSummary},
+    },
     saga::{Phase, Repair},
 };
 use sea_orm::DatabaseConnection;
@@ -13,7 +16,7 @@ use super::{
     args::{DisplayArgs, InstanceArgs, RepairArgs, SagaCommand, SagaPhase},
     error::CliError,
     locked_schema,
-    output::{Output, format_elapsed, format_time, table, truncate, with_fields},
+    output::{Output, escape, format_elapsed, format_time, table, truncate, with_fields},
     prompt::confirm,
 };
 
@@ -59,7 +62,10 @@ async fn find(db: &DatabaseConnection, InstanceArgs { name, key }: &InstanceArgs
 }
 
 async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> Result<Output, CliError> {
-    let instances = sagas::list(db, filter, limit).await?;
+    let mut instances = sagas::list(db, filter, limit).await?;
+    for instance in &mut instances {
+        instance.stuck_reason = instance.stuck_reason.as_deref().map(|reason| visible_reason(reason, false));
+    }
     let Some(last) = instances.last() else {
         // A misspelt name must not look like a saga without problems.
         let mut by_name = SagaFilter::default();
@@ -77,7 +83,7 @@ async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> R
     });
     let mut text = table(&["SAGA", "KEY", "AGE", "PHASE", "STEP", "STUCK"], rows);
     if instances.len() == limit as usize {
-        let _ = write!(text, "\n\nNext page: --after {}/{}", last.name, last.key);
+        let _ = write!(text, "\n\nNext page: --after {}/{}", escape(&last.name), escape(&last.key));
     }
     let json = instances.iter().map(|instance| {
         json!({
@@ -93,18 +99,28 @@ async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> R
     Ok(Output::new(text, json.collect()))
 }
 
+/// Hides the error of a saga's own code, which may quote its state.
+fn visible_reason(reason: &str, reveal: bool) -> String {
+    const PREFIX: &str = "cannot process the deadline: ";
+    match reason.strip_prefix(PREFIX) {
+        Some(error) if !reveal => format!("{PREFIX}{}", redacted_error(None, error)),
+        _ => reason.to_owned(),
+    }
+}
+
 fn show(instance: &SagaInstance, display: &DisplayArgs) -> Result<Output, CliError> {
     let SagaInstance { name, key, progress, .. } = instance;
     let state = progress
         .state()
         .map(|state| locked_schema::visible_payload(&state.event_type, state.schema_version, &state.payload, display));
     let state = state.transpose()?;
+    let stuck_reason = progress.stuck_reason().map(|reason| visible_reason(reason, display.reveal));
     let fields = [
         ("saga", Some(format!("{name} {key}"))),
         ("phase", Some(progress.phase().to_string())),
         ("step", Some(progress.step().to_owned())),
         ("cause", progress.cause().map(ToString::to_string)),
-        ("stuck", progress.stuck_reason().map(str::to_owned)),
+        ("stuck", stuck_reason.clone()),
         ("requested", progress.requested_repair().map(|repair| repair.to_string())),
         ("deadline", instance.deadline.map(format_time)),
         ("headers", Some(json!(instance.headers).to_string())),
@@ -113,15 +129,19 @@ fn show(instance: &SagaInstance, display: &DisplayArgs) -> Result<Output, CliErr
     let mut text = String::new();
     for (label, value) in fields {
         if let Some(value) = value {
-            let _ = writeln!(text, "{label:<11}{value}");
+            let _ = writeln!(text, "{label:<11}{}", escape(&value));
         }
     }
     let rows = progress.history().iter().map(|entry| {
         vec![format_time(entry.at), entry.phase.to_string(), entry.step.clone(), entry.change.to_string()]
     });
     let _ = write!(text, "\n{}", table(&["TIME", "PHASE", "STEP", "CHANGE"], rows));
-    let details =
-        [("headers", json!(instance.headers)), ("state", json!(state)), ("history", json!(progress.history()))];
+    let details = [
+        ("stuck_reason", json!(stuck_reason)),
+        ("headers", json!(instance.headers)),
+        ("state", json!(state)),
+        ("history", json!(progress.history())),
+    ];
     Ok(Output::new(text, with_fields(to_json(instance), details)))
 }
 
@@ -147,7 +167,7 @@ async fn repair(
             format!("A consumer will {subject}. Check the result with `outbox saga show`.")
         }
     };
-    Ok(Output::new(text, json!({ "saga": name, "key": key, "repair": repair, "dry_run": dry_run })))
+    Ok(Output::new(escape(&text), json!({ "saga": name, "key": key, "repair": repair, "dry_run": dry_run })))
 }
 
 fn to_json(instance: &SagaInstance) -> Value {
@@ -158,7 +178,6 @@ fn to_json(instance: &SagaInstance) -> Value {
         "phase": progress.phase(),
         "step": progress.step(),
         "cause": progress.cause(),
-        "stuck_reason": progress.stuck_reason(),
         "requested_repair": progress.requested_repair(),
         "started_at": instance.started_at,
         "deadline": instance.deadline,

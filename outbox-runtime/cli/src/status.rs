@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{
     consumers,
     error::CliError,
-    output::{Output, format_age, plural, table, with_fields},
+    output::{Output, escape, format_age, plural, table, with_fields},
     subscriptions,
 };
 
@@ -62,7 +62,7 @@ pub(super) fn to_text(status: &Status) -> String {
     for rebuild in &status.rebuilds {
         let warning =
             if rebuild.is_running == Some(false) { ", but is no longer running; see `outbox doctor`" } else { "" };
-        let (consumer, replay, age) = (&rebuild.consumer, rebuild.replay_id, format_age(rebuild.age));
+        let (consumer, replay, age) = (escape(&rebuild.consumer), rebuild.replay_id, format_age(rebuild.age));
         let _ = write!(text, "\n\nRebuild {replay} of consumer `{consumer}` started {age} ago{warning}.");
     }
     if !status.sagas.is_empty() {
@@ -121,7 +121,7 @@ fn outbox_text(status: &Status) -> String {
         let _ = write!(text, "\n{}", table(&["RELAY", "STATE", "LANES", "AGE"], rows));
         for relay in status.relays.iter().filter(|relay| relay.is_live) {
             if let Some(error) = &relay.error {
-                let _ = write!(text, "\n\nRelay {} cannot publish: {error}", relay.relay);
+                let _ = write!(text, "\n\nRelay {} cannot publish: {}", escape(&relay.relay), escape(error));
             }
         }
     }

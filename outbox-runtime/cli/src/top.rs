@@ -45,7 +45,7 @@ pub(super) async fn run(
         previous = Some((current.backlog.pending, now));
         if as_json {
             let line = with_fields(status::to_json(&current), [("pending_change_per_second", change.into())]);
-            writeln!(out, "{line}")?;
+            writeln!(out, "{}", sanitize(&line.to_string()))?;
         } else {
             let clear = if clear_screen { "\x1b[2J\x1b[H" } else { "" };
             let change = change.map_or_else(String::new, |change| format!("backlog    {change:+.0} events/s\n"));

@@ -204,7 +204,7 @@ pub(super) async fn show(
             dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } ", sequence " (event.aggregate_sequence) }
             dt { "Recorded" } dd { (time(event.recorded_at)) }
             @if let Some(at) = scheduled_for { dt { "Scheduled for" } dd { (time(at)) } }
-            @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::stored_error(&context, error)) } }
+            @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::event_error(&context, &event.event_type, error, visibility)) } }
             @if let Some(repair) = &stored.repair {
                 dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (payload::library_message(&context, &repair.reason)) }
             }

@@ -21,7 +21,7 @@ use uuid::Uuid;
 use super::{
     html::{PAGE_SIZE, empty, message, number, quarantined_event_url, short_id, submit, table, target, time, url},
     page::{Context, PageError, PageResult},
-    payload,
+    payload::{self, Visibility},
     quarantine::{SECTION, describe, describe_gap, is_retryable, reason_badge, redirect_after},
 };
 
@@ -46,6 +46,7 @@ pub(super) struct Search {
     error: String,
     error_group: String,
     after: Option<Uuid>,
+    reveal: bool,
     /// The number of events that the previous request repaired.
     repaired: Option<u64>,
 }
@@ -83,7 +84,9 @@ impl Search {
             ("after", &*after),
             ("consumer", consumer),
         ];
-        url(SECTION, &parameters) + if consumer.is_empty() { "&consumer=" } else { "" }
+        let url = url(SECTION, &parameters);
+        let separator = if url.contains('?') { '&' } else { '?' };
+        if consumer.is_empty() { format!("{url}{separator}consumer=") } else { url }
     }
 
     fn form(&self, context: &Context) -> Markup {
@@ -118,6 +121,8 @@ pub(super) async fn list(
 ) -> PageResult {
     let reason = search.reason();
     let filter = search.filter(&context, reason.as_ref())?;
+    // A search discloses the errors that it matches.
+    let visibility = Visibility::new(&context, search.reveal || !search.error.is_empty(), "quarantine errors")?;
     let mut sources = Vec::new();
     if context.has(Schema::Outbox).await? {
         sources.push(String::new());
@@ -136,7 +141,7 @@ pub(super) async fn list(
         let groups = repair::groups(&context.db, target(consumer), &filter, MAX_GROUPS).await?;
         if !groups.is_empty() {
             let listed = repair::search(&context.db, target(consumer), &filter, search.after, PAGE_SIZE).await?;
-            sections.push(section(&context, &search, consumer, &groups, &listed));
+            sections.push(section(&context, &search, consumer, &groups, &listed, visibility));
         }
     }
     let last_skip = last_skip.try_read().map_or_else(|_| Some(skip_in_progress()), |report| (*report).clone());
@@ -167,6 +172,7 @@ fn section(
     consumer: &str,
     groups: &[Group],
     listed: &[QuarantinedEvent],
+    visibility: Visibility,
 ) -> Markup {
     let rows = html! {
         @for event in listed {
@@ -178,7 +184,7 @@ fn section(
                     (reason_badge(&event.reason)) " "
                     @if event.reason == Reason::Gap { (describe_gap(event)) }
                     @else if let Some(error) = event.error.as_ref().filter(|_| context.access.may_reveal()) {
-                        samp { (error.chars().take(200).collect::<String>()) }
+                        samp { (visibility.error(&event.event_type, error).chars().take(200).collect::<String>()) }
                     }
                 }
                 td { (time(event.since)) }
@@ -187,7 +193,8 @@ fn section(
     };
     html! {
         h2 { @if consumer.is_empty() { "Relay" } @else { "Consumer " (consumer) } }
-        @for group in groups { (card(context, search, consumer, group)) }
+        @if context.access.may_reveal() { p { (visibility.link(context, &search.url(consumer, search.after))) } }
+        @for group in groups { (card(context, search, consumer, group, visibility)) }
         @if groups.len() == MAX_GROUPS as usize {
             p.muted { "These are the " (MAX_GROUPS) " largest groups. Use the filter to find others." }
         }
@@ -198,7 +205,7 @@ fn section(
     }
 }
 
-fn card(context: &Context, search: &Search, consumer: &str, group: &Group) -> Markup {
+fn card(context: &Context, search: &Search, consumer: &str, group: &Group, visibility: Visibility) -> Markup {
     let narrowed = Search {
         cause: group.reason.as_str().to_owned(),
         event_type: group.event_type.clone(),
@@ -218,7 +225,12 @@ fn card(context: &Context, search: &Search, consumer: &str, group: &Group) -> Ma
         article.card {
             h3 { (group.event_type) " " (reason_badge(&group.reason)) }
             p { a href=(href) { (events(total)) } " since " (time(group.since)) ". " (describe(&group.reason)) }
-            @if let Some(error) = &group.error { p { (payload::stored_error(context, error)) } }
+            @if let Some(error) = &group.error {
+                p {
+                    (payload::event_error(context, &group.event_type, error, visibility))
+                    @if !context.access.may_reveal() { " Error group " code { (group.error_group) } }
+                }
+            }
             @if context.access.may_repair() && is_retryable(&group.reason) {
                 form.inline method="post" action=(href) { (fields("retry")) (submit(&label("Retry"), "", None)) }
             }

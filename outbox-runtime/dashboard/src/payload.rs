@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use outbox_runtime::{
     Envelope,
-    admin::{catalogue, events::unparsed},
+    admin::{catalogue, events::unparsed, redacted_error},
     event::{DecodeError, EventDescriptor, redacted},
 };
 use serde_json::Value;
@@ -36,6 +36,11 @@ impl Visibility {
         Ok(Self::Revealed)
     }
 
+    /// Returns the form of an event's error that a user with the reveal permission sees.
+    pub(super) fn error(self, event_type: &str, error: &str) -> String {
+        if self == Self::Revealed { error.to_owned() } else { redacted_error(Some(event_type), error) }
+    }
+
     /// Renders the link that reveals the payloads on the page at `url`, if the user may follow it.
     pub(super) fn link(self, context: &Context, url: &str) -> Markup {
         html! {
@@ -61,11 +66,11 @@ pub(super) fn panels(title: &str, event: &Envelope, visibility: Visibility) -> M
         };
     }
     let upcast = catalogue::upcast(event);
-    // A payload of the wrong shape can have a redacted value under any key. An unknown type redacts them all.
-    let has_redacted_fields = !redacted(&event.event_type, event.schema_version, &Value::Null).is_null();
-    let rules = if upcast.is_err() && has_redacted_fields { "" } else { &event.event_type };
-    let stored =
-        if is_revealed { event.payload.clone() } else { redacted(rules, event.schema_version, &event.payload) };
+    let stored = if is_revealed {
+        event.payload.clone()
+    } else {
+        redacted(&event.event_type, event.schema_version, &event.payload)
+    };
     let latest = EventDescriptor::find(&event.event_type).map(|descriptor| descriptor.latest_version);
     html! {
         div.columns {
@@ -113,6 +118,11 @@ pub(super) fn stored_error(context: &Context, error: &str) -> Markup {
         @if context.access.may_reveal() { samp { (error) } }
         @else { span.muted { "The error message requires the reveal permission." } }
     }
+}
+
+/// Renders the [`stored_error`] of an event. If it may quote redacted fields, it must be revealed like the payload.
+pub(super) fn event_error(context: &Context, event_type: &str, error: &str, visibility: Visibility) -> Markup {
+    stored_error(context, &visibility.error(event_type, error))
 }
 
 /// Renders a library message. Any error that it quotes is rendered as a [`stored_error`].

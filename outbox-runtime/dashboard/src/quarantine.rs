@@ -60,7 +60,12 @@ pub(super) fn describe_gap(event: &QuarantinedEvent) -> String {
 
 /// Explains why an event is quarantined. The stored error may be hidden, so a decoding error is reproduced here
 /// instead.
-fn explanation(context: &Context, event: &QuarantinedEvent, envelope: Option<&Envelope>) -> Markup {
+fn explanation(
+    context: &Context,
+    event: &QuarantinedEvent,
+    envelope: Option<&Envelope>,
+    visibility: Visibility,
+) -> Markup {
     let decodable = envelope.filter(|envelope| !context.access.may_reveal() && unparsed(&envelope.payload).is_none());
     let decode_error = decodable.and_then(|envelope| catalogue::upcast(envelope).err());
     html! {
@@ -69,7 +74,7 @@ fn explanation(context: &Context, event: &QuarantinedEvent, envelope: Option<&En
             @if event.reason != Reason::Gap || event.missing_events() > 0 { (describe(&event.reason)) }
         }
         @if let Some(error) = decode_error { p { (message(&payload::describe(&error, Visibility::Redacted))) } }
-        @else if let Some(error) = &event.error { p { (payload::stored_error(context, error)) } }
+        @else if let Some(error) = &event.error { p { (payload::event_error(context, &event.event_type, error, visibility)) } }
     }
 }
 
@@ -202,7 +207,7 @@ async fn render(
             dt { "Quarantined in" } dd { @if consumer.is_empty() { "the relay" } @else { "consumer " code { (consumer) } } }
             dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } ", sequence " (event.aggregate_sequence) }
             dt { "Since" } dd { (time(event.since)) ", attempts: " (event.attempts) }
-            dt { "Cause" } dd { (reason_badge(&event.reason)) (explanation(context, event, envelope)) }
+            dt { "Cause" } dd { (reason_badge(&event.reason)) (explanation(context, event, envelope, visibility)) }
             dt { "Blocks" }
             dd {
                 @if consumer.is_empty() { a href=(event_url(id)) { "See the aggregate's timeline" } }

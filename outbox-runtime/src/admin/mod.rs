@@ -50,6 +50,7 @@ pub use crate::{
         inbox::instances::ConsumerState,
         migrations::Schema,
         outbox::log::Publication,
+        quarantine::redacted_error,
         stats::{
             activity::{AuditEntry, AuditSubject, Throughput},
             backlog::Backlog,

@@ -194,6 +194,7 @@ impl ConsumerBuilder {
                 start_from,
                 join_mid_stream,
                 accept_foreign_events,
+                accept_producers,
                 redelivery_window,
                 inbox_retention
             ]
@@ -408,6 +409,16 @@ impl ConsumerBuilder {
     #[doc(alias = "CloudEvents")]
     pub fn accept_foreign_events(mut self, enabled: bool) -> Self {
         self.config.accept_foreign_events = enabled;
+        self
+    }
+
+    /// Quarantines the events of every outbox whose [producer ID](crate::admin::producer_id) is not in `ids`, without
+    /// calling a handler. They can be skipped, or retried after adding their producer. By default, all are accepted.
+    ///
+    /// This detects mistakes, such as a staging service that publishes to the production broker. It does not
+    /// authenticate producers, and does not apply to [foreign events](Self::accept_foreign_events).
+    pub fn accept_producers(mut self, ids: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.config.accepted_producers = Some(ids.into_iter().map(Into::into).collect());
         self
     }
 

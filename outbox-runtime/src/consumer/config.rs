@@ -30,6 +30,8 @@ pub(super) struct Config {
     pub(super) start_from: StartFrom,
     pub(super) join_mid_stream: bool,
     pub(super) accept_foreign_events: bool,
+    /// `None` accepts every producer.
+    pub(super) accepted_producers: Option<Vec<String>>,
     pub(super) emit_during_replay: bool,
     /// `None` for [`DEFAULT_CONCURRENCY`].
     pub(super) concurrency: Option<usize>,
@@ -50,6 +52,11 @@ impl Config {
         self.order != OrderPolicy::Ignore
     }
 
+    /// Returns whether the events of a producer may reach the handlers. Foreign events have their own option.
+    pub(super) fn accepts_producer(&self, id: &str) -> bool {
+        self.accepted_producers.as_ref().is_none_or(|ids| id == FOREIGN_PRODUCER || ids.iter().any(|own| own == id))
+    }
+
     /// Returns whether the events with this ordering key are applied in sequence. Foreign events have none.
     pub(super) fn is_key_ordered(&self, key: &str) -> bool {
         self.is_ordered() && key.split('/').next() != Some(FOREIGN_PRODUCER)
@@ -68,6 +75,7 @@ impl Default for Config {
             start_from: StartFrom::default(),
             join_mid_stream: false,
             accept_foreign_events: false,
+            accepted_producers: None,
             emit_during_replay: false,
             concurrency: None,
             rate_limit: None,

@@ -354,7 +354,8 @@ impl<'a> InboxTx<'a> {
         retry: ParkedRetry,
         failure: &'a Failure,
     ) -> BoxFuture<'a, Result<Outcome, AttemptError>> {
-        let ParkedRetry { info, previous_reason, age, .. } = retry;
+        let ParkedRetry { ready, info, previous_reason, age, .. } = retry;
+        let info = AttemptInfo::new(&ready.event, info.attempt);
         let state = park_state_after_waiting(failure, info.attempt, age, &self.instance.config);
         Box::pin(async move {
             self.require_row(self.store.parked.update(self.tx, info.event_id, &state).await?, "consumer_parked")?;
@@ -872,6 +873,10 @@ impl<'a> InboxTx<'a> {
         failed: Option<&FailedAttempt>,
     ) -> Result<GapAction, AttemptError> {
         if ordering::continuity(position, info.sequence, self.instance.config.join_mid_stream) == Continuity::Joined {
+            return Ok(GapAction::Apply);
+        }
+        if !self.instance.config.accepts_producer(&info.producer_id) {
+            // The attempt quarantines the event for its producer, which is more useful than a gap.
             return Ok(GapAction::Apply);
         }
         let reconciler = match &self.instance.config.order {

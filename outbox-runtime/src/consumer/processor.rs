@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     db::{ConnectionRef, PROBE, Session, StoreError, Tx, TxError, default_options, is_outage},
-    event::{DecodeError, Envelope, SKIPPED_EVENT, is_erasure},
+    event::{DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
     fault::{FaultPoint, reach},
     store::inbox::ParkReason,
     telemetry::{chain, span},
@@ -290,6 +290,17 @@ impl Processor {
             let failure = Failure::Unreadable(problem.into());
             return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
         }
+        let producer = &event.context.producer_id;
+        // A skip must be able to end the quarantine, and an unreadable message has a better error.
+        if !self.instance.config.accepts_producer(producer)
+            && !matches!(event.event_type.as_str(), SKIPPED_EVENT | UNREADABLE_EVENT)
+        {
+            let failure = Failure::Unreadable(format!(
+                "the consumer does not accept producer `{producer}`; skip the event, or add the producer to \
+                 `ConsumerBuilder::accept_producers` and retry it"
+            ));
+            return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
+        }
         let mode = match self.handlers.effect_mode(&self.decoder, event) {
             Ok(mode) => mode,
             Err(failure) => return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into()),
@@ -429,6 +440,7 @@ impl Processor {
             previous.replace(sequence).is_none_or(|previous| ordering::is_next(previous, sequence))
                 && !is_history(event)
                 && !is_for_another(event, &self.instance.name)
+                && self.instance.config.accepts_producer(&event.context.producer_id)
                 && event.event_type != SKIPPED_EVENT
                 && !is_erasure(event)
                 && matches!(self.handlers.effect_mode(&self.decoder, event), Ok(EffectMode::None))

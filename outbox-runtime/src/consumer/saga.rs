@@ -32,6 +32,7 @@ use crate::{
     store::{
         inbox::sagas::{ParkedFilter, SagaInstance, Sagas},
         outbox::append::{NewEvent, append},
+        quarantine::redacted_error,
     },
     telemetry::{chain, metrics, propagation, quiet},
 };
@@ -326,7 +327,8 @@ impl SagaRunner {
             // The problem may affect only this instance, which must not stay at the front of the queue.
             if let Some(reason) = reason {
                 let (consumer, saga) = (&*self.consumer, self.saga.name());
-                tracing::warn!(consumer, saga, key, reason, "cannot process saga deadline; postponing it");
+                let error = redacted_error(None, &reason);
+                tracing::warn!(consumer, saga, key, error, "cannot process saga deadline; postponing it");
                 let reason = format!("cannot process the deadline: {}", reason.replace('\0', "\u{fffd}"));
                 self.store.postpone(db, &key, &reason, self.upgrade_retry_interval).await?;
             }

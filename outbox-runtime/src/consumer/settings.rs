@@ -44,6 +44,7 @@ pub struct ConsumerSettings {
     pub(super) start_from: Option<StartFrom>,
     pub(super) join_mid_stream: Option<bool>,
     pub(super) accept_foreign_events: Option<bool>,
+    pub(super) accept_producers: Option<Vec<String>>,
     #[serde(deserialize_with = "optional_duration")]
     pub(super) redelivery_window: Option<Duration>,
     #[serde(deserialize_with = "optional_duration")]

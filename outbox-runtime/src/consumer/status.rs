@@ -16,7 +16,7 @@ use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
     db::StoreError,
     event::FOREIGN_PRODUCER,
-    store::inbox::ParkReason,
+    store::{inbox::ParkReason, quarantine::redacted_error},
     telemetry::{Health, chain, metrics},
     transport::Lag,
 };
@@ -405,7 +405,7 @@ impl StatusReporter {
     fn log_parked(&self, reason: ParkReason, info: &AttemptInfo, error: Option<&str>) {
         let consumer = &*self.consumer;
         let AttemptInfo { event_id, producer_id, aggregate_type, aggregate_id, sequence, attempt, .. } = info;
-        let error = error.unwrap_or_default();
+        let error = error.map(|error| redacted_error(Some(info.attempted_type()), error)).unwrap_or_default();
         if !matches!(reason, ParkReason::Gap | ParkReason::BehindParked) {
             self.record_error(&format!("event {event_id} was parked with reason `{}`", reason.as_str()));
         }

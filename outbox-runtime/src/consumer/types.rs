@@ -132,6 +132,11 @@ impl AttemptInfo {
         }
     }
 
+    /// Returns the type of the event if it was passed to application code, and otherwise an empty string.
+    pub(super) fn attempted_type(&self) -> &str {
+        self.event.as_ref().map_or("", |event| event.event_type.as_str())
+    }
+
     /// Returns whether this is the given attempt, and the event has not been repaired since.
     pub(super) fn matches(&self, event: &Envelope, attempt: u32) -> bool {
         self.attempt == attempt
@@ -239,7 +244,7 @@ pub(super) struct HandlerTimeout {
 pub(super) enum Failure {
     /// The payload could not be decoded.
     Decode(DecodeError),
-    /// The broker's message is malformed, or is a foreign event that the consumer does not accept.
+    /// The broker's message is malformed, or the consumer does not accept its origin.
     Unreadable(String),
     /// A saga instance has a state version or a step that this deployment does not know.
     NeedsUpgrade { reason: String },

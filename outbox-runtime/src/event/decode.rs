@@ -7,7 +7,7 @@ use super::{
     envelope::{Envelope, SKIPPED_EVENT},
     error::DecodeError,
     payload::{EventSet, Payload},
-    redact::Redactor,
+    redact::{Redactor, is_sensitive, without_value},
     upcaster::ExternalStep,
 };
 
@@ -86,15 +86,13 @@ pub(crate) fn deserialize_payload<P: Payload + DeserializeOwned>(payload: &Value
         return Ok(decoded);
     }
     serde_path_to_error::deserialize(payload).map_err(|error| {
-        let (mut path, mut source) = (error.path().to_string(), error.into_inner());
-        if let Some(redacted_path) = Redactor::new(P::TYPE, P::VERSION).redact_path(&path) {
-            path = redacted_path;
-            // Serde's errors quote the offending value. A missing field error is safe: it contains only a field name
-            // from the source code.
-            if !source.to_string().starts_with("missing field `") {
-                source = serde_json::Error::custom("details omitted because the field is redacted");
-            }
+        let (path, mut source) = (error.path().to_string(), error.into_inner());
+        let redacted_path = Redactor::new(P::TYPE, P::VERSION).redact_path(&path);
+        // A sensitive value may be in any field of a payload that does not decode.
+        if redacted_path.is_some() || is_sensitive(P::TYPE) {
+            source = serde_json::Error::custom(without_value(&source.to_string()));
         }
+        let path = redacted_path.unwrap_or(path);
         DecodeError::Payload { event_type: P::TYPE, version: P::VERSION, path, source }
     })
 }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-#[cfg(feature = "_schemas")]
 use schemars::{
     JsonSchema, Schema,
     generate::{Contract, SchemaSettings},
@@ -11,6 +10,7 @@ use schemars::{
 use super::{
     envelope::{COMPATIBLE_VERSION_HEADER, Envelope},
     error::DecodeError,
+    payload::Payload,
 };
 
 /// Metadata about an event type, registered by `#[derive(DomainEvent)]`.
@@ -50,6 +50,9 @@ pub struct EventDescriptor {
     /// Returns the default of each redacted field in any version, if its type has one.
     #[doc(hidden)]
     pub defaults: fn() -> Vec<Option<serde_json::Value>>,
+    /// `shape_of` for each version, oldest first. Empty if no version has redacted fields.
+    #[doc(hidden)]
+    pub shapes: &'static [fn(&Envelope) -> Option<Schema>],
     // These function pointers force code generation for every version, which only the schema lock and catalogue need.
     #[cfg(feature = "_schemas")]
     #[doc(hidden)]
@@ -81,6 +84,7 @@ impl EventDescriptor {
         retired: false,
         redactions: &[],
         defaults: Vec::new,
+        shapes: &[],
         #[cfg(feature = "_schemas")]
         schemas: &[],
         #[cfg(feature = "_schemas")]
@@ -217,10 +221,14 @@ pub fn upcast_to_json<T: serde::Serialize>(
     Ok(serde_json::to_value(loaded?).ok())
 }
 
+/// Returns the JSON Schema of `T` if `raw` decodes as `T`.
+pub fn shape_of<T: Payload + JsonSchema>(raw: &Envelope) -> Option<Schema> {
+    T::load(raw).is_ok().then(|| schema_of::<T>(Contract::Serialize))
+}
+
 /// Generates the JSON Schema of `T` with subschemas inlined.
 ///
 /// The serialize contract reflects `skip_serializing_if`; the deserialize contract reflects `default`.
-#[cfg(feature = "_schemas")]
 pub fn schema_of<T: JsonSchema>(contract: Contract) -> Schema {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.contract = contract;

@@ -60,7 +60,7 @@ pub enum DecodeError {
         /// The stored schema version.
         found: u16,
     },
-    /// The payload does not match its schema. The error omits the contents of redacted fields.
+    /// The payload does not match its schema. For an event with redacted fields, the error quotes no value.
     #[error("`{event_type}` version {version} does not match its schema at `{path}`")]
     #[non_exhaustive]
     Payload {

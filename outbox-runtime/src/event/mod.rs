@@ -50,8 +50,10 @@ pub use error::{BoxError, DecodeError};
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};
 pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, SCHEDULED_HEADER, reply_to, with_tenant_prefix};
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
-pub use redact::redacted;
+#[cfg(feature = "_database")]
+pub(crate) use redact::is_sensitive;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};
+pub use redact::{redacted, redacted_by_schema};
 #[cfg(feature = "schema-lock")]
 pub(crate) use show::ShowFields;
 pub(crate) use upcaster::LocalUpcasters;
@@ -64,15 +66,12 @@ pub(crate) use validate::{to_payload, to_validated_json};
 
 /// Items used by the code that the derives generate.
 pub(crate) mod generated {
+    #[cfg(feature = "_schemas")]
+    pub use super::{descriptor::upcast_to_json, show::Show};
     pub use super::{
-        descriptor::EventSetDescriptor,
+        descriptor::{EventSetDescriptor, schema_of, shape_of},
         emitted::EmittedEvent,
         erased::{FieldDefault, NoDefault},
         upcaster::{ExternalStep, Upcaster, UpcasterDescriptor},
-    };
-    #[cfg(feature = "_schemas")]
-    pub use super::{
-        descriptor::{schema_of, upcast_to_json},
-        show::Show,
     };
 }

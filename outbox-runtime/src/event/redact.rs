@@ -1,6 +1,6 @@
 //! Masking of sensitive payload fields in `Debug` output, errors, logs and the CLI.
 
-use std::fmt;
+use std::{fmt, ptr};
 
 use serde_json::{Map, Value};
 
@@ -16,6 +16,9 @@ pub(crate) const REDACTED: &str = "[redacted]";
 ///
 /// Fields redacted in the latest version are also redacted in older versions that use the same name. If the event type
 /// or version is not linked into this program, all values are redacted and only the field names remain.
+///
+/// A sensitive value may be in the wrong place. If the event type has redacted fields, the values of undeclared keys
+/// are therefore redacted too, and so are all values of a payload that does not decode.
 ///
 /// ```
 /// use outbox_runtime::{event::redacted, prelude::*};
@@ -33,7 +36,108 @@ pub(crate) const REDACTED: &str = "[redacted]";
 /// ```
 #[doc(alias("PII", "mask"))]
 pub fn redacted(event_type: &str, version: u16, payload: &Value) -> Value {
-    Redactor::new(event_type, version).redact(payload)
+    let redactor = Redactor::new(event_type, version);
+    let (Redactor::Known(rules), Some(latest)) = (&redactor, EventDescriptor::find(event_type)) else {
+        return redactor.redact(payload);
+    };
+    let shapes: Vec<_> = EventDescriptor::all()
+        .filter(|event| event.event_type == latest.event_type)
+        .filter_map(|event| event.shapes.get(usize::from(version.checked_sub(event.oldest_version)?)))
+        .collect();
+    if rules.is_empty() && shapes.is_empty() {
+        return payload.clone();
+    }
+    let raw = Envelope::new(latest.event_type, version, payload.clone());
+    redactor.redact(&match shapes.into_iter().find_map(|shape| shape(&raw)) {
+        Some(schema) => redacted_by_schema(schema.as_value(), payload),
+        None => Redactor::Unknown.redact(payload),
+    })
+}
+
+/// Returns a copy of `payload` in which the value of each key that a JSON Schema does not declare is `"[redacted]"`.
+///
+/// This is the part of [`redacted`] that a tool needs if it reads lock files instead of linking the event types.
+pub fn redacted_by_schema(schema: &Value, payload: &Value) -> Value {
+    keep_declared(schema, vec![schema], payload)
+}
+
+/// Masks the parts of `value` that none of `schemas` declares. References are resolved in `root`.
+fn keep_declared<'a>(root: &'a Value, mut schemas: Vec<&'a Value>, value: &Value) -> Value {
+    const CONSTRAINTS: [&str; 8] = ["type", "properties", "enum", "const", "$ref", "allOf", "anyOf", "oneOf"];
+    let mut alternatives: Vec<&Value> = Vec::new();
+    while let Some(schema) = schemas.pop() {
+        if *schema == false || alternatives.iter().any(|seen| ptr::eq(*seen, schema)) {
+            continue;
+        }
+        if CONSTRAINTS.iter().all(|keyword| schema.get(*keyword).is_none()) {
+            return value.clone();
+        }
+        alternatives.push(schema);
+        let reference = schema.get("$ref").and_then(Value::as_str).and_then(|target| target.strip_prefix('#'));
+        schemas.extend(reference.and_then(|pointer| root.pointer(pointer)));
+        for keyword in ["allOf", "anyOf", "oneOf"] {
+            schemas.extend(schema.get(keyword).and_then(Value::as_array).into_iter().flatten());
+        }
+    }
+    match value {
+        _ if alternatives.is_empty() => REDACTED.into(),
+        Value::Object(fields) => {
+            let mask = |(name, value): (&String, &Value)| {
+                let declared = alternatives.iter().filter_map(|&schema| property_schema(schema, name));
+                (name.clone(), keep_declared(root, declared.collect(), value))
+            };
+            Value::Object(fields.iter().map(mask).collect())
+        }
+        Value::Array(items) => {
+            let mask = |(index, value): (usize, &Value)| {
+                let declared = alternatives.iter().filter_map(|&schema| item_schema(schema, index));
+                keep_declared(root, declared.collect(), value)
+            };
+            Value::Array(items.iter().enumerate().map(mask).collect())
+        }
+        _ => value.clone(),
+    }
+}
+
+fn property_schema<'a>(schema: &'a Value, name: &str) -> Option<&'a Value> {
+    let named = schema.get("properties").and_then(|properties| properties.get(name));
+    // A map with integer keys has one pattern.
+    let patterned = || schema.get("patternProperties")?.as_object()?.values().next();
+    named.or_else(patterned).or_else(|| schema.get("additionalProperties"))
+}
+
+fn item_schema(schema: &Value, index: usize) -> Option<&Value> {
+    schema.get("prefixItems").and_then(|items| items.get(index)).or_else(|| schema.get("items"))
+}
+
+/// Returns whether any version of an event type has redacted fields, or the type is not linked into this program.
+pub(crate) fn is_sensitive(event_type: &str) -> bool {
+    EventDescriptor::find(event_type).is_none() || has_redacted_fields(event_type)
+}
+
+fn has_redacted_fields(event_type: &str) -> bool {
+    EventDescriptor::find(event_type).is_some_and(|latest| {
+        EventDescriptor::all().any(|event| event.event_type == latest.event_type && !event.redactions.is_empty())
+    })
+}
+
+/// Reduces a message of serde to the types that it names, because it may quote the offending value.
+pub(super) fn without_value(message: &str) -> String {
+    const PROBLEMS: [&str; 5] = ["invalid type", "invalid value", "invalid length", "unknown variant", "unknown field"];
+    const TYPES: [&str; 7] = ["boolean", "integer", "floating point", "string", "null", "sequence", "map"];
+    // The name of a missing field is from the source code.
+    if message.starts_with("missing field `") {
+        return message.to_owned();
+    }
+    let problem = PROBLEMS.into_iter().find_map(|problem| Some((problem, message.strip_prefix(problem)?)));
+    let Some(((problem, rest), (_, expected))) = problem.zip(message.rsplit_once(", expected ")) else {
+        return "details omitted because the event has redacted fields".to_owned();
+    };
+    let rest = rest.strip_prefix(": ").unwrap_or_default();
+    match TYPES.into_iter().find(|found| rest.starts_with(*found)) {
+        Some(found) => format!("{problem}: {found}, expected {expected}"),
+        None => format!("{problem}, expected {expected}"),
+    }
 }
 
 // This impl is here because redaction depends on the event registry, which depends on `Envelope`.
@@ -49,17 +153,16 @@ impl fmt::Debug for Envelope {
     }
 }
 
-/// Returns the name of a redacted field whose value is the placeholder, which indicates that the payload was copied
-/// from redacted output. Other fields may legitimately contain the same text.
+/// Returns the name of a field whose value is the placeholder, which indicates that the payload was copied from
+/// redacted output. An event without redacted fields may legitimately contain the same text.
 pub(crate) fn find_redaction_placeholder(event_type: &str, version: u16, payload: &Value) -> Option<String> {
     let redactor = Redactor::new(event_type, version);
     if payload == REDACTED {
         return redactor.redact_path(".").map(|_| REDACTED.to_owned());
     }
-    let mut fields = payload.as_object().into_iter().flatten();
-    let found =
-        fields.find(|(name, value)| **value == REDACTED && (*name == REDACTED || redactor.redact_path(name).is_some()));
-    found.map(|(name, _)| name.clone())
+    let masked = || payload.as_object().into_iter().flatten().filter(|(_, value)| **value == REDACTED);
+    let found = masked().find(|(name, _)| *name == REDACTED || redactor.redact_path(name).is_some());
+    found.or_else(|| masked().next().filter(|_| has_redacted_fields(event_type))).map(|(name, _)| name.clone())
 }
 
 /// Redacts the payloads and error paths of one event type and version.

@@ -234,7 +234,7 @@ impl Executor {
         let Quarantined { event_id, event_type, attempts, error, .. } = event;
         metrics::count_quarantined(&self.config.database, event_type);
         tracing::error!(
-            relay = %self.relay_id, %event_id, %event_type, attempts, %error,
+            relay = %self.relay_id, %event_id, ?event_type, attempts, ?error,
             "event quarantined; its aggregate is blocked until it is repaired"
         );
         if let Some(callback) = &self.config.on_quarantine

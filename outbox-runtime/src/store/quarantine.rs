@@ -7,9 +7,12 @@ use sea_orm::{DatabaseConnection, QueryResult, Value};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::db::{
-    Dialect, StoreError,
-    autocommit::{self, Plan},
+use crate::{
+    db::{
+        Dialect, StoreError,
+        autocommit::{self, Plan},
+    },
+    event::{SKIPPED_EVENT, UNREADABLE_EVENT, is_sensitive},
 };
 
 /// A short number after one of these words is a status or error code, not an ID.
@@ -44,6 +47,41 @@ pub(super) fn error_group(error: &str) -> String {
         expects_code = (is_code && word.len() == 1) || PRECEDE_A_CODE.contains(&&*word.replace('_', "").to_lowercase());
     }
     format!("{:016x}", xxh3_64(pattern.as_bytes()))
+}
+
+/// Returns the form of an event's stored error that is safe to show or log.
+///
+/// A handler, upcaster or publisher may quote the payload. Its error is therefore replaced by the name of its
+/// [group](crate::admin::repair::Group::error_group) if the event type has redacted fields, is not linked into this
+/// program, or is `None`. The library's explanations, such as a decoding error, quote no redacted value and are kept.
+pub fn redacted_error(event_type: Option<&str>, error: &str) -> String {
+    // Application code never receives these events. The type of a corrupt event is empty.
+    let is_safe = |name: &str| matches!(name, "" | SKIPPED_EVENT | UNREADABLE_EVENT) || !is_sensitive(name);
+    if event_type.is_some_and(is_safe) || is_library_error(error) {
+        error.to_owned()
+    } else {
+        format!("[redacted: error group {}]", error_group(error))
+    }
+}
+
+/// Recognizes the library's explanations. One that is missing here is merely hidden.
+fn is_library_error(error: &str) -> bool {
+    const STARTS: [&str; 8] = [
+        "a procedure committed the handler's transaction",
+        "an earlier event is missing, and `Router",
+        "event was not produced by an outbox",
+        "received sequence ",
+        "the consumer does not accept producer `",
+        "the handler did not finish within `handler_timeout`",
+        "this event is older than `inbox_retention`",
+        "unknown event type `",
+    ];
+    const DECODING: [&str; 3] = ["does not match its schema at `", "is newer than the", "is older than the"];
+    let after_version = error.strip_prefix('`').and_then(|rest| rest.split_once('`')?.1.strip_prefix(" version "));
+    let problem = after_version.and_then(|rest| rest.split_once(' ')).map_or("", |(_, problem)| problem);
+    STARTS.iter().any(|start| error.starts_with(*start))
+        || DECODING.iter().any(|start| problem.starts_with(*start))
+        || error.ends_with(" is parked and may be the reply; see `outbox quarantine list`")
 }
 
 /// A set of events.

@@ -47,6 +47,10 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
     });
     let show = with_struct().map(|version| show_fields(event, version));
     let oldest = with_struct().map(|version| version.number).min().unwrap_or(*version);
+    let shapes = (!redactions.is_empty()).then(|| {
+        let idents = with_struct().map(|version| &version.ident);
+        quote!(shapes: &[#(#krate::__private::shape_of::<#idents>),*],)
+    });
     let redactions = redactions.iter().map(|redaction| match redaction {
         Redaction::Fields(names) => {
             let names = names.iter();
@@ -81,6 +85,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 retired: #retired,
                 redactions: &[#(#redactions),*],
                 #defaults
+                #shapes
                 check: |raw| <#ident as #krate::Payload>::load(raw).map(::core::mem::drop),
             }
             schemas: &[#(#schemas),*],

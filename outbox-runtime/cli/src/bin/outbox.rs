@@ -2,9 +2,7 @@
 
 use std::process::ExitCode;
 
-use outbox_cli::{Cli, clap::Parser as _};
-
 #[tokio::main]
 async fn main() -> ExitCode {
-    outbox_cli::run(Cli::parse()).await
+    outbox_cli::run(outbox_cli::parse()).await
 }
