@@ -3,8 +3,8 @@
 pub(crate) mod activity;
 pub(crate) mod backlog;
 pub(crate) mod consumers;
-pub(crate) mod database;
 pub(crate) mod coverage;
+pub(crate) mod database;
 pub(crate) mod doctor;
 pub(crate) mod names;
 pub(crate) mod overview;
