@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use chrono::Utc;
+use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{
@@ -267,10 +267,11 @@ each_database! {
         advance_clock(&db.conn, HOUR).await.unwrap();
         consume(&db, billing(&db).start_from(StartFrom::Now), &live).await;
         advance_clock(&db.conn, HOUR).await.unwrap();
+        let since = Utc::now() - TimeDelta::minutes(1);
         let lost = publish(&db).await;
         assert_ne!(lost[0].context.aggregate_id, ids[0].to_string());
         assert_eq!(counts(&verify(&db).await), ["1 missing"]);
-        assert_eq!(Selection::all().published_since(Utc::now()).count(&db.conn).await.unwrap(), 1);
+        assert_eq!(Selection::all().published_since(since).count(&db.conn).await.unwrap(), 1);
     }
 }
 
