@@ -111,6 +111,31 @@ async fn backing_off_leaves_the_other_events_in_the_broker() {
 }
 
 #[tokio::test]
+async fn probes_do_not_keep_deliveries_from_being_parked() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let retries = fast_retries().backoff(Duration::from_millis(100), Duration::from_millis(100));
+    let builder = Consumer::builder(db.conn.clone(), "billing").retries(retries).on(
+        async |_: Added, delivery: Delivery, _: &Tx| {
+            if delivery.aggregate_id() == "healthy" { Ok(()) } else { Err(unavailable("HTTP 503")) }
+        },
+    );
+    let (mut broker, source) = Broker::new();
+    let consumer = within(builder.start(source)).await.unwrap();
+    for aggregate in ["a", "b", "c"] {
+        broker.settle(&event(aggregate, 1)).await;
+    }
+    until(&mut consumer.status(), |status| status.backing_off).await;
+    // These fill the buffer.
+    for sequence in 2..=100 {
+        for aggregate in ["a", "b", "c"] {
+            broker.deliver(&event(aggregate, sequence)).await;
+        }
+    }
+    broker.deliver(&event("healthy", 1)).await;
+    until(&mut consumer.status(), |status| status.applied == 1).await;
+}
+
+#[tokio::test]
 async fn rate_limit_covers_batches_and_parked_events() {
     let db = TestDb::new(Kind::Sqlite).await;
     make_ledger(&db.conn).await;
