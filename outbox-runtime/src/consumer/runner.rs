@@ -230,7 +230,7 @@ async fn work<S: Source>(
                 let all_active = keys.iter().all(|key| scheduler.is_active(key));
                 due = Some(poller.next_due(all_active, jobs.len()));
                 for key in keys {
-                    scheduler.push_retry(key);
+                    scheduler.push_retry(key, throttle.is_probing());
                 }
             }
             Wakeup::Received(received) => is_source_open = enqueue(instance, &mut scheduler, received, &mut fatal),

@@ -147,14 +147,17 @@ impl Scheduler {
     }
 
     /// Queues a retry ahead of the aggregate's deliveries, so that they cannot starve it.
-    pub(super) fn push_retry(&mut self, key: AggregateKey) {
+    ///
+    /// A probe follows the queued deliveries instead. It waits so long that the next one is due before it runs, so the
+    /// deliveries would never be parked, and would keep other aggregates out of the buffer.
+    pub(super) fn push_retry(&mut self, key: AggregateKey, is_probe: bool) {
         match self.queues.get_mut(&key) {
             Some(queue) if queue.iter().any(Task::is_retry) => {}
-            Some(queue) => {
+            Some(queue) if !is_probe => {
                 self.queued += 1;
                 queue.push_front(Task::RetryParked);
             }
-            None => self.push(key, Task::RetryParked),
+            _ => self.push(key, Task::RetryParked),
         }
     }
 
