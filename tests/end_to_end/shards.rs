@@ -8,10 +8,13 @@ use outbox_runtime::{
         self, AdminError,
         verify::{EventState, Report, Verdict, Verify},
     },
-    aggregate::{Append as _, SaveError, TxPolicy, save_all, with_tenant},
+    aggregate::{
+        Append as _, IdempotencyKey, SaveError, Schedule as _, ScheduleOutcome, TxPolicy, save_all, with_tenant,
+    },
     event::TENANT_HEADER,
     relay::{RelayError, lane_of},
-    transact,
+    replay::{Replay, ReplayError, Selection},
+    transact, transact_once,
     transport::{PublishError, Publisher, Router, Routes},
 };
 use sea_orm::{ConnectionTrait as _, EntityTrait as _};
@@ -27,6 +30,7 @@ use crate::{
         tally::{self, Raised, Tally, TallyEvent},
     },
     relay::long_lease_relay,
+    saga::fixture::{Orchestrator, envelope, placed, saga},
     support::{
         Kind, TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -162,6 +166,55 @@ each_database! {
     }
 }
 
+each_database! {
+    async fn former_shard_refuses_events_of_a_moved_aggregate(kind: Kind) {
+        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+        open(&a, 1, 1).await;
+        move_tally(&a, &b, 1).await;
+        // One event and several events use different statements.
+        for raises in 0..2 {
+            let mut stale = Tally::open(1, 0);
+            (0..raises).for_each(|_| stale.raise(1));
+            let error = stale.save(&a.conn).await.unwrap_err();
+            assert!(error.to_string().contains("has moved"), "{error}");
+        }
+        assert_eq!((a.rows("tallies").await, a.rows("outbox_events").await), (0, 1));
+
+        let third = shard(Kind::Sqlite, "c").await;
+        let (from, to) = (a.begin().await, third.begin().await);
+        let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
+        assert!(error.to_string().contains("already moved"), "{error}");
+    }
+}
+
+each_database! {
+    async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
+        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+        open(&a, 1, 2).await;
+        move_tally(&a, &b, 1).await;
+        let tx = a.begin().await;
+        let erasure = Tally::erase(&tx, 1_i64).await.unwrap();
+        tx.commit().await.unwrap();
+        assert_eq!((erasure.events, a.rows("outbox_events").await), (2, 2));
+        assert_eq!(a.texts("SELECT aggregate_id FROM outbox_audit WHERE kind = 'erase'").await, ["1"]);
+    }
+}
+
+each_database! {
+    async fn aggregate_cannot_move_while_an_event_is_scheduled(kind: Kind) {
+        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+        let mut tally = open(&a, 1, 1).await;
+        tally.emit_at(chrono::Utc::now() + chrono::TimeDelta::days(1), Raised { by: 1, total: 1 });
+        let event_id = tally.save(&a.conn).await.unwrap().events[0].event_id;
+
+        let (from, to) = (a.begin().await, b.begin().await);
+        let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
+        assert!(error.to_string().contains("is scheduled"), "{error}");
+        assert_eq!(Tally::cancel_scheduled(&from, event_id).await.unwrap(), ScheduleOutcome::Changed);
+        assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap(), Some(2));
+    }
+}
+
 /// Copies the rows of tallies and their sequences, like a tool that knows nothing about the outbox.
 async fn copy_tables(from: &TestDb, to: &TestDb) {
     for row in tally::Entity::find().all(&from.conn).await.unwrap() {
@@ -245,16 +298,70 @@ each_database! {
     }
 }
 
+each_database! {
+    async fn tenants_do_not_share_idempotency_keys(db: TestDb) {
+        let requests = [("a", "b/c", 1_i64, 1), ("z", "b/c", 2, 2), ("a/b", "c", 3, 3), ("a", "b/c", 4, 1)];
+        for (tenant, key, response, expected) in requests {
+            let key = IdempotencyKey::new(key, "body");
+            let request = transact_once(&db.conn, key, TxPolicy::default(), async move |_: &Tx| {
+                Ok::<_, sea_orm::DbErr>(response)
+            });
+            assert_eq!(with_tenant(tenant, Box::pin(request)).await.unwrap(), expected);
+        }
+    }
+}
+
+each_database! {
+    async fn saga_belongs_to_the_tenant_of_its_start_event(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        for tenant in ["acme", "acme", "zeta"] {
+            let mut event = envelope(&placed(1));
+            event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
+            shop.broker.settle(&event).await;
+        }
+        shop.stop().await;
+        assert_eq!(db.texts("SELECT sequence_id FROM outbox_events").await, ["acme/1"]);
+        // The repeated start is ignored, but that of the other tenant is kept.
+        assert_eq!(db.rows("consumer_parked").await, 1);
+    }
+}
+
+each_database! {
+    async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
+        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+        append_as(&a, "acme").await.unwrap();
+        let (from, to) = (a.begin().await, b.begin().await);
+        with_tenant("acme", Box::pin(admin::copy_sequence::<Tally>(&from, &to, 1))).await.unwrap();
+        to.commit().await.unwrap();
+        from.commit().await.unwrap();
+        append_as(&b, "acme").await.unwrap();
+        append_as(&b, "zeta").await.unwrap();
+        inbox.consume(&[publish(&a).await, publish(&b).await].concat(), 3).await;
+
+        let reset = async |tx: &Tx| -> Result<(), HandlerError> {
+            tx.execute_unprepared("DELETE FROM seen").await?;
+            Ok(())
+        };
+        let billing = || Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
+        let partial = within(Replay::rebuild(a.conn.clone(), Selection::all(), billing(), reset).run()).await;
+        assert!(matches!(partial, Err(ReplayError::ConsumerAhead { .. })), "{partial:?}");
+        let rebuild = Replay::rebuild(b.conn.clone(), Selection::all(), billing(), reset).add_log(a.conn.clone());
+        within(rebuild.run()).await.unwrap();
+        let seen = inbox.0.texts("SELECT event FROM seen ORDER BY event").await;
+        assert_eq!(seen, ["a/tally/acme/1 1", "a/tally/acme/1 2", "b/tally/zeta/1 1"]);
+    }
+}
+
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn sql_append_continues_the_sequence_of_a_tenant() {
     let db = shard(Kind::Postgres, "a").await;
-    append_as(&db, "acme").await.unwrap();
+    append_as(&db, "acme/~").await.unwrap();
     admin::set_producer_id(&db.conn, "b").await.unwrap();
-    db.run(r#"SELECT outbox_append('tally', '1', 'tally.raised', 1, '{}', '{"outbox-tenant": "acme"}')"#).await;
+    db.run(r#"SELECT outbox_append('tally', '1', 'tally.raised', 1, '{}', '{"outbox-tenant": "acme/~"}')"#).await;
     let keys = "SELECT concat_ws(' ', producer_id, sequence_id, aggregate_sequence) FROM outbox_events ORDER BY 1";
-    assert_eq!(db.texts(keys).await, ["a acme/1 1", "a acme/1 2"]);
-    let lane = lane_of("tally", "acme/1", 64).map(i32::from);
+    assert_eq!(db.texts(keys).await, ["a acme~1~0/1 1", "a acme~1~0/1 2"]);
+    let lane = lane_of("tally", "acme~1~0/1", 64).map(i32::from);
     assert!(db.log().await.iter().all(|event| event.lane == lane));
 }
 
@@ -305,8 +412,10 @@ each_database! {
 each_database! {
     async fn relay_of_a_program_with_other_aggregates_is_refused(db: TestDb) {
         let until = db.by_kind("4102444800000000", "'2100-01-01'", "'2100-01-01'");
-        let values = format!(r#"'other', {until}, '{{"aggregates": ["unrelated"]}}'"#);
+        let profile = r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["unrelated"]}"#;
+        let values = format!("'other', {until}, '{profile}'");
         db.run(&format!("INSERT INTO outbox_relays (relay_id, heartbeat_until, profile) VALUES ({values})")).await;
         assert!(refusal(&db, Recorder::new(), None).await.unwrap().contains("`unrelated`"));
+        assert!(refusal(&db, To("NATS", Some("outbox")), None).await.unwrap().contains("`unrelated`"));
     }
 }
