@@ -225,7 +225,7 @@ each_database! {
     async fn unread_topics_are_listed_but_not_missing(db: TestDb) {
         let (_, live) = shop(&db, 1, 2).await;
         consume(&db, billing(&db), &live).await;
-        db.run("INSERT INTO outbox_sequences SELECT 'memo', '', 2, producer_id FROM outbox_meta").await;
+        db.run("INSERT INTO outbox_sequences SELECT 'memo', '', 2, producer_id, NULL FROM outbox_meta").await;
         let report = verify(&db).await;
         assert_eq!((report.verdict(), report.events.len(), report.unread_types.len()), (Verdict::Inconclusive, 0, 1));
         let only = |name: &'static str| verification(&db).outbox(db.conn.clone()).aggregate_type(name).run();
@@ -388,7 +388,7 @@ each_database! {
         // More than a page. Only an order by byte separates the letter cases.
         let ids: Vec<String> = (0..6_000_usize).map(|n| format!("{}{n}", ["a", "B", "c", "D/é"][n % 4])).collect();
         let rows = |row: fn(&String) -> String| ids.iter().map(row).collect::<Vec<_>>().join(", ");
-        let sequences = rows(|id| format!("('memo', '{id}', 1, 'notes')"));
+        let sequences = rows(|id| format!("('memo', '{id}', 1, 'notes', NULL)"));
         db.run(&format!("INSERT INTO outbox_sequences VALUES {sequences}")).await;
         let positions = rows(|id| format!("('billing', 'notes/memo/{id}', 1)"));
         let into = "consumer_positions (consumer_name, ordering_key, last_sequence)";

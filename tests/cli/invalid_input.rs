@@ -85,7 +85,7 @@ async fn assert_no_sql_injection(db: &TestDb) {
     for text in texts {
         for sql in [
             format!("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ({name})"),
-            format!("INSERT INTO outbox_sequences SELECT {name}, 'a', 1, 'shop'"),
+            format!("INSERT INTO outbox_sequences SELECT {name}, 'a', 1, 'shop', NULL"),
         ] {
             let insert = Statement::from_sql_and_values(db.conn.get_database_backend(), sql, [text.into()]);
             db.conn.execute_raw(insert).await.unwrap();

@@ -221,7 +221,8 @@ async fn copy_tables(from: &TestDb, to: &TestDb) {
         let filter = format!("FROM outbox_sequences WHERE sequence_id = '{}'", row.id);
         let last = from.count(&format!("SELECT last_sequence {filter}")).await;
         let producer = from.texts(&format!("SELECT producer_id {filter}")).await.remove(0);
-        to.run(&format!("INSERT INTO outbox_sequences VALUES ('tally', '{}', {last}, '{producer}')", row.id)).await;
+        let values = format!("'tally', '{}', {last}, '{producer}', NULL", row.id);
+        to.run(&format!("INSERT INTO outbox_sequences VALUES ({values})")).await;
         tally::Entity::insert(tally::ActiveModel::from(row)).exec_without_returning(&to.conn).await.unwrap();
     }
 }

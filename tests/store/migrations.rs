@@ -327,7 +327,7 @@ each_database! {
 
 each_database! {
     async fn existing_sequences_never_get_a_new_producer_id(db: TestDb) {
-        db.run("INSERT INTO outbox_sequences VALUES ('order', '1', 1, 'shop')").await;
+        db.run("INSERT INTO outbox_sequences VALUES ('order', '1', 1, 'shop', NULL)").await;
         db.run("DELETE FROM outbox_meta").await;
         assert!(matches!(migrate(&db.conn).await, Err(MigrateError::MissingVersion { table: "outbox_meta", .. })));
     }

@@ -73,7 +73,7 @@ async fn write_outbox(db: &TestDb) {
         }
     }
     for (aggregate, last) in [("plain", 3), ("late", 2), ("failing", 3), ("poison", 2), ("going", 4)] {
-        let row = format!("'order', '{aggregate}', {last}, producer_id");
+        let row = format!("'order', '{aggregate}', {last}, producer_id, NULL");
         db.run(&format!("INSERT INTO outbox_sequences SELECT {row} FROM outbox_meta")).await;
     }
     for (aggregate, head, state, through, retry) in [

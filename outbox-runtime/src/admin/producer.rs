@@ -5,9 +5,9 @@ use sea_orm::DatabaseConnection;
 use super::error::AdminError;
 use crate::{
     aggregate::{Append, OutboxTransaction, key},
-    db::StoreError,
+    db::{Dialect, StoreError},
     event::{MAX_PRODUCER_ID, is_shared_sequence},
-    store::outbox::producer,
+    store::outbox::{producer, schedule},
     telemetry::propagation,
 };
 
@@ -45,11 +45,16 @@ pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), Ad
 /// there, and then commit `from`, which blocks its saves until then. The copy can be repeated after a failure, and an
 /// aggregate can move back. For a tenant's aggregate, call it inside [`with_tenant`](crate::aggregate::with_tenant).
 ///
+/// Once `from` has committed, appends there fail with [`SaveError::Moved`](crate::aggregate::SaveError::Moved). If `to`
+/// was rolled back nevertheless, set `outbox_sequences.moved_after` to null in the first outbox. Its role needs the
+/// privileges of `outbox_writer` and `outbox_schedule`.
+///
 /// Stored events stay in the first outbox, whose relay publishes them. Consumers park the events that overtake them.
 ///
 /// # Errors
-/// Returns [`AdminError::SequenceNotCopied`] if the aggregate belongs to a shared sequence, or if the target has later
-/// events of it or another aggregate with this ID. Returns [`AdminError::Store`] if a statement fails.
+/// Returns [`AdminError::SequenceNotCopied`] if the aggregate belongs to a shared sequence, has a scheduled event or
+/// has already moved, or if the target has another aggregate with this ID. Returns [`AdminError::Store`] if a statement
+/// fails.
 #[doc(alias("shard", "move"))]
 pub async fn copy_sequence<A: Append>(
     from: &impl OutboxTransaction,
@@ -64,6 +69,15 @@ pub async fn copy_sequence<A: Append>(
     let id = key::encode(A::__NAME, id.into()).map_err(|error| refuse(error.to_string()))?;
     let id = propagation::tenant_sequence_id(&id);
     let Some(source) = producer::lock_sequence(from, name, &id).await? else { return Ok(None) };
+    if source.moved_after.is_some() {
+        return Err(refuse(format!("`{id}` has already moved out of the source")));
+    }
+    // The target could neither find nor cancel the event, and consumers would park all later ones until it is due.
+    let scheduled = schedule::list(from, Dialect::of(from)?, name, &id).await.map_err(StoreError::from)?;
+    if let Some(event) = scheduled.first() {
+        let event_id = event.event_id;
+        return Err(refuse(format!("event {event_id} is scheduled; cancel it, and emit it again after the move")));
+    }
     let target = producer::lock_sequence(to, name, &id).await?;
     if let Some(target) = &target {
         if target.producer_id != source.producer_id {
@@ -74,5 +88,6 @@ pub async fn copy_sequence<A: Append>(
         }
     }
     producer::write_sequence(to, name, &id, &source, target.is_some()).await?;
+    producer::mark_moved(from, name, &id).await?;
     Ok(Some(source.last_sequence))
 }

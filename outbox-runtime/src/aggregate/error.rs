@@ -225,6 +225,13 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
+    /// The aggregate's sequence [continues in another outbox](crate::admin::copy_sequence).
+    #[error("cannot append to aggregate `{aggregate}`: it has moved to another shard; repeat the change there")]
+    #[non_exhaustive]
+    Moved {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
     /// The primary key cannot be encoded as an aggregate ID.
     #[error("cannot use the primary key of aggregate `{aggregate}` as an aggregate ID: {problem}")]
     #[non_exhaustive]

@@ -21,7 +21,7 @@ use crate::{
     },
     fault::{FaultPoint, reach},
     notify::signal,
-    store::outbox::{append::NewEvent, debezium::is_scheduling_error, log::event_exists},
+    store::outbox::{append::NewEvent, debezium::is_scheduling_error, log::event_exists, producer::is_moved_error},
 };
 
 /// The IDs of the events that a save appends.
@@ -76,6 +76,9 @@ impl SaveFailure {
     pub(super) fn from_append(aggregate: &'static str, source: DbErr, duplicate: Option<Uuid>) -> Self {
         if is_scheduling_error(&source) {
             return Self::from(SaveError::ScheduledWithDebezium { aggregate });
+        }
+        if is_moved_error(&source) {
+            return Self::from(SaveError::Moved { aggregate });
         }
         Self { duplicate, ..Self::from(SaveError::Db { aggregate, source }) }
     }

@@ -31,7 +31,7 @@ pub(crate) async fn run(VerifyArguments { sequences, options }: &VerifyArguments
     let db = &database.conn;
     // Like UUIDv7, the IDs increase with time.
     let fill = format!(
-        "INSERT INTO outbox_sequences SELECT 'order', lpad(n::text, 36, '0'), 3, producer_id
+        "INSERT INTO outbox_sequences SELECT 'order', lpad(n::text, 36, '0'), 3, producer_id, NULL
          FROM outbox_meta, generate_series(1, {sequences}) n;
          INSERT INTO consumer_positions SELECT 'bench', producer_id || '/order/' || sequence_id, last_sequence
          FROM outbox_sequences;

@@ -58,7 +58,10 @@ CREATE TABLE outbox_sequences (
   last_sequence bigint NOT NULL,
   -- Never changes, so a copy of this row continues the sequence in another outbox.
   producer_id varchar(64) NOT NULL,
-  PRIMARY KEY (sequence_name, sequence_id)
+  -- The last number at the time of a move to another outbox, which assigns all later ones.
+  moved_after bigint,
+  PRIMARY KEY (sequence_name, sequence_id),
+  CONSTRAINT outbox_sequences_moved CHECK (last_sequence <= moved_after)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

@@ -51,7 +51,10 @@ CREATE TABLE outbox_sequences (
   last_sequence INTEGER NOT NULL,
   -- Never changes, so a copy of this row continues the sequence in another outbox.
   producer_id TEXT NOT NULL,
-  PRIMARY KEY (sequence_name, sequence_id)
+  -- The last number at the time of a move to another outbox, which assigns all later ones.
+  moved_after INTEGER,
+  PRIMARY KEY (sequence_name, sequence_id),
+  CONSTRAINT outbox_sequences_moved CHECK (last_sequence <= moved_after)
 );
 
 -- The original name of each declared aggregate type.

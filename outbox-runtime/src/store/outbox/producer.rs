@@ -1,8 +1,8 @@
 //! Producer IDs. A new sequence copies the ID in `outbox_meta` and keeps it, even in another outbox.
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, FromQueryResult};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, FromQueryResult};
 
-use crate::db::{Dialect, StoreError, autocommit};
+use crate::db::{Dialect, StoreError, autocommit, database_error};
 
 /// Returns the ID of new sequences.
 pub(crate) async fn id(db: &DatabaseConnection) -> Result<String, StoreError> {
@@ -21,6 +21,7 @@ pub(crate) async fn set_id(db: &DatabaseConnection, id: &str) -> Result<(), Stor
 pub(crate) struct SequenceRow {
     pub(crate) producer_id: String,
     pub(crate) last_sequence: i64,
+    pub(crate) moved_after: Option<i64>,
 }
 
 /// Reads a sequence, and blocks appends to it until the transaction ends.
@@ -32,7 +33,8 @@ pub(crate) async fn lock_sequence(
     let dialect = Dialect::of(tx)?;
     let lock = if dialect == Dialect::Sqlite { "" } else { "FOR UPDATE" };
     let sql = format!(
-        "SELECT producer_id, last_sequence FROM outbox_sequences WHERE sequence_name = $1 AND sequence_id = $2 {lock}"
+        "SELECT producer_id, last_sequence, moved_after FROM outbox_sequences
+         WHERE sequence_name = $1 AND sequence_id = $2 {lock}"
     );
     let row = tx.query_one_raw(dialect.statement(sql, [name.into(), id.into()])).await?;
     Ok(row.map(|row| SequenceRow::from_query_result(&row, "")).transpose()?)
@@ -47,7 +49,7 @@ pub(crate) async fn write_sequence(
     is_update: bool,
 ) -> Result<(), StoreError> {
     let sql = if is_update {
-        "UPDATE outbox_sequences SET last_sequence = $3
+        "UPDATE outbox_sequences SET last_sequence = $3, moved_after = NULL
          WHERE sequence_name = $1 AND sequence_id = $2 AND producer_id = $4"
     } else {
         "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence, producer_id) VALUES ($1, $2, $3, $4)"
@@ -55,4 +57,16 @@ pub(crate) async fn write_sequence(
     let values = [name.into(), id.into(), row.last_sequence.into(), row.producer_id.as_str().into()];
     tx.execute_raw(Dialect::of(tx)?.statement(sql, values)).await?;
     Ok(())
+}
+
+/// Makes every later append to a sequence violate a constraint, which also covers `outbox_append`.
+pub(crate) async fn mark_moved(tx: &impl ConnectionTrait, name: &str, id: &str) -> Result<(), StoreError> {
+    let sql = "UPDATE outbox_sequences SET moved_after = last_sequence WHERE sequence_name = $1 AND sequence_id = $2";
+    tx.execute_raw(Dialect::of(tx)?.statement(sql, [name.into(), id.into()])).await?;
+    Ok(())
+}
+
+/// Returns whether an append failed because of [`mark_moved`]. The message has the constraint's name in every locale.
+pub(crate) fn is_moved_error(error: &DbErr) -> bool {
+    database_error(error).is_some_and(|details| details.message().contains("outbox_sequences_moved"))
 }
