@@ -157,7 +157,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
             dt { "Started" } dd { (time(instance.started_at)) }
             @if let Some(deadline) = instance.deadline { dt { "Deadline" } dd { (time(deadline)) } }
             dt { "Commands" }
-            dd { a href=(url("events", &[("aggregate_type", name), ("aggregate_id", key)])) { "Show the events" } }
+            dd { a href=(url("events", &[("aggregate_type", name), ("aggregate_id", sequence_id.as_str())])) { "Show the events" } }
         }
         h2 { "History" }
         (table(&["Time", "Phase", "Step", "Change"], &html! {

@@ -8,6 +8,7 @@ use super::transact::{TxPolicy, transact};
 use crate::{
     db::{StoreError, Tx, may_be_missing_table, wrap_in_db_err},
     store::outbox::idempotency,
+    telemetry::propagation,
 };
 
 /// The maximum length of an idempotency key, in characters.
@@ -18,7 +19,8 @@ pub const MAX_STORED_RESPONSE: usize = 1 << 20;
 /// An idempotency key and request fingerprint for [`transact_once`].
 ///
 /// All keys in a database share one namespace. Prefix a client-supplied key with the client's identity, or one client
-/// could receive another's response.
+/// could receive another's response. Inside [`with_tenant`](crate::aggregate::with_tenant), the tenant is a further
+/// prefix, which counts towards the length limit.
 ///
 /// ```
 /// use outbox_runtime::aggregate::IdempotencyKey;
@@ -125,6 +127,9 @@ where
     E: From<DbErr>,
     F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
 {
+    // The first check rejects an empty key, which the prefix would hide.
+    request.validate().map_err(DbErr::from)?;
+    let request = IdempotencyKey { key: propagation::tenant_sequence_id(&request.key), ..request };
     request.validate().map_err(DbErr::from)?;
     let attempt = async move |tx: &Tx| -> Result<T, WorkError<E>> {
         let IdempotencyKey { key, fingerprint } = request;

@@ -23,7 +23,7 @@ use crate::{
     db::{self, PoolShare, StoreError, Tx, default_options},
     event::{
         CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters,
-        REPLAY_HEADER, SCHEDULED_HEADER,
+        MAX_AGGREGATE_ID, REPLAY_HEADER, SCHEDULED_HEADER, TENANT_HEADER, with_tenant_prefix,
     },
     notify::signal,
     saga::{
@@ -149,13 +149,20 @@ impl SagaRunner {
     }
 
     async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Ignored>, Failure> {
-        let headers = propagation::headers().headers().clone();
         let (key, Transition { progress, messages, timeout }) =
             self.compute(|machine| machine.start(start, event, None))?;
+        let headers = start_headers(event, &key)?;
         let sequence = if self.store.insert(tx, &key, &progress, &headers, timeout).await.map_err(failed)? {
             self.send(tx, &key, messages, &headers).await.map_err(failed)?
         } else {
             let existing = self.store.lock(tx, &key).await.map_err(failed)?;
+            let owner = existing.as_ref().and_then(|instance| instance.headers.get(TENANT_HEADER));
+            if owner.zip(headers.get(TENANT_HEADER)).is_some_and(|(owner, tenant)| owner != tenant) {
+                let saga = self.saga.name();
+                return Err(Failure::from_handler(permanent(format!(
+                    "saga `{saga}` has an instance of another tenant with this key; include the tenant in the key"
+                ))));
+            }
             let Some(pending) = existing.filter(|instance| !instance.progress.has_started()) else {
                 return Ok(Some("already_started"));
             };
@@ -413,6 +420,20 @@ fn is_temporary(db: &DatabaseConnection, error: &StoreError) -> bool {
     let backend = db.get_database_backend();
     error.is_closed()
         || error.database_error().is_some_and(|error| db::is_outage(error) || db::is_transient(backend, error))
+}
+
+/// Returns the headers of a new instance. Its commands keep the tenant, because their handlers must select it.
+fn start_headers(event: &Envelope, key: &str) -> Result<Headers, Failure> {
+    let mut headers = propagation::headers().headers().clone();
+    if let Some(tenant) = event.context.headers.get(TENANT_HEADER) {
+        headers.insert(TENANT_HEADER.to_owned(), tenant.clone());
+    }
+    let length = with_tenant_prefix(key, &headers).chars().count();
+    if length > MAX_AGGREGATE_ID {
+        let problem = format!("tenant and saga key have {length} characters, but the limit is {MAX_AGGREGATE_ID}");
+        return Err(Failure::from_handler(permanent(problem)));
+    }
+    Ok(headers)
 }
 
 /// Updates an instance's headers with those of the reply that is being handled.

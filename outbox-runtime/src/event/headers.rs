@@ -179,8 +179,11 @@ pub(crate) fn reply_to(headers: &Headers) -> Option<Uuid> {
 }
 
 /// Returns the sequence ID of an aggregate whose event has these headers. Must match `outbox_append`.
+///
+/// The tenant is escaped like a part of a composite key, so that two tenants cannot produce the same ID.
 pub(crate) fn with_tenant_prefix<'a>(aggregate_id: &'a str, headers: &Headers) -> Cow<'a, str> {
-    headers.get(TENANT_HEADER).map_or(Cow::Borrowed(aggregate_id), |tenant| format!("{tenant}/{aggregate_id}").into())
+    let Some(tenant) = headers.get(TENANT_HEADER) else { return Cow::Borrowed(aggregate_id) };
+    format!("{}/{aggregate_id}", tenant.replace('~', "~0").replace('/', "~1")).into()
 }
 
 fn is_valid_value(value: &str) -> bool {

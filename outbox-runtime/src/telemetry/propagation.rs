@@ -76,10 +76,12 @@ pub async fn in_reply_to<F: Future>(command: Uuid, future: F) -> F::Output {
 /// Use this if tenants share an outbox and their primary keys can be equal. The sequence's ID becomes
 /// `<tenant>/<aggregate ID>`, which is limited to 255 characters, and the event gets the
 /// [`TENANT_HEADER`]. Its aggregate ID does not change. A shared sequence still covers all
-/// tenants.
+/// tenants. In the sequence's ID, a tenant's `~` becomes `~0` and its `/` becomes `~1`. The keys of
+/// [`transact_once`](crate::transact_once) get the same prefix.
 ///
 /// Wrap every change of a tenant's aggregate: an event outside the scope belongs to another sequence, and is not
-/// ordered with the others. The tenant is scoped like [`with_headers`], so handlers do not inherit it.
+/// ordered with the others. The tenant is scoped like [`with_headers`], so handlers and spawned tasks do not inherit
+/// it.
 pub async fn with_tenant<F: Future>(tenant: impl Into<String>, future: F) -> F::Output {
     let mut scope = read_scope(HeaderBuilder::clone);
     scope.insert(TENANT_HEADER.to_owned(), tenant.into());

@@ -32,7 +32,7 @@ pub struct SagaInstance {
     pub key: String,
     /// The position, state and history.
     pub progress: Progress,
-    /// The correlation ID and trace context that the instance's commands carry.
+    /// The correlation ID, trace context and tenant that the instance's commands carry.
     pub headers: Headers,
     /// A number that increases with every change.
     pub revision: i64,

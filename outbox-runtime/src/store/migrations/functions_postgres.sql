@@ -72,7 +72,7 @@ BEGIN
       format('aggregate type %L is not declared; call outbox_runtime::migrate in the Rust service that defines it, '
              'or outbox_declare_aggregate', aggregate_type)
     WHEN length(aggregate_id) > 255 THEN 'aggregate_id is longer than 255 characters'
-    WHEN length(headers ->> 'outbox-tenant') + length(aggregate_id) > 254 THEN
+    WHEN length(replace(replace(headers ->> 'outbox-tenant', '~', '~0'), '/', '~1')) + length(aggregate_id) > 254 THEN
       'the tenant and aggregate_id are longer than 254 characters'
     WHEN length(event_type) > 128 OR event_type COLLATE "C" !~ '^[A-Za-z][A-Za-z0-9._-]*$' THEN
       'event_type must start with a letter and have at most 128 ASCII letters, digits, ".", "_" or "-"'
@@ -126,7 +126,8 @@ BEGIN
       MESSAGE = 'cannot append event: outbox_meta is empty; finish the migration and retry the transaction';
   END IF;
   key_id := CASE WHEN original LIKE 'outbox.shared.%' THEN 'all'
-                 ELSE concat_ws('/', headers ->> 'outbox-tenant', aggregate_id) END;
+                 ELSE concat_ws('/', replace(replace(headers ->> 'outbox-tenant', '~', '~0'), '/', '~1'),
+                                aggregate_id) END;
   -- This row stays locked until the transaction ends, as it does after a save.
   INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence, producer_id)
   VALUES (original, key_id, 1, meta.producer_id)
