@@ -48,3 +48,10 @@ async fn invalid_lists_of_databases_are_refused() {
         assert!(output.stderr.contains(message) && !output.stderr.contains("hunter2"), "{output:?}");
     }
 }
+
+#[tokio::test]
+async fn min_replicas_is_refused_for_other_brokers() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let output = outbox(&db, &["replay", "--as", "history", "--to", "bus", "--min-replicas", "1", "--yes"]).await;
+    assert!(output.code != ExitCode::SUCCESS && output.stderr.contains("requires a Redis URL"), "{output:?}");
+}

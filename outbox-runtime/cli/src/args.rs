@@ -703,6 +703,9 @@ pub(super) struct BrokerArgs {
     /// Send the CloudEvents attributes in the body instead of in headers; implied by --webhook-secret
     #[arg(long, env = "OUTBOX_STRUCTURED")]
     pub(super) structured: bool,
+    /// Number of Redis replicas that must confirm each event
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MIN_REPLICAS", default_value_t = 0)]
+    pub(super) min_replicas: usize,
     /// PEM file with the certificate authority of the broker
     #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_CA")]
     pub(super) tls_ca: Option<PathBuf>,
@@ -738,6 +741,9 @@ pub(super) struct RelayArgs {
     /// ID that is unique among running relays; defaults to a new UUID
     #[arg(long, value_name = "ID", env = "OUTBOX_RELAY_ID")]
     pub(super) relay_id: Option<String>,
+    /// Name of the outbox; relays with the same name may publish it to different brokers
+    #[arg(long, value_name = "NAME", env = "OUTBOX_NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub(super) outbox_name: Option<String>,
     /// Wake up on PostgreSQL notifications, in addition to polling
     #[cfg(feature = "postgres")]
     #[arg(long, env = "OUTBOX_LISTEN")]

@@ -50,6 +50,9 @@ pub(super) async fn publisher(
     if args.destination.is_some() && is_webhook {
         return Err("--destination does not apply to a webhook; put the path in the URL".into());
     }
+    if args.min_replicas > 0 && !scheme.starts_with("redis") {
+        return Err("--min-replicas requires a Redis URL".into());
+    }
     let named = registered.iter().find(|(name, _)| name == to).map(|(_, publisher)| publisher.clone());
     if let Some(publisher) = named.or_else(|| (to == DATABASE).then(|| DatabaseBus::new(db.clone()).boxed())) {
         if args.destination.is_some() || args.source.is_some() || args.structured {
@@ -72,16 +75,12 @@ pub(super) async fn publisher(
         #[cfg(not(feature = "redis-tls"))]
         "rediss" => Err("rediss:// requires the Cargo feature `redis-tls`".into()),
         #[cfg(feature = "redis-tls")]
-        "rediss" => {
-            Ok(outbox_brokers::RedisPublisher::new(tls.redis_client(to)?).stream(destination).format(format).boxed())
-        }
+        "rediss" => Ok(redis_publisher(tls.redis_client(to)?, args).stream(destination).format(format).boxed()),
         #[cfg(feature = "redis")]
-        "redis" => {
-            Ok(outbox_brokers::RedisPublisher::new(redis::Client::open(to)?).stream(destination).format(format).boxed())
-        }
+        "redis" => Ok(redis_publisher(redis::Client::open(to)?, args).stream(destination).format(format).boxed()),
         #[cfg(feature = "redis")]
         "redis+cluster" | "rediss+cluster" | "redis+sentinel" | "rediss+sentinel" => {
-            Ok(outbox_brokers::RedisPublisher::new(redis_connector(to)?).stream(destination).format(format).boxed())
+            Ok(redis_publisher(redis_connector(to)?, args).stream(destination).format(format).boxed())
         }
         #[cfg(feature = "rabbitmq")]
         "amqp" | "amqps" => {
@@ -205,6 +204,14 @@ fn kafka_config(url: &str, mut config: rdkafka::ClientConfig) -> Result<rdkafka:
     }
     config.set("bootstrap.servers", servers);
     Ok(config)
+}
+
+#[cfg(feature = "redis")]
+fn redis_publisher(
+    connector: impl Into<outbox_brokers::RedisConnector>,
+    args: &BrokerArgs,
+) -> outbox_brokers::RedisPublisher {
+    outbox_brokers::RedisPublisher::new(connector).min_replicas(args.min_replicas)
 }
 
 /// Parses `redis[s]+cluster://[user:password@]host:port[,host:port]`, or the same with `+sentinel` and `/SERVICE`.

@@ -141,6 +141,9 @@ async fn start(db: &DatabaseConnection, args: &RelayArgs, publisher: BoxPublishe
     if let Some(id) = &args.relay_id {
         relay = relay.relay_id(id);
     }
+    if let Some(name) = &args.outbox_name {
+        relay = relay.outbox_name(name);
+    }
     if let Some(retention) = args.retention {
         relay = relay.retention(retention);
     }

@@ -1,12 +1,13 @@
 //! Command dispatch and printing.
 
 use std::{
+    ffi::OsString,
     io::{self, Write},
     process::ExitCode,
     time::Duration,
 };
 
-use clap::{CommandFactory as _, Parser};
+use clap::{ArgMatches, CommandFactory as _, Parser, error::ErrorKind};
 use futures_util::future::join_all;
 use outbox_runtime::{
     StoreError,
@@ -35,7 +36,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_mins(1);
 ///
 /// `P` is [`Cli`], or a parser that embeds it. Exits the process after printing a usage error, the help or the version.
 pub fn parse<P: Parser>() -> P {
-    P::try_parse().unwrap_or_else(|error| {
+    try_parse::<P>(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| {
         let original = error.to_string();
         let arguments = std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
         let message = sanitize(&arguments.fold(original.clone(), |text, argument| hide_credentials(text, &argument)));
@@ -45,6 +46,21 @@ pub fn parse<P: Parser>() -> P {
         let _ = io::stderr().write_all(message.as_bytes());
         std::process::exit(EXIT_USAGE.into())
     })
+}
+
+/// Refuses `--database-url` on both sides of a subcommand, where clap would keep only the later URLs.
+fn try_parse<P: Parser>(arguments: &[OsString]) -> Result<P, clap::Error> {
+    let is_flag = |argument: &&OsString| argument.to_string_lossy().split('=').next() == Some("--database-url");
+    let mut matches: &ArgMatches = &P::command().try_get_matches_from(arguments)?;
+    while let Some((_, inner)) = matches.subcommand() {
+        matches = inner;
+    }
+    let kept = matches.try_get_raw("database_url").ok().flatten().map(Iterator::count);
+    if kept.is_some_and(|kept| kept < arguments.iter().filter(is_flag).count()) {
+        let message = "put every --database-url on the same side of the subcommand";
+        return Err(P::command().error(ErrorKind::ArgumentConflict, message));
+    }
+    P::try_parse_from(arguments)
 }
 
 /// Removes `argument` from `message` if it resembles a URL, a connection string or a webhook secret.
@@ -372,4 +388,22 @@ async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema
         _ => return Err(error.into()),
     };
     Err(CliError::Usage(message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn database_urls_are_never_dropped() {
+        for (line, expected) in [
+            ("outbox --database-url a --database-url b status", Some(2)),
+            ("outbox status --database-url=a --database-url b", Some(2)),
+            ("outbox --database-url a status --database-url=b", None),
+            ("outbox events --database-url a list --database-url b", None),
+        ] {
+            let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            assert_eq!(try_parse::<Cli>(&arguments).ok().map(|cli| cli.database_urls().len()), expected, "{line}");
+        }
+    }
 }
