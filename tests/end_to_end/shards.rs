@@ -60,6 +60,11 @@ async fn record(_: TallyEvent, delivery: Delivery, tx: &Tx) -> Result<(), Handle
     Ok(())
 }
 
+async fn reset(tx: &Tx) -> Result<(), HandlerError> {
+    tx.execute_unprepared("DELETE FROM seen").await?;
+    Ok(())
+}
+
 /// The database of a consumer that reads all shards.
 struct Inbox(TestDb);
 
@@ -192,9 +197,8 @@ each_database! {
         let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
         open(&a, 1, 2).await;
         move_tally(&a, &b, 1).await;
-        let tx = a.begin().await;
-        let erasure = Tally::erase(&tx, 1_i64).await.unwrap();
-        tx.commit().await.unwrap();
+        let erase = transact(&a.conn, TxPolicy::default(), async |tx: &Tx| Tally::erase(tx, 1_i64).await);
+        let erasure = Box::pin(erase).await.unwrap();
         assert_eq!((erasure.events, a.rows("outbox_events").await), (2, 2));
         assert_eq!(a.texts("SELECT aggregate_id FROM outbox_audit WHERE kind = 'erase'").await, ["1"]);
     }
@@ -210,7 +214,11 @@ each_database! {
         let (from, to) = (a.begin().await, b.begin().await);
         let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
         assert!(error.to_string().contains("is scheduled"), "{error}");
-        assert_eq!(Tally::cancel_scheduled(&from, event_id).await.unwrap(), ScheduleOutcome::Changed);
+        from.rollback().await.unwrap();
+
+        let cancel = async |tx: &Tx| Tally::cancel_scheduled(tx, event_id).await;
+        assert_eq!(Box::pin(transact(&a.conn, TxPolicy::default(), cancel)).await.unwrap(), ScheduleOutcome::Changed);
+        let from = a.begin().await;
         assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap(), Some(2));
     }
 }
@@ -339,10 +347,6 @@ each_database! {
         append_as(&b, "zeta").await.unwrap();
         inbox.consume(&[publish(&a).await, publish(&b).await].concat(), 3).await;
 
-        let reset = async |tx: &Tx| -> Result<(), HandlerError> {
-            tx.execute_unprepared("DELETE FROM seen").await?;
-            Ok(())
-        };
         let billing = || Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
         let partial = within(Replay::rebuild(a.conn.clone(), Selection::all(), billing(), reset).run()).await;
         assert!(matches!(partial, Err(ReplayError::ConsumerAhead { .. })), "{partial:?}");
