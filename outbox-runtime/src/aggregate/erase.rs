@@ -33,7 +33,6 @@ pub struct Erasure {
     /// The number of the aggregate's events in the log, including those that had nothing to erase.
     pub events: u64,
     /// The ID of the appended [`Erased`] event. `None` if nothing was changed, as in a dry run or a handler of history.
-    /// Also `None` on a shard from which the aggregate has moved, because only its new shard can append.
     pub event_id: Option<Uuid>,
 }
 
@@ -115,9 +114,6 @@ fn erase_on(
                 SaveError::NotErasable { event_id, event_type, schema_version, problem }
             }
         })?;
-        if erasure.record_if_moved(event_id, &actor, &reason).await.map_err(failed)? {
-            return Ok(Erasure { events, event_id: None });
-        }
         marker.payload = json!(erased);
         append_events(aggregate, tx, std::slice::from_ref(&marker), None).await?;
         erasure.record(event_id, &actor, &reason).await.map_err(failed)?;

@@ -77,17 +77,6 @@ impl AggregateErasure<'_> {
         repair::audit(&self.tx, self.dialect, marker, ["erase", actor, reason]).await
     }
 
-    /// Adds an audit entry without a marker and returns `true`, if the sequence continues in another outbox.
-    pub(crate) async fn record_if_moved(&self, event_id: Uuid, actor: &str, reason: &str) -> Result<bool, DbErr> {
-        let sql = "INSERT INTO outbox_audit (audit_id, event_id, kind, actor, reason, aggregate_type, aggregate_id)
-                   SELECT $1, $1, 'erase', $2, $3, $4, $5 FROM outbox_sequences
-                   WHERE sequence_name = $6 AND sequence_id = $7 AND moved_after IS NOT NULL";
-        let mut values = vec![self.dialect.uuid(event_id), actor.into(), reason.into(), self.aggregate_type.into()];
-        values.extend([self.aggregate_id.as_str(), self.sequence_name, self.sequence_id()].map(Value::from));
-        let result = ConnectionTrait::execute_raw(&self.tx, self.dialect.statement(sql, values)).await?;
-        Ok(result.rows_affected() > 0)
-    }
-
     fn sequence_id(&self) -> &str {
         sequence_id(self.sequence_name, &self.aggregate_id)
     }
