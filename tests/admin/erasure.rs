@@ -13,13 +13,13 @@ use outbox_runtime::{
         repair::{self, Audit, Change, Target},
         verify::Verify,
     },
-    aggregate::SaveError,
+    aggregate::{SaveError, with_tenant},
     consumer::{OrderPolicy, UnknownTypes, effects::CallError, permanent},
     event::Erased,
     prelude::*,
     relay::QuarantinePolicy,
     replay::{Replay, Selection},
-    transport::StartFrom,
+    transport::{Publisher as _, Router, StartFrom},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde_json::{Value, json};
@@ -482,6 +482,156 @@ each_database! {
         outbox_ok(&restored, &["erase", "--from", path, "--actor", "ada", "--reason", "restored", "--yes"]).await;
         assert_eq!(leaks(&restored).await, NOWHERE);
         assert_eq!(erasure::list(&restored.conn).await.unwrap().len(), 2);
+    }
+}
+
+each_database! {
+    async fn undeclared_keys_are_cleared_even_if_the_payload_does_not_decode(db: TestDb) {
+        admit(&db, 1, &[1, 1]).await;
+        let (mut extra, mut misspelt) = (json!(admitted(1)), json!(admitted(1)));
+        extra["emial"] = SECRET.into();
+        misspelt["emial"] = misspelt.as_object_mut().unwrap().remove("email").unwrap();
+        for (sequence, payload) in [(1, extra), (2, misspelt)] {
+            db.run(&format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence = {sequence}")).await;
+        }
+        erase(&db.conn, 1).await.unwrap();
+        assert_eq!(leaks(&db).await, NOWHERE);
+        let log = db.log().await;
+        assert_eq!(json!(log[0].decode::<Admitted>()), json!([erased_payload(1)]));
+        assert_eq!(log[1].payload["ward"], 1);
+    }
+}
+
+each_database! {
+    async fn erasure_affects_only_its_tenant_and_can_be_exported(db: TestDb) {
+        Box::pin(with_tenant("acme", admit(&db, 1, &[1]))).await;
+        admit(&db, 1, &[2]).await;
+        let intact = "SELECT sequence_id FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
+        assert!(Box::pin(with_tenant("a\0b", erase(&db.conn, 1))).await.is_err());
+        Box::pin(with_tenant("acme", erase(&db.conn, 1))).await.unwrap();
+        assert_eq!(db.texts(intact).await, ["1"]);
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), outbox_ok(&db, &["erasures", "--json"]).await.stdout).unwrap();
+        for target in [&["--from", file.path().to_str().unwrap()][..], &["patient", "1", "--tenant", "acme"]] {
+            Box::pin(with_tenant("acme", admit(&db, 1, &[1]))).await;
+            let args = [&["erase", "--actor", "ada", "--reason", "requested", "--yes"][..], target].concat();
+            outbox_ok(&db, &args).await;
+            assert_eq!(db.texts(intact).await, ["1"]);
+        }
+    }
+}
+
+each_database! {
+    async fn erasure_in_a_shared_sequence_spares_other_tenants(kind: Kind) {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        for (tenant, ward) in [("acme", 1), ("acme", 2), ("zeta", 3), ("zeta", 4)] {
+            let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+                Outpatient::append(tx, 1_i64, admitted(ward)).await?;
+                Ok::<(), Failed>(())
+            });
+            Box::pin(with_tenant(tenant, saved)).await.unwrap();
+        }
+        let mut events = publish(&db, 4).await;
+        let erased = Box::pin(with_tenant("acme", erasure::erase(&db.conn, "outpatient", "1", AUDIT))).await;
+        assert_eq!(erased.unwrap().events, 2);
+
+        // One event of the other tenant arrives before the marker, and one after it.
+        events.insert(3, publish(&db, 1).await.remove(0));
+        let blocked = ["2 gap 0", "3 behind_parked 0", "4 behind_parked 0", "5 behind_parked 0"];
+        clinic.consume(&events[1..], &blocked).await;
+        assert_eq!(clinic.parked_payloads().await[..3], [erased_payload(2), json!(admitted(3)), json!(admitted(4))]);
+    }
+}
+
+each_database! {
+    async fn only_the_current_shard_appends_the_marker(kind: Kind) {
+        let (old, new) = (TestDb::new(kind).await, TestDb::new(kind).await);
+        admit(&old, 1, &[1]).await;
+        erase(&new.conn, 1).await.unwrap();
+        for (source, target) in [(&old, &new), (&new, &old), (&old, &new)] {
+            let (from, to) = (source.begin().await, target.begin().await);
+            admin::copy_sequence::<Patient>(&from, &to, 1).await.unwrap();
+            to.commit().await.unwrap();
+            from.commit().await.unwrap();
+        }
+        let markers = "SELECT count(*) FROM outbox_events WHERE event_type = 'outbox.erased'";
+        for (db, expected) in [(&old, 0), (&new, 1)] {
+            erase(&db.conn, 1).await.unwrap();
+            assert_eq!(db.count(markers).await, expected);
+            assert_eq!(leaks(db).await, NOWHERE);
+        }
+        assert_eq!(erasure::list(&old.conn).await.unwrap()[0].aggregate_id, "1");
+    }
+}
+
+each_database! {
+    async fn queue_is_cleared_after_the_producer_id_has_changed(db: TestDb) {
+        admit(&db, 1, &[1]).await;
+        let bus = DatabaseBus::new(db.conn.clone());
+        bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+        let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        relay.stop().await.unwrap();
+        admin::set_producer_id(&db.conn, "renamed").await.unwrap();
+        erase(&db.conn, 1).await.unwrap();
+        assert_eq!(leaks(&db).await, NOWHERE);
+    }
+}
+
+each_database! {
+    async fn event_that_a_rebuild_has_discarded_is_cleared(kind: Kind) {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        admit(&db, 1, &[1, 1, 1]).await;
+        let mut events = publish(&db, 3).await;
+        events.remove(1);
+        clinic.consume(&events, &["3 gap 0"]).await;
+        db.run("DELETE FROM outbox_events WHERE aggregate_sequence > 1").await;
+        db.run("UPDATE outbox_sequences SET last_sequence = 1").await;
+        let reset = async move |_: &Tx| -> Result<(), HandlerError> { Ok(()) };
+        let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), clinic.consumer(), reset);
+        Box::pin(rebuild.accept_lost_events(true).run()).await.unwrap();
+        assert_eq!(clinic.db.texts("SELECT kind FROM consumer_repairs").await, ["discard"]);
+
+        erase(&db.conn, 1).await.unwrap();
+        clinic.consume(&publish(&db, 1).await, &[]).await;
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    }
+}
+
+#[tokio::test]
+async fn marker_takes_every_route_of_a_split_aggregate() {
+    let routes = [Recorder::new(), Recorder::new(), Recorder::new()];
+    let router = Router::new(routes[0].clone())
+        .when(|key| key.name == "other", routes[1].clone())
+        .split_unordered(|event| event.event_type == Admitted::TYPE, routes[2].clone());
+    let marker = Envelope::new(Erased::TYPE, 1, json!({}));
+    router.publish(&marker).await.unwrap();
+    let (count, result) = router.publish_batch(&[Envelope::new(Fed::TYPE, 1, json!({})), marker]).await;
+    assert!(count == 2 && result.is_ok());
+    assert_eq!(routes.map(|route| route.log().len()), [3, 0, 2]);
+}
+
+#[tokio::test]
+async fn relay_and_replay_hide_rejections_that_may_quote_the_payload() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    admit(&db, 1, &[1]).await;
+    let decide = |event: &Envelope| Err(PublishError::rejected(format!("invalid: {}", event.payload)));
+    let publisher = Failing { recorder: Recorder::new(), decide };
+    let relay = Box::pin(long_lease_relay(&db.conn, publisher.clone()).start()).await.unwrap();
+    let error = relay.status().wait_for(|status| status.rejected > 0).await.unwrap().last_error.clone().unwrap();
+    assert!(error.contains("[redacted: error group ") && !error.contains(SECRET), "{error}");
+    relay.stop().await.unwrap();
+
+    db.run("DELETE FROM outbox_pending").await;
+    db.run("DELETE FROM outbox_holds").await;
+    for flag in ["--json", "--continue-on-error", "--reveal"] {
+        let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--yes", flag];
+        let command = <outbox_cli::Cli as clap::Parser>::try_parse_from(argv).unwrap();
+        let (mut out, mut err) = (Vec::new(), Vec::new());
+        Box::pin(outbox_cli::run_to(command.publisher("bus", publisher.clone()), &mut out, &mut err)).await;
+        let text = String::from_utf8([out, err].concat()).unwrap();
+        assert_eq!(text.contains(SECRET), flag == "--reveal", "{text}");
     }
 }
 

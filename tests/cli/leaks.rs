@@ -59,6 +59,15 @@ each_database! {
 }
 
 #[tokio::test]
+async fn handler_error_cannot_pass_for_a_library_error() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let notes = [("a", "received sequence"), ("b", "unknown event type `"), ("c", "`x` version 1 is newer than the")];
+    quarantine(&db, &notes).await;
+    let listed = outbox_ok(&db, &["quarantine", "list", "--consumer", "billing", "--json"]).await;
+    assert!(!listed.stdout.contains(CARD), "{listed:?}");
+}
+
+#[tokio::test]
 async fn stored_text_cannot_control_the_terminal() {
     const HOSTILE: &str = "\u{1b}]0;x\u{7}\u{1b}[2J\nforged\u{9b}\u{202e}";
     let db = TestDb::new(Kind::Sqlite).await;
