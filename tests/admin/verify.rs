@@ -389,7 +389,8 @@ each_database! {
         let ids: Vec<String> = (0..6_000_usize).map(|n| format!("{}{n}", ["a", "B", "c", "D/é"][n % 4])).collect();
         let rows = |row: fn(&String) -> String| ids.iter().map(row).collect::<Vec<_>>().join(", ");
         let sequences = rows(|id| format!("('memo', '{id}', 1, 'notes', NULL)"));
-        db.run(&format!("INSERT INTO outbox_sequences VALUES {sequences}")).await;
+        let columns = "sequence_name, sequence_id, last_sequence, producer_id";
+        db.run(&format!("INSERT INTO outbox_sequences ({columns}) VALUES {sequences}")).await;
         let positions = rows(|id| format!("('billing', 'notes/memo/{id}', 1)"));
         let into = "consumer_positions (consumer_name, ordering_key, last_sequence)";
         inbox.run(&format!("INSERT INTO {into} VALUES {positions}, ('billing', 'notes/memo/z', 1)")).await;

@@ -205,6 +205,9 @@ pub(super) struct EraseArgs {
     /// Aggregate ID, as shown by `events list`
     #[arg(required_unless_present = "from")]
     pub(super) aggregate_id: Option<String>,
+    /// Tenant of the aggregate, if its events were saved inside `with_tenant`
+    #[arg(long, conflicts_with = "from")]
+    pub(super) tenant: Option<String>,
     /// Repeat the erasures that `erasures --json` has written to this file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["aggregate_type", "aggregate_id"])]
     pub(super) from: Option<PathBuf>,

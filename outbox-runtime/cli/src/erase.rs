@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use outbox_runtime::admin::erasure;
+use outbox_runtime::{admin::erasure, aggregate::with_tenant};
 use sea_orm::DatabaseConnection;
 use serde::Deserialize;
 use serde_json::json;
@@ -19,20 +19,33 @@ use super::{
 struct Target {
     aggregate_type: String,
     aggregate_id: String,
+    tenant: Option<String>,
+}
+
+impl Target {
+    async fn scope<F: Future>(&self, future: F) -> F::Output {
+        match self.tenant.clone() {
+            Some(tenant) => with_tenant(tenant, future).await,
+            None => future.await,
+        }
+    }
 }
 
 pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Output, CliError> {
-    let EraseArgs { aggregate_type, aggregate_id, from, repair } = args;
+    let EraseArgs { aggregate_type, aggregate_id, tenant, from, repair } = args;
     repair.audit().validate()?;
     let targets = match (aggregate_type.clone().zip(aggregate_id.clone()), from) {
-        (Some((aggregate_type, aggregate_id)), _) => BTreeSet::from([Target { aggregate_type, aggregate_id }]),
+        (Some((aggregate_type, aggregate_id)), _) => {
+            BTreeSet::from([Target { aggregate_type, aggregate_id, tenant: tenant.clone() }])
+        }
         (None, Some(file)) => read(file)?,
         (None, None) => return Err(CliError::Usage("pass an aggregate type and ID, or --from".into())),
     };
     // Checking every aggregate first keeps an unknown event from interrupting a list.
     let mut events = 0;
     for target in &targets {
-        events += erasure::check(db, &target.aggregate_type, &target.aggregate_id).await?.events;
+        let checking = Box::pin(erasure::check(db, &target.aggregate_type, &target.aggregate_id));
+        events += target.scope(checking).await?.events;
     }
     let (count, dry_run) = (targets.len() as u64, repair.mode.dry_run);
     let subject = format!("{} with {}", plural(count, "aggregate", "aggregates"), plural(events, "event", "events"));
@@ -42,7 +55,8 @@ pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Out
     }
     confirm(&format!("Permanently erase {subject} in the log?"), repair.yes)?;
     for (done, target) in targets.iter().enumerate() {
-        if let Err(error) = erasure::erase(db, &target.aggregate_type, &target.aggregate_id, repair.audit()).await {
+        let erasing = Box::pin(erasure::erase(db, &target.aggregate_type, &target.aggregate_id, repair.audit()));
+        if let Err(error) = target.scope(erasing).await {
             return Err(format!("erased {done} of {count} aggregates: {}", error_chain(&error)).into());
         }
     }
@@ -61,11 +75,13 @@ pub(super) async fn list(db: &DatabaseConnection) -> Result<Output, CliError> {
     let (mut rows, mut entries) = (Vec::new(), Vec::new());
     for erased in erasure::list(db).await? {
         let time = format_time(erased.erased_at);
-        entries.push(
-            json!({ "aggregate_type": erased.aggregate_type, "aggregate_id": erased.aggregate_id, "erased_at": time }),
-        );
-        rows.push(vec![time, erased.aggregate_type, erased.aggregate_id]);
+        entries.push(json!({
+            "aggregate_type": erased.aggregate_type, "aggregate_id": erased.aggregate_id, "tenant": erased.tenant,
+            "erased_at": time,
+        }));
+        rows.push(vec![time, erased.aggregate_type, erased.aggregate_id, erased.tenant.unwrap_or_default()]);
     }
-    let text = if rows.is_empty() { "No erasures.".to_owned() } else { table(&["ERASED", "AGGREGATE", "ID"], rows) };
+    let text =
+        if rows.is_empty() { "No erasures.".to_owned() } else { table(&["ERASED", "AGGREGATE", "ID", "TENANT"], rows) };
     Ok(Output::new(text, entries.into()))
 }

@@ -19,6 +19,7 @@ use crate::{
 /// Erases an aggregate in a new transaction. This program must contain the types of its events.
 ///
 /// `aggregate_id` is the ID as stored in the log. Repeating an erasure is safe, and also clears any newer events.
+/// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant).
 ///
 /// # Errors
 /// Returns [`AdminError::InvalidAudit`], [`AdminError::UnknownAggregate`], [`AdminError::Erase`] or

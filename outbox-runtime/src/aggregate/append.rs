@@ -108,6 +108,10 @@ pub trait Append: Sized {
     /// Like [`append`](Self::append), this locks the sequence and does not touch the aggregate's row. In a shared
     /// sequence, it scans that sequence and only finds the events that have the aggregate's current name.
     ///
+    /// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). The reasons in the
+    /// audit log are cleared for every tenant with this ID. If the aggregate has
+    /// [moved](crate::admin::copy_sequence), erase it in each outbox; only the current one appends the event.
+    ///
     /// In a handler of [history](crate::Delivery::is_replay), this changes nothing. If the event's first live delivery
     /// arrives later, it is quarantined until the consumer is rebuilt or the event is skipped.
     ///

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     db::{ConnectionRef, Dialect},
-    event::{Erased, Payload as _, erase_headers},
+    event::{Erased, Payload as _, TENANT_HEADER, erase_headers},
     store::{
         inbox::history::{Withheld, withhold},
         outbox::{
@@ -32,7 +32,8 @@ use crate::{
 pub struct Erasure {
     /// The number of the aggregate's events in the log, including those that had nothing to erase.
     pub events: u64,
-    /// The ID of the appended [`Erased`] event. `None` if nothing was changed, as in a dry run or a handler of history.
+    /// The ID of the appended [`Erased`] event. `None` in a dry run or a handler of history, and if the aggregate has
+    /// moved to another outbox or has never had an event in this one.
     pub event_id: Option<Uuid>,
 }
 
@@ -62,7 +63,7 @@ pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: Erase
             return Err(SaveError::OutsideTransaction { aggregate });
         }
         locks::record(tx, sequence_name, &id);
-        Ok(new_marker(aggregate, sequence_name, id))
+        new_marker(aggregate, sequence_name, id)
     });
     let ids = EventIds::appended(marker.as_ref().map(std::slice::from_ref).unwrap_or_default());
     let work = async move |tx: ConnectionRef<'_>| -> Result<Erasure, SaveFailure> {
@@ -75,11 +76,18 @@ pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: Erase
 }
 
 /// Returns the [`Erased`] event without its payload.
-fn new_marker(aggregate_type: &'static str, sequence_name: &'static str, aggregate_id: String) -> NewEvent {
-    let mut headers = propagation::headers().headers().clone();
+fn new_marker(
+    aggregate_type: &'static str,
+    sequence_name: &'static str,
+    aggregate_id: String,
+) -> Result<NewEvent, SaveError> {
+    let (event_id, scope) = (Uuid::now_v7(), propagation::headers());
+    // Ignoring an invalid tenant would erase another aggregate.
+    let mut headers =
+        scope.build(&scope).map_err(|source| SaveError::Header { event_type: Erased::TYPE, event_id, source })?;
     erase_headers(&mut headers);
-    NewEvent {
-        event_id: Uuid::now_v7(),
+    Ok(NewEvent {
+        event_id,
         sequence_name,
         aggregate_type,
         aggregate_id,
@@ -89,7 +97,7 @@ fn new_marker(aggregate_type: &'static str, sequence_name: &'static str, aggrega
         headers,
         occurred_at: Utc::now().trunc_subsecs(6),
         available_at: None,
-    }
+    })
 }
 
 /// Boxed, so that the caller's future is provably `Send` for every lifetime of `tx`.
@@ -105,8 +113,10 @@ fn erase_on(
             tx,
             dialect: Dialect::of(&tx).map_err(|error| failed(DbErr::Custom(error.to_string())))?,
             sequence_name: marker.sequence_name,
+            sequence_id: marker.sequence_id().into_owned(),
             aggregate_type: aggregate,
             aggregate_id: marker.aggregate_id.clone(),
+            tenant: marker.headers.get(TENANT_HEADER).cloned(),
         };
         let (erased, events) = erasure.run().await.map_err(|failure| match failure {
             EraseFailure::Db(source) => failed(source),
@@ -114,9 +124,11 @@ fn erase_on(
                 SaveError::NotErasable { event_id, event_type, schema_version, problem }
             }
         })?;
-        marker.payload = json!(erased);
-        append_events(aggregate, tx, std::slice::from_ref(&marker), None).await?;
+        if let Some(erased) = &erased {
+            marker.payload = json!(erased);
+            append_events(aggregate, tx, std::slice::from_ref(&marker), None).await?;
+        }
         erasure.record(event_id, &actor, &reason).await.map_err(failed)?;
-        Ok(Erasure { events, event_id: Some(event_id) })
+        Ok(Erasure { events, event_id: erased.is_some().then_some(event_id) })
     })
 }

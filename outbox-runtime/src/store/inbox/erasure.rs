@@ -109,6 +109,11 @@ impl Erasures {
         for listed in tx.query_all_raw(self.scope.key_statement(list, &key, values)).await? {
             let event_id = dialect.get_uuid(&listed, "event_id")?;
             let Some(row) = tx.query_one_raw(self.scope.event_statement(select, event_id, [])).await? else { continue };
+            // In a shared sequence, another tenant can have the same ID.
+            if envelope::from_row(&row).is_ok_and(|event| aggregate_key_of(&event.context) != aggregate_key_of(context))
+            {
+                continue;
+            }
             let envelope = erase_column(&row, "envelope", erased)?;
             let values: [Value; 3] = [envelope.into(), ERASED_TEXT.into(), error_group(ERASED_TEXT).into()];
             tx.execute_raw(self.scope.event_statement(update, event_id, values)).await?;

@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::{
     envelope,
-    scope::{ConsumerScope, after_name, parse_key},
+    scope::{ConsumerScope, after_name, aggregate_key_of, parse_key},
 };
 use crate::{
     db::{Dialect, StoreError, Tx, autocommit},
@@ -261,10 +261,15 @@ impl RebuildLock {
     /// Adds a parked event to the history of repairs, as discarded. It has no replacement, so a later rebuild applies
     /// the event if a log turns out to have it.
     pub(crate) async fn record_loss(&self, tx: &Tx, rebuild: Uuid, event_id: Uuid) -> Result<(), DbErr> {
-        let sql = "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason)
-                   SELECT $3, consumer_name, event_id, 'discard', envelope, $4, 'the log has lost this event'
+        let select = "SELECT envelope FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
+        let row = tx.query_one_raw(self.scope.event_statement(select, event_id, [])).await?;
+        let key = row.and_then(|row| envelope::from_row(&row).ok()).map(|event| aggregate_key_of(&event.context));
+        // The log reuses the event's number, so 0 makes it precede every erasure.
+        let sql = "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason,
+                     aggregate_key, aggregate_sequence)
+                   SELECT $3, consumer_name, event_id, 'discard', envelope, $4, 'the log has lost this event', $5, 0
                    FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
-        let values = [self.scope.dialect().uuid(Uuid::now_v7()), format!("rebuild {rebuild}").into()];
+        let values = [self.scope.dialect().uuid(Uuid::now_v7()), format!("rebuild {rebuild}").into(), key.into()];
         tx.execute_raw(self.scope.event_statement(sql, event_id, values)).await.map(drop)
     }
 

@@ -245,6 +245,8 @@ CREATE TABLE outbox_audit (
   reason longtext NOT NULL,
   -- The consumer whose subscription was removed.
   consumer_name varchar(255),
+  -- The tenant of an erased aggregate.
+  tenant longtext,
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type varchar(255),
   aggregate_id varchar(255),

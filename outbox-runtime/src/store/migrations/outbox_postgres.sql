@@ -225,6 +225,8 @@ CREATE TABLE outbox_audit (
   reason text NOT NULL,
   -- The consumer whose subscription was removed.
   consumer_name text,
+  -- The tenant of an erased aggregate.
+  tenant text,
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type text,
   aggregate_id text,

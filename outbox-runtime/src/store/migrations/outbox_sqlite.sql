@@ -223,6 +223,8 @@ CREATE TABLE outbox_audit (
   reason TEXT NOT NULL,
   -- The consumer whose subscription was removed.
   consumer_name TEXT,
+  -- The tenant of an erased aggregate.
+  tenant TEXT,
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type TEXT,
   aggregate_id TEXT,

@@ -97,11 +97,6 @@ pub(crate) async fn lock_shared_sequence(tx: &impl ConnectionTrait, sequence_nam
     if !is_shared_sequence(sequence_name) {
         return Ok(());
     }
-    lock_sequence(tx, sequence_name, SHARED_SEQUENCE_ID).await
-}
-
-/// Locks a sequence until the transaction ends, without advancing it.
-pub(super) async fn lock_sequence(tx: &impl ConnectionTrait, sequence_name: &str, id: &str) -> Result<(), DbErr> {
     let dialect = dialect_of(tx)?;
     let on_conflict = match dialect {
         // This locks the row without creating a new version of it.
@@ -111,7 +106,7 @@ pub(super) async fn lock_sequence(tx: &impl ConnectionTrait, sequence_name: &str
         Dialect::Sqlite => return Ok(()),
     };
     let sql = format!("{INSERT_SEQUENCE} VALUES ($1, $2, 0, {OWN_ID}) {on_conflict}");
-    tx.execute_raw(dialect.statement(sql, [sequence_name.into(), id.into()])).await.map(drop)
+    tx.execute_raw(dialect.statement(sql, [sequence_name.into(), SHARED_SEQUENCE_ID.into()])).await.map(drop)
 }
 
 /// Like [`Dialect::of`], for callers that return [`DbErr`].

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, FromQueryResult as _, QueryResult, Value};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{append::lock_sequence, deliveries::key_hash, repair};
+use super::{deliveries::key_hash, producer::SequenceRow};
 use crate::{
     db::{ConnectionRef, Dialect, StoreError, autocommit},
     event::{
-        ERASED_TEXT, Envelope, Erased, Headers, OrderingKey, Payload as _, SKIPPED_EVENT, erase_copy, erase_headers,
-        erase_original, is_shared_sequence, sequence_id,
+        ERASED_TEXT, Envelope, Erased, Headers, OrderingKey, Payload as _, SKIPPED_EVENT, TENANT_HEADER, erase_copy,
+        erase_headers, erase_original, is_shared_sequence,
     },
     store::{preview::as_text, quarantine::error_group},
 };
@@ -37,15 +37,17 @@ pub(crate) struct AggregateErasure<'a> {
     pub(crate) tx: ConnectionRef<'a>,
     pub(crate) dialect: Dialect,
     pub(crate) sequence_name: &'static str,
+    pub(crate) sequence_id: String,
     pub(crate) aggregate_type: &'static str,
     pub(crate) aggregate_id: String,
+    pub(crate) tenant: Option<String>,
 }
 
 impl AggregateErasure<'_> {
     /// Locks the sequence and clears the tables. Returns the payload of the marker, which the caller must append, and
-    /// the number of logged events.
-    pub(crate) async fn run(&self) -> Result<(Erased, u64), EraseFailure> {
-        lock_sequence(&self.tx, self.sequence_name, self.sequence_id()).await?;
+    /// the number of logged events. There is no marker if its number could belong to an event of another outbox.
+    pub(crate) async fn run(&self) -> Result<(Option<Erased>, u64), EraseFailure> {
+        let sequence = self.lock_sequence().await?;
         let sql = "SELECT event_id FROM outbox_holds WHERE sequence_name = $1 AND sequence_id = $2";
         let hold = self.query(sql, vec![self.sequence_name.into(), self.sequence_id().into()]).await?.pop();
         let blocking_event = hold.map(|row| self.dialect.get_uuid(&row, "event_id")).transpose()?;
@@ -55,6 +57,10 @@ impl AggregateErasure<'_> {
             let rows = self.log_page(after).await?;
             for row in &rows {
                 after = row.try_get("", "aggregate_sequence")?;
+                let headers = serde_json::from_str::<Headers>(&row.try_get::<String>("", "headers")?);
+                if headers.is_ok_and(|headers| self.is_other_tenant(&headers)) {
+                    continue;
+                }
                 names.insert(row.try_get("", "aggregate_type")?);
                 let event_id = self.dialect.get_uuid(row, "event_id")?;
                 self.erase_event(event_id, row, &mut marker).await?;
@@ -68,17 +74,41 @@ impl AggregateErasure<'_> {
             }
         }
         self.erase_audit_reasons(&names).await?;
-        self.erase_deliveries(&marker).await?;
-        Ok((marker, events))
+        let Some(sequence) = sequence else { return Ok((None, events)) };
+        self.erase_deliveries(&sequence.producer_id, &marker).await?;
+        Ok(((sequence.moved_after != Some(sequence.last_sequence)).then_some(marker), events))
     }
 
-    /// Adds the audit entry of an appended marker.
+    /// Adds the audit entry of the erasure, whose marker need not be in the log.
     pub(crate) async fn record(&self, marker: Uuid, actor: &str, reason: &str) -> Result<(), DbErr> {
-        repair::audit(&self.tx, self.dialect, marker, ["erase", actor, reason]).await
+        let sql = "INSERT INTO outbox_audit (audit_id, event_id, kind, actor, reason, aggregate_type, aggregate_id,
+                     tenant, aggregate_sequence, event_type)
+                   SELECT $1, $2, 'erase', $3, $4, $5, $6, $7, e.aggregate_sequence, e.event_type
+                   FROM (SELECT 1 AS one) single_row LEFT JOIN outbox_events e ON e.event_id = $2";
+        let mut values = vec![self.dialect.uuid(Uuid::now_v7()), self.dialect.uuid(marker)];
+        values.extend([actor, reason, self.aggregate_type, self.aggregate_id.as_str()].map(Value::from));
+        values.push(self.tenant.clone().into());
+        self.execute(sql, values).await
+    }
+
+    /// Does not create the sequence, which may exist in another outbox.
+    async fn lock_sequence(&self) -> Result<Option<SequenceRow>, DbErr> {
+        let lock = if self.dialect == Dialect::Sqlite { "" } else { "FOR UPDATE" };
+        let sql = format!(
+            "SELECT producer_id, last_sequence, moved_after FROM outbox_sequences
+             WHERE sequence_name = $1 AND sequence_id = $2 {lock}"
+        );
+        let row = self.query(&sql, vec![self.sequence_name.into(), self.sequence_id().into()]).await?.pop();
+        row.map(|row| SequenceRow::from_query_result(&row, "")).transpose()
     }
 
     fn sequence_id(&self) -> &str {
-        sequence_id(self.sequence_name, &self.aggregate_id)
+        &self.sequence_id
+    }
+
+    /// Only a shared sequence has the events of several tenants.
+    fn is_other_tenant(&self, headers: &Headers) -> bool {
+        is_shared_sequence(self.sequence_name) && headers.get(TENANT_HEADER) != self.tenant.as_ref()
     }
 
     async fn log_page(&self, after: i64) -> Result<Vec<QueryResult>, DbErr> {
@@ -155,12 +185,8 @@ impl AggregateErasure<'_> {
     }
 
     /// Clears the copies in the queues of the database transport.
-    async fn erase_deliveries(&self, marker: &Erased) -> Result<(), DbErr> {
-        let Some(meta) = self.query("SELECT producer_id FROM outbox_meta", Vec::new()).await?.pop() else {
-            return Ok(());
-        };
-        let producer_id: String = meta.try_get("", "producer_id")?;
-        let key = OrderingKey { producer_id: &producer_id, name: self.sequence_name, id: self.sequence_id() };
+    async fn erase_deliveries(&self, producer_id: &str, marker: &Erased) -> Result<(), DbErr> {
+        let key = OrderingKey { producer_id, name: self.sequence_name, id: self.sequence_id() };
         let select = format!(
             "SELECT subscription_id, position, envelope FROM outbox_deliveries WHERE key_hash = $1 AND position > $2
              ORDER BY position LIMIT {PAGE_ROWS}"
@@ -178,6 +204,7 @@ impl AggregateErasure<'_> {
                 let context = &event.context;
                 let is_own = context.ordering_key() == key
                     && context.aggregate_id == self.aggregate_id
+                    && !self.is_other_tenant(&context.headers)
                     && (!is_shared_sequence(key.name) || context.aggregate_type == self.aggregate_type);
                 if is_own {
                     erase_copy(&mut event, marker);
@@ -230,6 +257,8 @@ pub struct ErasedAggregate {
     pub aggregate_type: String,
     /// The aggregate's ID.
     pub aggregate_id: String,
+    /// The aggregate's [tenant](crate::aggregate::with_tenant).
+    pub tenant: Option<String>,
     /// The time of the erasure, by the database clock.
     pub erased_at: DateTime<Utc>,
 }
@@ -237,13 +266,14 @@ pub struct ErasedAggregate {
 /// Returns all erasures, oldest first.
 pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<ErasedAggregate>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = "SELECT aggregate_type, aggregate_id, repaired_at FROM outbox_audit
+    let sql = "SELECT aggregate_type, aggregate_id, tenant, repaired_at FROM outbox_audit
                WHERE kind = 'erase' ORDER BY audit_id";
     let mut erasures = Vec::new();
     for row in autocommit::query_all(db, || dialect.statement(sql, [])).await? {
         erasures.push(ErasedAggregate {
             aggregate_type: row.try_get("", "aggregate_type")?,
             aggregate_id: row.try_get("", "aggregate_id")?,
+            tenant: row.try_get("", "tenant")?,
             erased_at: dialect.get_timestamp(&row, "repaired_at")?,
         });
     }
