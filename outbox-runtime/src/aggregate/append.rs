@@ -102,6 +102,7 @@ pub trait Append: Sized {
     ///
     /// Each field becomes the first of these values with which the event still decodes: null, an empty value or zero,
     /// or the `Default` of a redacted field's type. If there is none, each part of the field is cleared in that way.
+    /// In an event with a `redact` list, keys that its struct does not declare become null.
     /// Custom headers are removed, and error messages and the reasons of repairs become `[erased]`. The same applies
     /// to replacement payloads and to the queues of the database transport.
     ///

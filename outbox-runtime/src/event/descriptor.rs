@@ -52,7 +52,7 @@ pub struct EventDescriptor {
     pub defaults: fn() -> Vec<Option<serde_json::Value>>,
     /// `shape_of` for each version, oldest first. Empty if no version has redacted fields.
     #[doc(hidden)]
-    pub shapes: &'static [fn(&Envelope) -> Option<Schema>],
+    pub shapes: &'static [Shape],
     // These function pointers force code generation for every version, which only the schema lock and catalogue need.
     #[cfg(feature = "_schemas")]
     #[doc(hidden)]
@@ -221,9 +221,11 @@ pub fn upcast_to_json<T: serde::Serialize>(
     Ok(serde_json::to_value(loaded?).ok())
 }
 
-/// Returns the JSON Schema of `T` if `raw` decodes as `T`.
-pub fn shape_of<T: Payload + JsonSchema>(raw: &Envelope) -> Option<Schema> {
-    T::load(raw).is_ok().then(|| schema_of::<T>(Contract::Serialize))
+type Shape = fn(&Envelope) -> (Schema, bool);
+
+/// Returns the JSON Schema of `T`, and whether `raw` decodes as `T`.
+pub fn shape_of<T: Payload + JsonSchema>(raw: &Envelope) -> (Schema, bool) {
+    (schema_of::<T>(Contract::Serialize), T::load(raw).is_ok())
 }
 
 /// Generates the JSON Schema of `T` with subschemas inlined.

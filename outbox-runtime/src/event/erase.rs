@@ -1,6 +1,9 @@
 //! Clears the sensitive fields and custom headers of an event. A field is sensitive if a `redact` list covers it.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{
+    collections::BTreeSet,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
 use serde_json::{Map, Value};
 
@@ -11,7 +14,7 @@ use super::{
     error::DecodeError,
     headers::is_reserved,
     payload::Payload as _,
-    redact::Redactor,
+    redact::{Redactor, redacted_by_schema, shapes_of},
     upcaster::UpcasterError,
 };
 
@@ -41,8 +44,48 @@ pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Resul
         None => Rule { event_type: event.event_type.clone(), schema_version: event.schema_version, ..Rule::default() },
     };
     erase_payload(event, &mut rule)?;
+    if let Some(eraser) = Eraser::new(event)? {
+        erase_undeclared(&eraser, event, &mut rule);
+    }
     marker.rules.push(rule);
     Ok(())
+}
+
+/// Sets the keys that no struct declares to null, unless a decoder needs them. Only the producer does this, because a
+/// consumer's struct may omit fields.
+fn erase_undeclared(eraser: &Eraser, event: &mut Envelope, rule: &mut Rule) {
+    let shapes = catch_unwind(AssertUnwindSafe(|| shapes_of(event))).unwrap_or_default();
+    let hidden = shapes
+        .iter()
+        .map(|(schema, _)| differences("", &event.payload, &redacted_by_schema(schema.as_value(), &event.payload)));
+    let undeclared = hidden.reduce(|one, other| &one & &other).unwrap_or_default();
+    for pointer in undeclared {
+        let Some(original) = event.payload.pointer_mut(&pointer).map(Value::take) else { continue };
+        if eraser.decodes(event) {
+            rule.values.entry(pointer).or_insert(Value::Null);
+        } else {
+            set(&mut event.payload, &pointer, original);
+        }
+    }
+}
+
+/// Returns the pointers of the parts of `value` that are masked in `shown`.
+fn differences(pointer: &str, value: &Value, shown: &Value) -> BTreeSet<String> {
+    match (value, shown) {
+        (Value::Object(fields), Value::Object(others)) => fields
+            .iter()
+            .filter_map(|(key, field)| Some(differences(&child(pointer, key), field, others.get(key)?)))
+            .flatten()
+            .collect(),
+        (Value::Array(items), Value::Array(others)) => items
+            .iter()
+            .zip(others)
+            .enumerate()
+            .flat_map(|(index, (item, other))| differences(&format!("{pointer}/{index}"), item, other))
+            .collect(),
+        _ if value == shown => BTreeSet::new(),
+        _ => BTreeSet::from([pointer.to_owned()]),
+    }
 }
 
 /// Erases a copy of an event that precedes `marker`. This program need not know the event's type.

@@ -2,6 +2,7 @@
 
 use std::{fmt, ptr};
 
+use schemars::Schema;
 use serde_json::{Map, Value};
 
 use super::{
@@ -40,18 +41,25 @@ pub fn redacted(event_type: &str, version: u16, payload: &Value) -> Value {
     let (Redactor::Known(rules), Some(latest)) = (&redactor, EventDescriptor::find(event_type)) else {
         return redactor.redact(payload);
     };
-    let shapes: Vec<_> = EventDescriptor::all()
-        .filter(|event| event.event_type == latest.event_type)
-        .filter_map(|event| event.shapes.get(usize::from(version.checked_sub(event.oldest_version)?)))
-        .collect();
+    let shapes = shapes_of(&Envelope::new(latest.event_type, version, payload.clone()));
     if rules.is_empty() && shapes.is_empty() {
         return payload.clone();
     }
-    let raw = Envelope::new(latest.event_type, version, payload.clone());
-    redactor.redact(&match shapes.into_iter().find_map(|shape| shape(&raw)) {
-        Some(schema) => redacted_by_schema(schema.as_value(), payload),
+    redactor.redact(&match shapes.iter().find(|(_, decodes)| *decodes) {
+        Some((schema, _)) => redacted_by_schema(schema.as_value(), payload),
         None => Redactor::Unknown.redact(payload),
     })
+}
+
+/// Returns the schema of each struct for the version of `raw`, and whether `raw` decodes as that struct. Omits the
+/// events without redacted fields.
+pub(super) fn shapes_of(raw: &Envelope) -> Vec<(Schema, bool)> {
+    let Some(latest) = EventDescriptor::find(&raw.event_type) else { return Vec::new() };
+    EventDescriptor::all()
+        .filter(|event| event.event_type == latest.event_type)
+        .filter_map(|event| event.shapes.get(usize::from(raw.schema_version.checked_sub(event.oldest_version)?)))
+        .map(|shape| shape(raw))
+        .collect()
 }
 
 /// Returns a copy of `payload` in which the value of each key that a JSON Schema does not declare is `"[redacted]"`.
