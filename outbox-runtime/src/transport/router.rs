@@ -7,7 +7,7 @@ use super::{
     publisher::{BoxPublisher, Publisher},
     routes::Routes,
 };
-use crate::event::{Envelope, OrderingKey, SKIPPED_EVENT, SPLIT_HEADER};
+use crate::event::{Envelope, Erased, OrderingKey, Payload as _, SKIPPED_EVENT, SPLIT_HEADER};
 
 type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 
@@ -16,7 +16,7 @@ type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 /// Routes are checked in the order they were added. Predicates must be deterministic, so that a retry takes the same
 /// route. An unavailable route blocks only the aggregates whose next event uses it.
 ///
-/// Each event takes exactly one route. Use the broker for fan-out.
+/// Each of your events takes exactly one route. Use the broker for fan-out.
 ///
 /// ```
 /// use outbox_runtime::transport::{Publisher, Router};
@@ -29,14 +29,14 @@ type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 pub struct Router {
     /// The first entry is the fallback and has no predicate.
     routes: Vec<(Option<Arc<Predicate>>, BoxPublisher)>,
-    /// Whether the events of one aggregate can take different routes.
-    is_split: bool,
+    /// The positions of the routes that take only some events of an aggregate.
+    splits: Vec<usize>,
 }
 
 impl Router {
     /// Creates a router that sends events to `fallback` if no other route matches.
     pub fn new(fallback: impl Publisher) -> Self {
-        Self { routes: vec![(None, fallback.boxed())], is_split: false }
+        Self { routes: vec![(None, fallback.boxed())], splits: Vec::new() }
     }
 
     /// Adds a route for the events whose ordering key matches `predicate`.
@@ -60,23 +60,47 @@ impl Router {
     /// order.
     ///
     /// The marker that replaces a skipped event must take that event's route. `predicate` therefore receives the marker
-    /// with the original type, aggregate and headers, but not the original payload.
+    /// with the original type, aggregate and headers, but not the original payload. An [`Erased`] event takes every route
+    /// that its aggregate could take, including each split route.
     pub fn split_unordered(
         mut self,
         predicate: impl Fn(&Envelope) -> bool + Send + Sync + 'static,
         publisher: impl Publisher,
     ) -> Self {
+        self.splits.push(self.routes.len());
         self.routes.push((Some(Arc::new(predicate)), publisher.boxed()));
-        self.is_split = true;
         self
     }
 
     fn route_index(&self, event: &Envelope) -> usize {
         let event = &*with_original_type(event);
-        let matches = |(predicate, _): &(Option<Arc<Predicate>>, BoxPublisher)| {
-            predicate.as_ref().is_some_and(|predicate| predicate(event))
+        let is_erasure = self.is_split_erasure(event);
+        let matches = |(index, (predicate, _)): (usize, &(Option<Arc<Predicate>>, BoxPublisher))| {
+            !(is_erasure && self.splits.contains(&index))
+                && predicate.as_ref().is_some_and(|predicate| predicate(event))
         };
-        self.routes.iter().position(matches).unwrap_or(0)
+        self.routes.iter().enumerate().position(matches).unwrap_or(0)
+    }
+
+    fn is_split(&self) -> bool {
+        !self.splits.is_empty()
+    }
+
+    fn is_split_erasure(&self, event: &Envelope) -> bool {
+        self.is_split() && event.event_type == Erased::TYPE
+    }
+
+    /// Publishes an erasure to the split routes that are checked before its own route.
+    async fn publish_to_splits(&self, event: &Envelope) -> Result<(), PublishError> {
+        let (own, event) = (self.route_index(event), with_split_header(event));
+        for &index in &self.splits {
+            if (own == 0 || index < own)
+                && let Some((_, publisher)) = self.routes.get(index)
+            {
+                publisher.publish(&event).await?;
+            }
+        }
+        Ok(())
     }
 
     fn publisher(&self, event: &Envelope) -> Option<&BoxPublisher> {
@@ -110,8 +134,11 @@ fn with_original_type(event: &Envelope) -> Cow<'_, Envelope> {
 
 impl Publisher for Router {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        if self.is_split_erasure(event) {
+            self.publish_to_splits(event).await?;
+        }
         match self.publisher(event) {
-            Some(publisher) if self.is_split => publisher.publish(&with_split_header(event)).await,
+            Some(publisher) if self.is_split() => publisher.publish(&with_split_header(event)).await,
             Some(publisher) => publisher.publish(event).await,
             None => Err(PublishError::unavailable("the router has no publisher")),
         }
@@ -121,11 +148,19 @@ impl Publisher for Router {
     async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
         let (mut acknowledged, mut rest) = (0, events);
         while let Some((first, later)) = rest.split_first() {
+            if self.is_split_erasure(first)
+                && let Err(error) = self.publish_to_splits(first).await
+            {
+                return (acknowledged, Err(error));
+            }
             let index = self.route_index(first);
-            let length = 1 + later.iter().take_while(|event| self.route_index(event) == index).count();
+            let length = 1 + later
+                .iter()
+                .take_while(|event| self.route_index(event) == index && !self.is_split_erasure(event))
+                .count();
             let (run, tail) = rest.split_at(length);
             let (count, result) = match self.routes.get(index) {
-                Some((_, publisher)) if self.is_split => {
+                Some((_, publisher)) if self.is_split() => {
                     publisher.publish_batch(&run.iter().map(with_split_header).collect::<Vec<_>>()).await
                 }
                 Some((_, publisher)) => publisher.publish_batch(run).await,
