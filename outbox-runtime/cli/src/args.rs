@@ -874,6 +874,9 @@ pub(super) struct ReplayArgs {
     /// Continue on errors: send undecodable payloads unchanged and skip events the broker rejects
     #[arg(long)]
     pub(super) continue_on_error: bool,
+    /// Show error messages that may quote redacted fields
+    #[arg(long)]
+    pub(super) reveal: bool,
     /// Resume an interrupted replay
     #[arg(long, value_name = "REPLAY_ID")]
     #[arg(conflicts_with_all = ["aggregate_type", "sequences", "event_type", "from", "until", "dry_run"])]

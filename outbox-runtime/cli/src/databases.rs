@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{
     error::{CliError, EXIT_FAILURE, EXIT_INCONCLUSIVE, EXIT_PROBLEMS_FOUND, error_chain},
-    output::Output,
+    output::{Output, escape},
 };
 
 pub(super) const DEFAULT_CONNECTIONS: u32 = 4;
@@ -93,13 +93,13 @@ pub(super) fn combine(reports: Vec<(String, Result<Output, CliError>)>) -> Outpu
     for (name, report) in reports {
         match report {
             Ok(output) => {
-                sections.push(format!("== {name} ==\n{}", output.text));
+                sections.push(format!("== {} ==\n{}", escape(&name), output.text));
                 entries.push(json!({ "database": name, "result": output.json }));
                 codes.push(output.exit_code);
             }
             Err(error) => {
                 let message = error.message();
-                sections.push(format!("== {name} ==\nerror: {message}"));
+                sections.push(format!("== {} ==\nerror: {}", escape(&name), escape(&message)));
                 entries.push(json!({ "database": name, "error": message }));
                 codes.push(EXIT_FAILURE);
             }

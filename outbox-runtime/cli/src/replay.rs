@@ -5,7 +5,7 @@ use std::{fmt::Write as _, io::Write, time::Duration};
 use chrono::{TimeDelta, Utc};
 use indicatif::ProgressBar;
 use outbox_runtime::{
-    admin::repair::Target,
+    admin::{redacted_error, repair::Target},
     replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, ReportedEvent, Selection},
     transport::BoxPublisher,
 };
@@ -109,11 +109,25 @@ pub(super) async fn run(
         }
     };
     bar.finish_and_clear();
-    outcome.map(|outcome| report(id, &outcome)).map_err(|error| CliError::from(describe_error(id, &error)))
+    let mut outcome = outcome.map_err(|error| CliError::from(describe_error(id, error, args.reveal)))?;
+    for event in &mut outcome.bad_events {
+        hide_problem(event, args.reveal);
+    }
+    Ok(report(id, &outcome))
 }
 
-fn describe_error(id: Uuid, error: &ReplayError) -> String {
-    let remedy = match error {
+/// Hides the error of a publisher or upcaster, which may quote the payload.
+fn hide_problem(event: &mut ReportedEvent, reveal: bool) {
+    if !reveal {
+        event.problem = redacted_error(Some(&event.event_type), &event.problem);
+    }
+}
+
+fn describe_error(id: Uuid, mut error: ReplayError, reveal: bool) -> String {
+    if let ReplayError::Undecodable { event, .. } | ReplayError::Rejected { event, .. } = &mut error {
+        hide_problem(event, reveal);
+    }
+    let remedy = match &error {
         ReplayError::HistoryGap { .. } => {
             "to replay the remaining events, run the command again with --accept-gaps".to_owned()
         }
@@ -123,7 +137,10 @@ fn describe_error(id: Uuid, error: &ReplayError) -> String {
         ReplayError::NotFound(_) | ReplayError::AlreadyCompleted(_) => "omit --resume to start a new replay".to_owned(),
         _ => format!("continue with --resume {id}"),
     };
-    format!("{}; {remedy}", error_chain(error))
+    if let ReplayError::Rejected { event, .. } = &error {
+        return format!("{error}: {}; {remedy}", event.problem);
+    }
+    format!("{}; {remedy}", error_chain(&error))
 }
 
 fn report(id: Uuid, outcome: &Outcome) -> Output {

@@ -316,6 +316,7 @@ fn revealed_subject(command: &DatabaseCommand) -> Option<String> {
         DatabaseCommand::Quarantine(
             QuarantineCommand::Groups { reveal, .. } | QuarantineCommand::List { reveal, .. },
         ) => reveal.then(|| "the errors of quarantined events".to_owned()),
+        DatabaseCommand::Replay(args) => args.reveal.then(|| "the errors of replayed events".to_owned()),
         DatabaseCommand::Saga(SagaCommand::Show { instance, display }) => {
             display.reveal.then(|| format!("saga {}/{}", instance.name, instance.key))
         }

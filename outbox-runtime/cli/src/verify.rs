@@ -20,7 +20,7 @@ use super::{
     databases::{self, DEFAULT_CONNECTIONS},
     error::{CliError, EXIT_INCONCLUSIVE, EXIT_PROBLEMS_FOUND, error_chain},
     names,
-    output::{Output, plural, table, with_fields},
+    output::{Output, escape, plural, table, with_fields},
     prompt::confirm,
 };
 
@@ -51,11 +51,12 @@ pub(super) async fn run(
     }
     let (mut notes, mut entries) = (String::new(), Vec::new());
     for (name, error) in &unavailable {
-        let _ = write!(notes, "\nOutbox {name} is unavailable, and was not verified: {error}");
+        let _ = write!(notes, "\nOutbox {} is unavailable, and was not verified: {}", escape(name), escape(error));
         entries.push(json!({ "database": name, "error": error }));
     }
     if outboxes.is_empty() {
-        return Err(format!("cannot read any outbox{notes}").into());
+        let causes: Vec<_> = unavailable.iter().map(|(name, error)| format!("{name}: {error}")).collect();
+        return Err(format!("cannot read any outbox: {}", causes.join("; ")).into());
     }
     let mut output = Box::pin(run_on(db, &outboxes, args, publishers, unavailable.is_empty())).await?;
     output.text.push_str(&notes);

@@ -41,6 +41,7 @@ use crate::{
         },
         migrations::{Schema, check_inbox, check_outbox},
         outbox::append::{NewEvent, append},
+        quarantine::INCOMPLETE_HISTORY,
         stats::doctor,
     },
     telemetry::chain,
@@ -52,10 +53,6 @@ const CONTENDED_LOCK_DELAY: Duration = Duration::from_millis(100);
 /// The error of a [provisional quarantine](InboxTx::quarantine_provisionally).
 pub(super) const PROCEDURE_COMMITTED: &str = "a procedure committed the handler's transaction, so only part of its \
                                               work is stored; remove the commit and undo that work before you retry";
-
-const INCOMPLETE_HISTORY: &str = "a handler applied this event as history, without an effect's response or the \
-                                  scheduled events, or without its erasure; rebuild the consumer, or skip the event \
-                                  to keep that result and emit nothing";
 
 const MAY_HAVE_EXPIRED: &str = "this event is older than `inbox_retention`, so it may be a duplicate; retry it if it \
                                 was never delivered before, and skip it otherwise";

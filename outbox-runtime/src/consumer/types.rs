@@ -9,7 +9,10 @@ use super::error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage
 use crate::{
     db::StoreError,
     event::{BoxError, DecodeError, Envelope, EventContext, RECIPIENT_HEADER, REPLAY_HEADER},
-    store::inbox::{ParkReason, ParkedEntry},
+    store::{
+        inbox::{ParkReason, ParkedEntry},
+        quarantine::handler_error,
+    },
     telemetry::chain,
 };
 
@@ -294,7 +297,8 @@ impl Failure {
         match self {
             Self::Decode(error) => chain(error),
             Self::Unreadable(message) | Self::NeedsUpgrade { reason: message } => message.clone(),
-            Self::Handler(error) => chain(&**error),
+            Self::Handler(error) if self.is_timeout() => chain(&**error),
+            Self::Handler(error) => handler_error(chain(&**error)),
         }
     }
 }

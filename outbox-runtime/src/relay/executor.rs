@@ -34,6 +34,7 @@ use crate::{
             pending::{self, PendingRow},
             profile::RelayProfile,
         },
+        quarantine::redacted_error,
     },
     telemetry::{metrics, quiet, span},
     transport::{PublishError, Publisher, Routes, publish_with_timeout},
@@ -232,6 +233,7 @@ impl Executor {
 
     pub(super) fn report_quarantine(&self, event: &Quarantined) {
         let Quarantined { event_id, event_type, attempts, error, .. } = event;
+        let error = redacted_error(Some(event_type), error);
         metrics::count_quarantined(&self.config.database, event_type);
         tracing::error!(
             relay = %self.relay_id, %event_id, ?event_type, attempts, ?error,

@@ -36,12 +36,15 @@ use crate::{
     db::StoreError,
     event::SKIPPED_EVENT,
     fault::{Mutation, is_mutated},
-    store::outbox::{
-        completion::LeasedEvent,
-        holds::{DueHold, Head, HoldState, NewHold, ReleaseProgress, SequenceKey, WriteResult},
-        lanes::{Lease, RelayReport},
-        payloads::Page,
-        pending::PendingRow,
+    store::{
+        outbox::{
+            completion::LeasedEvent,
+            holds::{DueHold, Head, HoldState, NewHold, ReleaseProgress, SequenceKey, WriteResult},
+            lanes::{Lease, RelayReport},
+            payloads::Page,
+            pending::PendingRow,
+        },
+        quarantine::redacted_error,
     },
     telemetry::{self, metrics},
     transport::PublishError,
@@ -277,6 +280,14 @@ impl RelayState {
         let message = if text.starts_with(context) { text.clone() } else { format!("{context}: {text}") };
         self.status.last_error = Some(message.into());
         text
+    }
+
+    /// Records a publisher's error about one event, which it may quote. Returns the text to store and the text to log.
+    fn record_event_error(&mut self, context: &str, event: &BufferedEvent, error: &PublishError) -> (String, String) {
+        let text = telemetry::chain(error);
+        let shown = redacted_error(Some(&event.envelope.event_type), &text);
+        self.status.last_error = Some(format!("{context}: {shown}").into());
+        (text, shown)
     }
 
     fn report_corrupt_event(&mut self, event_id: Uuid, problem: &str) {
@@ -831,7 +842,13 @@ impl RelayState {
             PublishError::Rejected { .. } => "consecutive rejections of different aggregates indicate an outage",
             PublishError::Unavailable { .. } => "the broker is unavailable",
         };
-        let error = self.record_error(reason, error);
+        // The cause of an unavailable broker is stored nowhere else, so it stays visible.
+        let (stored, error) = if let (PublishError::Rejected { .. }, Some(head)) = (error, failed.first()) {
+            self.record_event_error(reason, head, error)
+        } else {
+            let text = self.record_error(reason, error);
+            (text.clone(), text)
+        };
         self.outage_error.clone_from(&self.status.last_error);
         if outage != Outage::AlreadyKnown {
             tracing::warn!(relay = %self.id, route, reason, error, "publishing paused; retrying with backoff");
@@ -843,7 +860,7 @@ impl RelayState {
         {
             let event_id = head.id();
             tracing::warn!(relay = %self.id, %event_id, error, "publish keeps failing; storing the event's error");
-            self.hold(&key, &failed, HoldDecision::retry(head.attempts(), Duration::ZERO), Some(error));
+            self.hold(&key, &failed, HoldDecision::retry(head.attempts(), Duration::ZERO), Some(stored));
             return self.buffer.finish_batch(key, Vec::new());
         }
         self.buffer.finish_batch(key.clone(), failed);
@@ -865,8 +882,8 @@ impl RelayState {
     fn on_rejected(&mut self, key: &SequenceKey, failed: &[BufferedEvent], error: &PublishError) {
         let Some(head) = failed.first() else { return };
         let (event_id, attempt) = (head.id(), head.attempts().saturating_add(1));
-        let text = self.record_error(&format!("event {event_id} was rejected"), error);
-        tracing::warn!(relay = %self.id, %event_id, attempt, error = text, "event rejected; holding aggregate");
+        let (text, shown) = self.record_event_error(&format!("event {event_id} was rejected"), head, error);
+        tracing::warn!(relay = %self.id, %event_id, attempt, error = shown, "event rejected; holding aggregate");
         self.status.rejected += 1;
         metrics::count_in(&self.config.database, metrics::REJECTED, 1);
         let decision =
@@ -877,12 +894,13 @@ impl RelayState {
     fn on_isolated(&mut self, key: &SequenceKey, failed: &[BufferedEvent], error: &PublishError, delay: Duration) {
         let Some(head) = failed.first() else { return };
         let event_id = head.id();
-        let error = self.record_error(&format!("event {event_id} keeps failing while other events succeed"), error);
+        let context = format!("event {event_id} keeps failing while other events succeed");
+        let (stored, error) = self.record_event_error(&context, head, error);
         tracing::warn!(
             relay = %self.id, %event_id, error, retry_in = ?delay,
             "publish keeps failing while other events succeed; holding aggregate"
         );
-        self.hold(key, failed, HoldDecision::retry(head.attempts(), delay), Some(error));
+        self.hold(key, failed, HoldDecision::retry(head.attempts(), delay), Some(stored));
     }
 
     fn on_completed(&mut self, events: Vec<LeasedEvent>, result: Result<Vec<i16>, StoreError>, now: Instant) {
