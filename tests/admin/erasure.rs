@@ -19,7 +19,7 @@ use outbox_runtime::{
     prelude::*,
     relay::QuarantinePolicy,
     replay::{Replay, Selection},
-    transport::{Publisher as _, Router, StartFrom},
+    transport::{Router, StartFrom},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde_json::{Value, json};
@@ -627,7 +627,7 @@ async fn relay_and_replay_hide_rejections_that_may_quote_the_payload() {
     db.run("DELETE FROM outbox_holds").await;
     for flag in ["--json", "--continue-on-error", "--reveal"] {
         let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--yes", flag];
-        let command = <outbox_cli::Cli as clap::Parser>::try_parse_from(argv).unwrap();
+        let command = <outbox_cli::Cli as outbox_cli::clap::Parser>::try_parse_from(argv).unwrap();
         let (mut out, mut err) = (Vec::new(), Vec::new());
         Box::pin(outbox_cli::run_to(command.publisher("bus", publisher.clone()), &mut out, &mut err)).await;
         let text = String::from_utf8([out, err].concat()).unwrap();

@@ -14,7 +14,7 @@ use super::{
     positions::Positions,
     processed::ProcessedEvents,
     rebuild::{RebuildLock, SharedLock},
-    scope::{ConsumerScope, aggregate_key_of, parked_for},
+    scope::{ConsumerScope, aggregate_key, parked_for},
 };
 use crate::{
     db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
@@ -300,8 +300,8 @@ impl ParkedRepair {
              SELECT $3, consumer_name, event_id, $4, {original}, $5, $6, $7, $8, aggregate_sequence
              FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2"
         );
-        let ParkedRow { envelope: stored, ordering_key, .. } = &self.row;
-        let key = stored.as_ref().map_or_else(|_| ordering_key.clone(), |event| aggregate_key_of(&event.context));
+        let headers = self.row.envelope.as_ref().ok().map(|event| &event.context.headers);
+        let key = aggregate_key(&self.row.ordering_key, &self.row.aggregate_type, &self.row.aggregate_id, headers);
         let repair_id = self.scope.dialect().uuid(Uuid::now_v7());
         let values: [Value; 6] = [repair_id, kind.into(), actor.into(), reason.into(), replacement.into(), key.into()];
         self.tx.execute_raw(self.scope.event_statement(sql, self.row.event_id, values)).await.map(drop)

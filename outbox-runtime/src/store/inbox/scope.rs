@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     db::{Dialect, StoreError},
-    event::{EventContext, OrderingKey, TENANT_HEADER, is_shared_sequence},
+    event::{EventContext, Headers, OrderingKey, TENANT_HEADER, is_shared_sequence},
 };
 
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -96,14 +96,25 @@ pub(crate) fn parse_key<'a>(table: &'static str, text: &'a str) -> Result<Orderi
 }
 
 /// Returns the value of an `aggregate_key` column. This is the ordering key, unless several aggregates share that.
-pub(super) fn aggregate_key_of(context: &EventContext) -> String {
-    let key = context.ordering_key();
-    if !is_shared_sequence(key.name) {
-        return key.to_string();
+pub(super) fn aggregate_key(
+    ordering_key: &str,
+    aggregate_type: &str,
+    aggregate_id: &str,
+    headers: Option<&Headers>,
+) -> String {
+    match OrderingKey::parse(ordering_key) {
+        Some(key) if is_shared_sequence(key.name) => {
+            // A tenant can be longer than the column.
+            let tenant = headers.and_then(|all| all.get(TENANT_HEADER)).map_or(0, |name| xxh3_64(name.as_bytes()));
+            format!("{}/{aggregate_type}/{tenant:x}/{aggregate_id}", key.producer_id)
+        }
+        _ => ordering_key.to_owned(),
     }
-    // A tenant can be longer than the column.
-    let tenant = context.headers.get(TENANT_HEADER).map_or(0, |tenant| xxh3_64(tenant.as_bytes()));
-    format!("{}/{}/{tenant:x}/{}", key.producer_id, context.aggregate_type, context.aggregate_id)
+}
+
+pub(super) fn aggregate_key_of(context: &EventContext) -> String {
+    let key = context.ordering_key().to_string();
+    aggregate_key(&key, &context.aggregate_type, &context.aggregate_id, Some(&context.headers))
 }
 
 fn timeouts_sql(limit: Option<Duration>) -> String {
