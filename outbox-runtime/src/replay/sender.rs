@@ -19,6 +19,7 @@ use crate::{
     },
     rate_limiter::RateLimiter,
     store::outbox::replays::LogRow,
+    store::quarantine::redacted_error,
     telemetry,
     transport::PublishError,
 };
@@ -208,7 +209,8 @@ impl EventSender {
 
     fn report_bad_event(&mut self, lease: &ReplayLease, event: ReportedEvent) {
         let replay = lease.checkpoint().id;
-        tracing::warn!(%replay, %event, problem = event.problem, "event failed; continuing replay");
+        let problem = redacted_error(Some(&event.event_type), &event.problem);
+        tracing::warn!(%replay, %event, problem, "event failed; continuing replay");
         if self.reports.bad_events.len() < MAX_REPORTED_EVENTS {
             self.reports.bad_events.push(event);
         }
