@@ -492,7 +492,8 @@ each_database! {
         extra["emial"] = SECRET.into();
         misspelt["emial"] = misspelt.as_object_mut().unwrap().remove("email").unwrap();
         for (sequence, payload) in [(1, extra), (2, misspelt)] {
-            db.run(&format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence = {sequence}")).await;
+            let sql = format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence = {sequence}");
+            db.run(&sql).await;
         }
         erase(&db.conn, 1).await.unwrap();
         assert_eq!(leaks(&db).await, NOWHERE);

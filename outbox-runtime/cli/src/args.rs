@@ -837,6 +837,7 @@ pub(super) struct VerifyArgs {
 }
 
 #[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct ReplayArgs {
     #[command(flatten)]
     pub(super) broker: BrokerArgs,

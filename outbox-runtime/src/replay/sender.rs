@@ -18,8 +18,7 @@ use crate::{
         self, DecodeError, Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, UpcasterError,
     },
     rate_limiter::RateLimiter,
-    store::outbox::replays::LogRow,
-    store::quarantine::redacted_error,
+    store::{outbox::replays::LogRow, quarantine::redacted_error},
     telemetry,
     transport::PublishError,
 };

@@ -60,8 +60,8 @@ impl Router {
     /// order.
     ///
     /// The marker that replaces a skipped event must take that event's route. `predicate` therefore receives the marker
-    /// with the original type, aggregate and headers, but not the original payload. An [`Erased`] event takes every route
-    /// that its aggregate could take, including each split route.
+    /// with the original type, aggregate and headers, but not the original payload. An [`Erased`] event takes every
+    /// route that its aggregate could take, including each split route.
     pub fn split_unordered(
         mut self,
         predicate: impl Fn(&Envelope) -> bool + Send + Sync + 'static,
