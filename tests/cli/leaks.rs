@@ -8,7 +8,7 @@ use super::outbox::{outbox, outbox_ok};
 use crate::{
     consumer::fixture::{Broker, event_of, within},
     dashboard::CardCharged,
-    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
+    support::{Kind, TestDb, each_database},
 };
 
 const CARD: &str = "4111-secret";

@@ -85,13 +85,7 @@ impl Context {
     }
 }
 
-fn layout(
-    context: Option<&Context>,
-    section: &str,
-    title: &str,
-    refresh: Option<u8>,
-    content: &Markup,
-) -> Html<String> {
+fn layout(context: Option<&Context>, section: &str, title: &str, refresh: Option<u8>, body: &Markup) -> Html<String> {
     let navigation = html! {
         nav aria-label="Sections" {
             @for (path, label) in SECTIONS {
@@ -106,7 +100,7 @@ fn layout(
             }
         }
     };
-    document(title, refresh, &navigation, content)
+    document(title, refresh, &navigation, body)
 }
 
 pub(super) fn document(title: &str, refresh: Option<u8>, navigation: &Markup, content: &Markup) -> Html<String> {
