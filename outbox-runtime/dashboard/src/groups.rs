@@ -19,7 +19,10 @@ use tokio::{sync::RwLock, time::timeout};
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, empty, message, number, quarantined_event_url, short_id, submit, table, target, time, url},
+    html::{
+        PAGE_SIZE, empty, event_count, message, number, quarantined_event_url, short_id, submit, table, target, time,
+        url,
+    },
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
     quarantine::{SECTION, describe, describe_gap, is_retryable, reason_badge, redirect_after},
@@ -110,10 +113,6 @@ impl Search {
     }
 }
 
-fn events(count: u64) -> String {
-    format!("{} {}", number(count), if count == 1 { "event" } else { "events" })
-}
-
 pub(super) async fn list(
     Extension(context): Extension<Context>,
     State(last_skip): State<LastSkip>,
@@ -149,7 +148,7 @@ pub(super) async fn list(
         @if let Some(report) = last_skip.filter(|_| !sections.is_empty()) { (report) }
         @if let Some(count) = search.repaired {
             p.notice.good role="status" {
-                "Repaired " (events(count)) ". "
+                "Repaired " (event_count(count)) ". "
                 "Processing resumes within a few seconds. An event that fails again returns to this page. "
                 a href=(SECTION) { "Refresh" }
             }
@@ -224,7 +223,7 @@ fn card(context: &Context, search: &Search, consumer: &str, group: &Group, visib
     html! {
         article.card {
             h3 { (group.event_type) " " (reason_badge(&group.reason)) }
-            p { a href=(href) { (events(total)) } " since " (time(group.since)) ". " (describe(&group.reason)) }
+            p { a href=(href) { (event_count(total)) } " since " (time(group.since)) ". " (describe(&group.reason)) }
             @if let Some(error) = &group.error {
                 p {
                     (payload::event_error(context, &group.event_type, error, visibility))
@@ -236,7 +235,7 @@ fn card(context: &Context, search: &Search, consumer: &str, group: &Group, visib
             }
             @if context.access.may_repair() && group.reason != Reason::Gap {
                 details {
-                    summary { "Skip " (events(total)) }
+                    summary { "Skip " (event_count(total)) }
                     form method="post" action=(href) {
                         (fields("skip"))
                         (submit(&label("Skip"), "", Some("These events will never be processed")))
@@ -353,7 +352,7 @@ fn failures(consumer: &str, repaired: u64, total: u64, errors: &[(Uuid, String)]
     };
     html! {
         p.notice.warning role="alert" {
-            "Repaired " (number(repaired)) " of " (events(total)) " at " (time(Utc::now())) ". "
+            "Repaired " (number(repaired)) " of " (event_count(total)) " at " (time(Utc::now())) ". "
             "The others changed after they were counted, or could not be repaired."
         }
         @if !errors.is_empty() { (table(&["Event", "Error"], &rows)) }

@@ -96,6 +96,10 @@ pub(super) fn number(count: u64) -> String {
     if count < 1_000 { count.to_string() } else { format!("{},{:03}", number(count / 1_000), count % 1_000) }
 }
 
+pub(super) fn event_count(count: u64) -> String {
+    format!("{} {}", number(count), if count == 1 { "event" } else { "events" })
+}
+
 /// Renders a message from the library, in which backticks mark code.
 pub(super) fn message(text: &str) -> Markup {
     html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 0 { (part) } @else { code { (part) } } } }

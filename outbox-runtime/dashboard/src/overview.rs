@@ -19,7 +19,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     consumers as health,
-    html::{badge, duration, empty, message, number, table, url},
+    html::{badge, duration, empty, event_count, message, number, table, url},
     page::{Context, PageResult},
     payload::library_message,
 };
@@ -167,7 +167,7 @@ fn chart(title: &str, Throughput { window, by_age, .. }: &Throughput) -> Markup 
     let bars = window.as_secs().div_ceil(step).max(1);
     let count = |bar: u64| by_age.range(bar * step..(bar + 1) * step).map(|(_, events)| events).sum::<u64>();
     let peak = (0..bars).map(count).max().unwrap_or(0);
-    let total = format!("{} events", number(by_age.values().sum()));
+    let total = event_count(by_age.values().sum());
     html! {
         figure.chart {
             figcaption { (title) span.muted { (total) } }
@@ -175,7 +175,7 @@ fn chart(title: &str, Throughput { window, by_age, .. }: &Throughput) -> Markup 
                 @for (bar, events) in (0..bars).map(|bar| (bar, count(bar))).filter(|(_, events)| *events > 0) {
                     @let height = (events * 100).div_ceil(peak);
                     rect x=((bars - 1 - bar) * 10 + 1) y=(100 - height) width="8" height=(height) {
-                        title { (number(events)) " events" }
+                        title { (event_count(events)) }
                     }
                 }
             }
