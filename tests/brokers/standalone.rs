@@ -294,6 +294,22 @@ async fn outage_fails_readiness_without_revealing_credentials() {
 }
 
 #[tokio::test]
+async fn relay_with_another_destination_is_refused() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let relay = |destination: &str| {
+        let mut command = relay_command(&db, "redis://127.0.0.1:1");
+        command.args(["--destination", destination]);
+        command
+    };
+    let shop = RelayProcess::start(&mut relay("shop")).await;
+    db.until(CLAIMED_LANES, 64).await;
+    shop.stop().await;
+    let output = timeout(DEADLINE, relay("billing").output()).await.unwrap().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("`shop` on Redis"), "{stderr}");
+}
+
+#[tokio::test]
 async fn startup_errors_set_exit_code_and_omit_secrets() {
     let (db, empty) = (TestDb::new(Kind::Sqlite).await, TestDb::empty(Kind::Sqlite).await);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -415,6 +415,31 @@ each_database! {
 }
 
 each_database! {
+    async fn stopped_relay_keeps_its_outbox_until_the_owner_is_deleted(db: TestDb) {
+        // A publisher that does not report its broker neither sets nor clears that of the owner.
+        assert_eq!(refusal(&db, Recorder::new(), None).await, None);
+        assert_eq!(refusal(&db, To("NATS", Some("shop")), None).await, None);
+        assert_eq!(refusal(&db, Recorder::new(), None).await, None);
+        assert_eq!(refusal(&db, To("NATS", None), None).await, None);
+        assert!(refusal(&db, To("NATS", Some("billing")), None).await.is_some());
+        let message = refusal(&db, To("Kafka", None), Some("billing")).await.unwrap();
+        assert!(message.contains("`shop` on NATS") && message.contains("DELETE FROM outbox_owner"), "{message}");
+
+        db.run("DELETE FROM outbox_owner").await;
+        assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
+        assert!(refusal(&db, To("NATS", Some("shop")), None).await.is_some());
+    }
+}
+
+each_database! {
+    async fn one_of_two_services_that_start_together_owns_the_outbox(db: TestDb) {
+        let start = |broker: &'static str| Box::pin(refusal(&db, To(broker, None), None));
+        let (nats, kafka) = tokio::join!(start("NATS"), start("Kafka"));
+        assert_ne!(nats.is_some(), kafka.is_some(), "{nats:?} {kafka:?}");
+    }
+}
+
+each_database! {
     async fn relay_of_a_program_with_other_aggregates_is_refused(db: TestDb) {
         let until = db.by_kind("4102444800000000", "'2100-01-01'", "'2100-01-01'");
         let profile = r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["unrelated"]}"#;

@@ -21,6 +21,11 @@ impl Default for Destination {
 }
 
 impl Destination {
+    #[cfg(feature = "_source")]
+    pub(super) fn fixed(name: String) -> Self {
+        Self::Fixed(name.into())
+    }
+
     pub(super) fn per_key(name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
         Self::PerKey(Arc::new(name))
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_brokers::TlsConfig;
 use outbox_runtime::{
     BoxError,
-    event::{CloudEvents, OrderingKey},
+    event::CloudEvents,
     transport::{BoxPublisher, DatabaseBus, Publisher as _},
 };
 use sea_orm::DatabaseConnection;
@@ -60,8 +60,7 @@ pub(super) async fn publisher(
         }
         return Ok(publisher);
     }
-    let name = args.destination.as_deref().unwrap_or("outbox").to_owned();
-    let destination = move |_: OrderingKey<'_>| name.clone();
+    let destination = args.destination.as_deref().unwrap_or("outbox");
     match scheme {
         #[cfg(feature = "nats")]
         "nats" | "tls" => {
@@ -70,17 +69,17 @@ pub(super) async fn publisher(
             let client = outbox_brokers::connect_nats(to, options).await?;
             // Wait briefly for the connection, so that a normal start is not reported as an outage.
             let _ = timeout(Duration::from_secs(1), client.flush()).await;
-            Ok(outbox_brokers::NatsPublisher::new(client).subject(destination).format(format).boxed())
+            Ok(outbox_brokers::NatsPublisher::new(client).fixed_subject(destination).format(format).boxed())
         }
         #[cfg(not(feature = "redis-tls"))]
         "rediss" => Err("rediss:// requires the Cargo feature `redis-tls`".into()),
         #[cfg(feature = "redis-tls")]
-        "rediss" => Ok(redis_publisher(tls.redis_client(to)?, args).stream(destination).format(format).boxed()),
+        "rediss" => Ok(redis_publisher(tls.redis_client(to)?, args).fixed_stream(destination).format(format).boxed()),
         #[cfg(feature = "redis")]
-        "redis" => Ok(redis_publisher(redis::Client::open(to)?, args).stream(destination).format(format).boxed()),
+        "redis" => Ok(redis_publisher(redis::Client::open(to)?, args).fixed_stream(destination).format(format).boxed()),
         #[cfg(feature = "redis")]
         "redis+cluster" | "rediss+cluster" | "redis+sentinel" | "rediss+sentinel" => {
-            Ok(redis_publisher(redis_connector(to)?, args).stream(destination).format(format).boxed())
+            Ok(redis_publisher(redis_connector(to)?, args).fixed_stream(destination).format(format).boxed())
         }
         #[cfg(feature = "rabbitmq")]
         "amqp" | "amqps" => {
@@ -90,19 +89,19 @@ pub(super) async fn publisher(
             let _ = to.parse::<lapin::uri::AMQPUri>().map_err(|error| format!("invalid RabbitMQ URL: {error}"))?;
             let connector =
                 if scheme == "amqps" { RabbitConnector::with_tls(to, &tls)? } else { RabbitConnector::new(to) };
-            Ok(outbox_brokers::RabbitPublisher::new(connector).exchange(destination).format(format).boxed())
+            Ok(outbox_brokers::RabbitPublisher::new(connector).fixed_exchange(destination).format(format).boxed())
         }
         #[cfg(not(feature = "kafka-tls"))]
         "kafkas" => Err("kafkas:// requires the Cargo feature `kafka-tls`".into()),
         #[cfg(feature = "kafka-tls")]
         "kafkas" => {
             let config = kafka_config(to, tls.kafka_config()?)?;
-            Ok(outbox_brokers::KafkaPublisher::new(config)?.topic(destination).format(format).boxed())
+            Ok(outbox_brokers::KafkaPublisher::new(config)?.fixed_topic(destination).format(format).boxed())
         }
         #[cfg(feature = "kafka")]
         "kafka" => {
             let config = kafka_config(to, rdkafka::ClientConfig::new())?;
-            Ok(outbox_brokers::KafkaPublisher::new(config)?.topic(destination).format(format).boxed())
+            Ok(outbox_brokers::KafkaPublisher::new(config)?.fixed_topic(destination).format(format).boxed())
         }
         #[cfg(feature = "http")]
         "http" | "https" => {

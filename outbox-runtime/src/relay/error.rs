@@ -6,8 +6,8 @@ pub(super) const TRANSPORT_REMEDY: &str = "use one transport for all relays, and
     wrapper. To move to a broker, stop the relays, let the consumers catch up and remove their subscriptions";
 
 pub(super) const SERVICE_REMEDY: &str = "relays divide the events among themselves, so give each service its own \
-    database or schema. To switch brokers, stop the old relays first. If the relays belong together, set the same \
-    `outbox_name` on all of them";
+    database or schema. To switch brokers, stop the old relays and run `DELETE FROM outbox_owner`. If the relays \
+    belong together, set the same `outbox_name` on all of them";
 
 /// An error from starting or stopping a [`Relay`](crate::Relay).
 ///
@@ -21,7 +21,7 @@ pub enum RelayError {
     /// Only some of the outbox's relays and consumers would use the database transport, so consumers would miss events.
     #[error("{0}; {TRANSPORT_REMEDY}")]
     OtherTransport(String),
-    /// A running relay appears to belong to another service, so events would reach the wrong broker. See
+    /// The outbox appears to belong to another service, so events would reach the wrong broker. See
     /// [`RelayBuilder::outbox_name`](crate::relay::RelayBuilder::outbox_name).
     #[error("{0}; {SERVICE_REMEDY}")]
     OtherService(String),

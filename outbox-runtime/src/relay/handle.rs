@@ -236,9 +236,10 @@ impl<P: Publisher> RelayBuilder<P> {
 
     /// Names the outbox that this relay expects to publish, usually after its service. Defaults to none.
     ///
-    /// Relays divide an outbox's events among themselves, so a relay refuses to run beside one of another service. If
-    /// both have a name, only the names are compared. Otherwise they conflict if they have no kind of broker and topic
-    /// in common, or if their programs define aggregates but share none. Addresses and credentials are not compared.
+    /// Relays divide an outbox's events among themselves, so a starting relay compares itself with the running ones and
+    /// with the first one, which the table `outbox_owner` records. If both have a name, only the names are compared.
+    /// Otherwise they conflict if they have no kind of broker and topic in common, or if their programs define
+    /// aggregates but share none. Addresses, credentials and topics that a function selects are not compared.
     pub fn outbox_name(mut self, name: impl Into<String>) -> Self {
         self.config.outbox_name = Some(name.into());
         self
@@ -464,7 +465,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// server or role does not allow it. Once started, the relay retries database errors.
     ///
     /// Returns [`RelayError::OtherTransport`] if this relay would mix the database transport with a broker, and
-    /// [`RelayError::OtherService`] if a relay of another service is running.
+    /// [`RelayError::OtherService`] if the outbox belongs to another service.
     ///
     /// A setting that would silently stop the relay, such as row-level security, makes it [not ready](Relay::health)
     /// until the setting is corrected. The relay checks again after every four lease durations.
@@ -490,11 +491,14 @@ impl<P: Publisher> RelayBuilder<P> {
             )));
         }
         let routes = publisher.routes();
-        let profile = RelayProfile::new(config.outbox_name.clone(), routes.brokers());
+        let profile = RelayProfile::new(config.outbox_name.clone(), routes.brokers(), routes.transport());
         match Box::pin(find_conflict(&db, &id, routes.transport(), &profile)).await? {
             Some(Conflict::Transport(problem)) => return Err(RelayError::OtherTransport(problem)),
             Some(Conflict::Service(problem)) => return Err(RelayError::OtherService(problem)),
             None => {}
+        }
+        if let Some(problem) = Box::pin(profile.claim_outbox(&db)).await? {
+            return Err(RelayError::OtherService(problem));
         }
         config.database = Box::pin(quiet(database::label(&db))).await?;
         let cleanup = Box::pin(cleanup_runner(&db, &id, &config)).await?;

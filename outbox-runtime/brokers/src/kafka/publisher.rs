@@ -120,8 +120,10 @@ impl KafkaPublisher {
         self
     }
 
-    pub(super) fn fixed_topic(mut self, name: String) -> Self {
-        self.topic = Destination::Fixed(name.into());
+    /// Sets one topic for all events. Unlike with [`topic`](Self::topic), a relay can then detect another
+    /// service that publishes the same outbox under a different name.
+    pub fn fixed_topic(mut self, name: impl Into<String>) -> Self {
+        self.topic = Destination::fixed(name.into());
         self
     }
 

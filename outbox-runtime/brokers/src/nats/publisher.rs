@@ -68,8 +68,10 @@ impl NatsPublisher {
         Self { client, context, subject: Destination::default(), format: CloudEvents::default(), lazy_stream: None }
     }
 
-    pub(super) fn fixed_subject(mut self, name: String) -> Self {
-        self.subject = Destination::Fixed(name.into());
+    /// Sets one subject prefix for all events. Unlike with [`subject`](Self::subject), a relay can then detect another
+    /// service that publishes the same outbox under a different name.
+    pub fn fixed_subject(mut self, name: impl Into<String>) -> Self {
+        self.subject = Destination::fixed(name.into());
         self
     }
 

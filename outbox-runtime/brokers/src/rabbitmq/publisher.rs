@@ -123,6 +123,13 @@ impl RabbitPublisher {
         self
     }
 
+    /// Sets one exchange for all events. Unlike with [`exchange`](Self::exchange), a relay can then detect another
+    /// service that publishes the same outbox under a different name.
+    pub fn fixed_exchange(mut self, name: impl Into<String>) -> Self {
+        self.exchange = Destination::fixed(name.into());
+        self
+    }
+
     /// Sets the maximum size of a message body in bytes. Larger events are rejected without being sent.
     ///
     /// Should match the server's `max_message_size`. Defaults to 16 MiB.

@@ -106,6 +106,13 @@ impl RedisPublisher {
         self
     }
 
+    /// Sets one stream name for all events. Unlike with [`stream`](Self::stream), a relay can then detect another
+    /// service that publishes the same outbox under a different name.
+    pub fn fixed_stream(mut self, name: impl Into<String>) -> Self {
+        self.stream = Destination::fixed(name.into());
+        self
+    }
+
     /// Trims each partition's stream to approximately `entries` entries (`MAXLEN ~`). Disabled by default.
     ///
     /// **Trimming also deletes unread events.** It is safer to run `XTRIM` with a `MINID` that all consumers have

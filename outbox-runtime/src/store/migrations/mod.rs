@@ -30,6 +30,7 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_aggregates",
     "outbox_lanes",
     "outbox_relays",
+    "outbox_owner",
     "outbox_holds",
     "outbox_repairs",
     "outbox_published",

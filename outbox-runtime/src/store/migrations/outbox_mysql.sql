@@ -100,6 +100,13 @@ CREATE TABLE outbox_relays (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- At most one row: the profile of the service whose relay started first. Delete it to switch brokers.
+CREATE TABLE outbox_owner (
+  only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  profile text NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
   sequence_name varchar(64) NOT NULL,

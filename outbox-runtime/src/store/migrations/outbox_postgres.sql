@@ -91,6 +91,12 @@ CREATE TABLE outbox_relays (
   retention_ms bigint
 );
 
+-- At most one row: the profile of the service whose relay started first. Delete it to switch brokers.
+CREATE TABLE outbox_owner (
+  only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+  profile text NOT NULL
+);
+
 -- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
   sequence_name text NOT NULL,

@@ -89,6 +89,12 @@ CREATE TABLE outbox_relays (
   retention_ms INTEGER
 );
 
+-- At most one row: the profile of the service whose relay started first. Delete it to switch brokers.
+CREATE TABLE outbox_owner (
+  only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  profile TEXT NOT NULL
+);
+
 -- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
   sequence_name TEXT NOT NULL,

@@ -286,7 +286,7 @@ pub(crate) async fn find_conflict(
             return Ok(Some(Conflict::Transport(problem)));
         }
         let other: Option<RelayProfile> = text("profile")?.and_then(|json| serde_json::from_str(&json).ok());
-        if let Some(problem) = other.and_then(|other| profile.conflict(&other, transport != "database")) {
+        if let Some(problem) = other.and_then(|other| profile.conflict(&other)) {
             return Ok(Some(Conflict::Service(format!("relay `{relay}` {problem}"))));
         }
     }

@@ -1,34 +1,87 @@
-//! What a relay records in its heartbeat, so that a relay of another service can be recognized.
+//! What a relay records about itself, so that a relay of another service can be recognized.
 
 use std::collections::BTreeSet;
 
+use sea_orm::DatabaseConnection;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use crate::event::AggregateDescriptor;
+use crate::{
+    db::{Dialect, StoreError, autocommit},
+    event::AggregateDescriptor,
+};
+
+/// How often a relay compares itself with an owner that other starting relays keep changing.
+const MAX_CLAIM_ATTEMPTS: usize = 5;
 
 /// The kind of a broker, and the name of its topic, stream or exchange if all events use the same one.
 type Broker = (String, Option<String>);
 
-/// The content of `outbox_relays.profile`. An empty list means that the value is unknown.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+/// The content of `outbox_relays.profile` and `outbox_owner.profile`. An empty list means that the value is unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RelayProfile {
     outbox_name: Option<String>,
     brokers: Vec<Broker>,
+    /// Whether all routes lead to the database transport.
+    is_database_only: bool,
     /// The sequence names of the program's aggregates, which survive renames.
     aggregates: BTreeSet<String>,
 }
 
 impl RelayProfile {
-    pub(crate) fn new(outbox_name: Option<String>, brokers: Vec<Broker>) -> Self {
+    pub(crate) fn new(outbox_name: Option<String>, brokers: Vec<Broker>, transport: &str) -> Self {
         let aggregates = AggregateDescriptor::all().map(|aggregate| aggregate.sequence_name.to_owned()).collect();
-        Self { outbox_name, brokers, aggregates }
+        Self { outbox_name, brokers, is_database_only: transport == "database", aggregates }
+    }
+
+    /// Records this profile as the outbox's owner, or returns the evidence that another service owns it.
+    pub(crate) async fn claim_outbox(&self, db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
+        let dialect = Dialect::of(db)?;
+        let keep = dialect.upsert("only_row", &["only_row"]);
+        let insert = format!("INSERT INTO outbox_owner (profile) VALUES ($1) {keep}");
+        let insert = dialect.statement(insert, [json!(self).to_string().into()]);
+        let select = dialect.statement("SELECT profile FROM outbox_owner", []);
+        for _ in 0..MAX_CLAIM_ATTEMPTS {
+            autocommit::execute(db, &insert).await?;
+            let Some(row) = autocommit::query_one(db, &select).await? else { continue };
+            let stored: String = row.try_get("", "profile")?;
+            let owner: Self = serde_json::from_str(&stored)
+                .map_err(|error| StoreError::Corrupt { table: "outbox_owner", found: error.to_string() })?;
+            if let Some(problem) = self.conflict(&owner) {
+                return Ok(Some(format!("the relay recorded in `outbox_owner` {problem}")));
+            }
+            let merged = self.merged_into(owner.clone());
+            if merged == owner {
+                break;
+            }
+            let values = [json!(merged).to_string().into(), stored.into()];
+            let update = dialect.statement("UPDATE outbox_owner SET profile = $1 WHERE profile = $2", values);
+            if autocommit::execute(db, &update).await? > 0 {
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Fills in the owner's unknown values. Only a relay with the owner's name replaces known ones.
+    fn merged_into(&self, mut owner: Self) -> Self {
+        let replaces = self.outbox_name.is_some() && self.outbox_name == owner.outbox_name;
+        if !self.brokers.is_empty() && (replaces || owner.brokers.is_empty()) {
+            owner.brokers.clone_from(&self.brokers);
+        }
+        if !self.aggregates.is_empty() && (replaces || owner.aggregates.is_empty()) {
+            owner.aggregates.clone_from(&self.aggregates);
+        }
+        owner.outbox_name = owner.outbox_name.or_else(|| self.outbox_name.clone());
+        owner.is_database_only &= self.is_database_only;
+        owner
     }
 
     /// Returns the evidence that `other` belongs to another service, as the end of a sentence about that relay.
     ///
     /// A deployment may add or remove a route or an aggregate, so only lists with nothing in common count.
-    pub(super) fn conflict(&self, other: &Self, uses_broker: bool) -> Option<String> {
+    pub(super) fn conflict(&self, other: &Self) -> Option<String> {
         if let (Some(ours), Some(theirs)) = (&self.outbox_name, &other.outbox_name) {
             return (ours != theirs).then(|| format!("has the outbox name `{theirs}`, not `{ours}`"));
         }
@@ -38,7 +91,11 @@ impl RelayProfile {
         {
             return Some(format!("publishes this outbox to {}, not to {}", describe(theirs), describe(ours)));
         }
+        if let Some(theirs) = other.brokers.first().filter(|_| self.is_database_only) {
+            return Some(format!("publishes this outbox to {}, not to the database transport", describe(theirs)));
+        }
         // The database transport delivers every event to every subscription, whichever relay publishes it.
+        let uses_broker = !self.is_database_only || !other.is_database_only;
         let is_unrelated = uses_broker && !self.aggregates.is_empty() && self.aggregates.is_disjoint(&other.aggregates);
         let theirs = other.aggregates.first().filter(|_| is_unrelated)?;
         Some(format!("belongs to a program that has only other aggregates, such as `{theirs}`"))
@@ -64,10 +121,25 @@ mod tests {
     #[test]
     fn programs_conflict_only_without_a_common_aggregate() {
         let shop = program(&["order", "cart"]);
-        assert!(shop.conflict(&program(&["invoice"]), true).is_some());
-        assert_eq!(shop.conflict(&program(&["invoice"]), false), None);
-        assert_eq!(shop.conflict(&program(&["invoice", "order"]), true), None);
+        assert!(shop.conflict(&program(&["invoice"])).is_some());
+        assert_eq!(shop.conflict(&program(&["invoice", "order"])), None);
         // A standalone relay has no aggregates.
-        assert_eq!((shop.conflict(&program(&[]), true), program(&[]).conflict(&shop, true)), (None, None));
+        assert_eq!((shop.conflict(&program(&[])), program(&[]).conflict(&shop)), (None, None));
+    }
+
+    #[test]
+    fn programs_share_an_outbox_only_if_both_use_the_database_transport() {
+        let on_database = |name: &str| RelayProfile { is_database_only: true, ..program(&[name]) };
+        assert_eq!(on_database("order").conflict(&on_database("invoice")), None);
+        assert!(on_database("order").conflict(&program(&["invoice"])).is_some());
+        let on_nats = RelayProfile { brokers: vec![("NATS".to_owned(), None)], ..program(&[]) };
+        assert!(on_database("order").conflict(&on_nats).is_some());
+    }
+
+    #[test]
+    fn standalone_relay_keeps_the_aggregates_of_the_owner() {
+        let shop = program(&["order"]);
+        assert_eq!(program(&[]).merged_into(shop.clone()), shop);
+        assert_eq!(shop.merged_into(program(&[])), shop);
     }
 }

@@ -259,6 +259,8 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
         insert("outbox_relays", "relay_id, heartbeat_until"),
         "UPDATE outbox_relays SET heartbeat_until = heartbeat_until".into(),
         "DELETE FROM outbox_relays".into(),
+        insert("outbox_owner", "profile"),
+        "UPDATE outbox_owner SET profile = profile".into(),
         "SELECT e.event_id FROM outbox_events e JOIN outbox_repairs r ON r.event_id = e.event_id".into(),
     ];
     let consumer = vec![
