@@ -357,6 +357,36 @@ each_database! {
     }
 }
 
+each_database! {
+    async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
+        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+        let mut tally = open(&a, 1, 1).await;
+        move_tally(&a, &b, 1).await;
+        raise(&b, &mut tally).await;
+        raise(&b, &mut tally).await;
+        let (early, late) = (publish(&a).await, publish(&b).await);
+        let rebuild = || {
+            let billing = Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
+            Replay::rebuild(a.conn.clone(), Selection::all(), billing, reset).accept_lost_events(true)
+        };
+
+        inbox.consume(&[early[0].clone(), late[1].clone()], 1).await;
+        within(rebuild().run()).await.unwrap();
+        assert_eq!(inbox.0.rows("consumer_parked").await, 1);
+
+        inbox.consume(&late[..1], 3).await;
+        let result = within(rebuild().run()).await;
+        assert!(matches!(result, Err(ReplayError::Moved { .. })), "{result:?}");
+        assert_eq!(inbox.0.rows("seen").await, 3);
+
+        // The second shard loses its last commit.
+        b.run("DELETE FROM outbox_events WHERE aggregate_sequence = 3").await;
+        b.run("UPDATE outbox_sequences SET last_sequence = 2").await;
+        within(rebuild().add_log(b.conn.clone()).run()).await.unwrap();
+        assert_eq!(inbox.0.rows("seen").await, 2);
+    }
+}
+
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn sql_append_continues_the_sequence_of_a_tenant() {

@@ -34,13 +34,22 @@ struct Finding {
     event_ids: Vec<Uuid>,
     /// The number of events up to this one, including copies.
     count: i64,
+    /// The highest number after which the sequence has left a log, or 0.
+    moved_after: i64,
+    /// The highest number in a log that the sequence has not left, or 0.
+    last_unmoved: i64,
 }
 
 impl Finding {
+    /// Returns whether the sequence continues in a log that was not given.
+    fn has_moved_away(&self) -> bool {
+        self.moved_after > self.last_unmoved
+    }
+
     /// Returns whether an event with this number cannot have been committed, as opposed to deleted by cleanup.
     fn is_lost(&self, event_id: Uuid) -> bool {
         let is_reused = !self.event_ids.is_empty() && !self.event_ids.contains(&event_id);
-        self.is_known_producer && (is_reused || !self.is_assigned)
+        self.is_known_producer && (is_reused || !(self.is_assigned || self.has_moved_away()))
     }
 }
 
@@ -84,6 +93,9 @@ async fn check_page(
         }
         if !finding.is_assigned && !config.accepts_lost_events {
             return Err(ReplayError::ConsumerAhead { ordering_key: key.to_string(), position });
+        }
+        if !finding.is_assigned && finding.has_moved_away() {
+            return Err(ReplayError::Moved { ordering_key: key.to_string() });
         }
         if finding.is_assigned && rejects_gaps && (finding.count < position || finding.event_ids.is_empty()) {
             check_contiguous(logs, key, position).await?;
@@ -162,6 +174,10 @@ async fn find(
                     finding.is_assigned |= trace.last_sequence >= *number || trace.event_id.is_some();
                     finding.event_ids.extend(trace.event_id);
                     finding.count += trace.count;
+                    match trace.moved_after {
+                        Some(last) => finding.moved_after = finding.moved_after.max(last),
+                        None => finding.last_unmoved = finding.last_unmoved.max(trace.last_sequence),
+                    }
                 }
             }
         }

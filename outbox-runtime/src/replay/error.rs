@@ -120,6 +120,17 @@ pub enum ReplayError {
         /// The last sequence number that the consumer has applied.
         position: i64,
     },
+    /// The consumer has applied events of an aggregate that has moved to a shard whose log was not given, so they
+    /// cannot be accepted as lost. Nothing was changed.
+    #[error(
+        "cannot rebuild: `{ordering_key}` has moved to another shard; add its log with `Replay::add_log`, or set \
+         `outbox_sequences.moved_after` to null if that shard has lost the aggregate"
+    )]
+    #[non_exhaustive]
+    Moved {
+        /// The displayed [`OrderingKey`](crate::event::OrderingKey) of the first such aggregate.
+        ordering_key: String,
+    },
     /// The consumer runs a saga, whose commands a rebuild could send again. Nothing was changed.
     #[error("cannot rebuild a consumer that runs a saga; move the handlers to rebuild to a separate consumer")]
     HasSagas,

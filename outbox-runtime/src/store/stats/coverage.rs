@@ -15,6 +15,8 @@ pub(crate) struct Trace {
     pub(crate) producer_id: String,
     /// 0 if the outbox has no counter for the sequence.
     pub(crate) last_sequence: i64,
+    /// The number after which the sequence continues in another outbox.
+    pub(crate) moved_after: Option<i64>,
     pub(crate) event_id: Option<Uuid>,
     /// The number of events up to this one, or 0 if they were not counted.
     pub(crate) count: i64,
@@ -41,6 +43,7 @@ pub(crate) async fn traces(
          COALESCE((SELECT s.producer_id FROM {SEQUENCE}), (SELECT e.producer_id FROM {EVENTS} LIMIT 1), m.producer_id)
            AS producer_id,
          (SELECT s.last_sequence FROM {SEQUENCE}) AS last_sequence,
+         (SELECT s.moved_after FROM {SEQUENCE}) AS moved_after,
          {event_id} AS event_id, {event_id} IS NOT NULL AS is_logged{count}"
     );
     let found = look_up(db, name, events, &columns, "outbox_meta m ON true", |row| {
@@ -49,6 +52,7 @@ pub(crate) async fn traces(
             outbox_id: row.try_get("", "outbox_id")?,
             producer_id: row.try_get("", "producer_id")?,
             last_sequence: row.try_get::<Option<i64>>("", "last_sequence")?.unwrap_or(0),
+            moved_after: row.try_get("", "moved_after")?,
             event_id: is_logged.then(|| dialect.get_uuid(row, "event_id")).transpose()?,
             count: if counts { row.try_get("", "event_count")? } else { 0 },
         })
