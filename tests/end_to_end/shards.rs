@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use checkout::events::Charged;
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, Tx,
     admin::{
@@ -30,7 +31,7 @@ use crate::{
         tally::{self, Raised, Tally, TallyEvent},
     },
     relay::long_lease_relay,
-    saga::fixture::{Orchestrator, envelope, placed, saga},
+    saga::fixture::{Orchestrator, builder, charged, envelope, find, placed, saga},
     support::{
         Kind, TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -333,6 +334,56 @@ each_database! {
         // The repeated start is ignored, but that of the other tenant is kept.
         assert_eq!(db.rows("consumer_parked").await, 1);
     }
+}
+
+each_database! {
+    async fn saga_applies_no_event_of_another_tenant_by_key(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, builder().match_by_key::<Charged>().build().unwrap()).await;
+        // The second order's reply precedes its start event.
+        let events = [
+            ("acme", envelope(&placed(1))),
+            ("zeta", envelope(&charged(1))),
+            ("acme", envelope(&charged(1))),
+            ("zeta", envelope(&charged(2))),
+            ("acme", envelope(&placed(2))),
+        ];
+        for ((tenant, mut event), parked) in events.into_iter().zip([0, 1, 1, 1, 2]) {
+            event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
+            shop.broker.settle(&event).await;
+            assert_eq!(db.rows("consumer_parked").await, parked);
+        }
+        shop.stop().await;
+        assert_eq!(find(&db.conn, 2).await.headers[TENANT_HEADER], "zeta");
+    }
+}
+
+each_database! {
+    async fn tenant_changes_only_its_own_scheduled_events(db: TestDb) {
+        db.create_table(tally::Entity).await;
+        let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
+        let mut tally = Tally::open(1, 0);
+        tally.emit_at(tomorrow, Raised { by: 1, total: 1 });
+        let event_id = with_tenant("acmé", Box::pin(tally.save(&db.conn))).await.unwrap().events[1].event_id;
+        for (tenant, expected) in [("acm", ScheduleOutcome::NotScheduled), ("acmé", ScheduleOutcome::Changed)] {
+            let change = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+                let moved = Tally::reschedule(tx, event_id, tomorrow + chrono::TimeDelta::days(1)).await?;
+                Ok::<_, SaveError>([moved, Tally::cancel_scheduled(tx, event_id).await?])
+            });
+            assert_eq!(with_tenant(tenant, Box::pin(change)).await.unwrap(), [expected; 2]);
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn constraint_refuses_a_save_without_a_tenant() {
+    let db = shard(Kind::Postgres, "a").await;
+    let check = "sequence_name NOT IN ('tally') OR sequence_id <> aggregate_id";
+    db.run(&format!("ALTER TABLE outbox_events ADD CONSTRAINT tenant_required CHECK ({check})")).await;
+    append_as(&db, "acme").await.unwrap();
+    let error = Tally::open(1, 0).save(&db.conn).await.unwrap_err();
+    assert!(format!("{error:?}").contains("tenant_required"), "{error:?}");
+    assert_eq!((db.rows("tallies").await, db.rows("outbox_sequences").await), (0, 1));
 }
 
 each_database! {

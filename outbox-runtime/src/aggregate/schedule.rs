@@ -30,8 +30,8 @@ use crate::{
 pub enum ScheduleOutcome {
     /// The change takes effect if the transaction commits. No relay publishes the event before the transaction ends.
     Changed,
-    /// Nothing was changed. A relay has started to publish the event, it was cancelled or released before, or it was
-    /// never scheduled.
+    /// Nothing was changed. A relay has started to publish the event, it was cancelled or released before, it was
+    /// never scheduled, or it does not belong to the current tenant.
     NotScheduled,
 }
 
@@ -39,6 +39,8 @@ pub enum ScheduleOutcome {
 ///
 /// A relay notices a change within three seconds of its commit. Keep the transaction short: until it ends, a relay may
 /// be unable to release the aggregate's other events, which it logs and retries.
+///
+/// Inside [`with_tenant`](crate::aggregate::with_tenant), only that tenant's events can be changed. Outside, any can.
 ///
 /// A handler of [history](crate::Delivery::is_replay) finds no scheduled events and changes none. If the event's first
 /// live delivery arrives later, it is quarantined until the consumer is rebuilt or the event is skipped.
@@ -164,7 +166,8 @@ fn apply_on<'t>(
     change: ScheduleChange<'static>,
 ) -> BoxFuture<'t, Result<bool, SaveFailure>> {
     Box::pin(async move {
-        let result = schedule::apply(&tx, dialect, event_id, change).await;
+        let tenant_prefix = propagation::tenant_sequence_id("");
+        let result = schedule::apply(&tx, dialect, event_id, &tenant_prefix, change).await;
         result.map_err(|source| SaveFailure::from(SaveError::Db { aggregate, source }))
     })
 }

@@ -23,7 +23,7 @@ use crate::{
     db::{self, PoolShare, StoreError, Tx, default_options},
     event::{
         CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters,
-        MAX_AGGREGATE_ID, REPLAY_HEADER, SCHEDULED_HEADER, TENANT_HEADER, with_tenant_prefix,
+        MAX_AGGREGATE_ID, REPLAY_HEADER, SCHEDULED_HEADER, TENANT_HEADER, reply_to, with_tenant_prefix,
     },
     notify::signal,
     saga::{
@@ -156,12 +156,8 @@ impl SagaRunner {
             self.send(tx, &key, messages, &headers).await.map_err(failed)?
         } else {
             let existing = self.store.lock(tx, &key).await.map_err(failed)?;
-            let owner = existing.as_ref().and_then(|instance| instance.headers.get(TENANT_HEADER));
-            if owner.zip(headers.get(TENANT_HEADER)).is_some_and(|(owner, tenant)| owner != tenant) {
-                let saga = self.saga.name();
-                return Err(Failure::from_handler(permanent(format!(
-                    "saga `{saga}` has an instance of another tenant with this key; include the tenant in the key"
-                ))));
+            if existing.as_ref().is_some_and(|instance| is_foreign(event, &instance.progress, &instance.headers)) {
+                return Err(self.other_tenant());
             }
             let Some(pending) = existing.filter(|instance| !instance.progress.has_started()) else {
                 return Ok(Some("already_started"));
@@ -192,7 +188,16 @@ impl SagaRunner {
             self.store.insert(tx, &key, &Progress::pending(), &Headers::new(), None).await.map_err(failed)?;
             instance = self.store.lock(tx, &key).await.map_err(failed)?;
         }
-        let Some(SagaInstance { progress, headers, .. }) = instance else { return Ok(Some("unknown_key")) };
+        let Some(SagaInstance { progress, mut headers, .. }) = instance else { return Ok(Some("unknown_key")) };
+        if reply.is_matched_by_key {
+            if is_foreign(event, &progress, &headers) {
+                return Err(self.other_tenant());
+            }
+            // An early event reserves the key for its tenant, so that another tenant's start event cannot apply it.
+            if let Some(tenant) = event.context.headers.get(TENANT_HEADER).filter(|_| !progress.has_started()) {
+                headers.insert(TENANT_HEADER.to_owned(), tenant.clone());
+            }
+        }
         let reaction = self.compute(|machine| machine.reply(progress, reply, event))?;
         let (ignored, progress) = match reaction {
             Reaction::Changed(transition) => {
@@ -207,6 +212,13 @@ impl SagaRunner {
             self.store.update_record(tx, &key, &progress, &headers).await.map_err(failed)?;
         }
         Ok(ignored)
+    }
+
+    fn other_tenant(&self) -> Failure {
+        let saga = self.saga.name();
+        Failure::from_handler(permanent(format!(
+            "saga `{saga}` has an instance of another tenant with this key; include the tenant in the key"
+        )))
     }
 
     /// Runs application closures with the consumer's upcasters, and converts errors and panics.
@@ -366,7 +378,7 @@ impl SagaRunner {
             return Ok(Deadline::NotDue);
         };
         if progress.requested_repair().is_none()
-            && let Some(event_id) = self.parked_reply(tx, key, &progress).await?
+            && let Some(event_id) = self.parked_reply(tx, key, &progress, &headers).await?
         {
             let reason = format!("event {event_id} is parked and may be the reply; see `outbox quarantine list`");
             return Ok(Deadline::Failed(reason));
@@ -380,14 +392,22 @@ impl SagaRunner {
     }
 
     /// Returns the ID of a parked event that may be the reply that the instance is waiting for.
-    async fn parked_reply(&self, tx: &Tx, key: &str, progress: &Progress) -> Result<Option<Uuid>, StoreError> {
+    async fn parked_reply(
+        &self,
+        tx: &Tx,
+        key: &str,
+        progress: &Progress,
+        headers: &Headers,
+    ) -> Result<Option<Uuid>, StoreError> {
         let filters =
             [(false, ParkedFilter::ReplyTo(progress.commands())), (true, ParkedFilter::Consumer(&self.consumer))];
         for (by_key, filter) in filters {
             let types = Machine::new(&self.saga, Utc::now()).awaited_types(progress, by_key);
             let parked = self.store.parked(tx, &types, filter, MAX_PARKED + 1).await?;
-            let may_await =
-                |event: &Envelope| self.compute(|machine| Ok(machine.may_await(key, progress, event))).unwrap_or(true);
+            let may_await = |event: &Envelope| {
+                !is_foreign(event, progress, headers)
+                    && self.compute(|machine| Ok(machine.may_await(key, progress, event))).unwrap_or(true)
+            };
             let found = parked.iter().find(|(_, event)| event.as_ref().is_none_or(may_await));
             if let Some((event_id, _)) = found.or(parked.get(MAX_PARKED)) {
                 return Ok(Some(*event_id));
@@ -420,6 +440,13 @@ fn is_temporary(db: &DatabaseConnection, error: &StoreError) -> bool {
     let backend = db.get_database_backend();
     error.is_closed()
         || error.database_error().is_some_and(|error| db::is_outage(error) || db::is_transient(backend, error))
+}
+
+/// Returns whether `event` has another tenant than the instance, and does not answer one of its commands.
+fn is_foreign(event: &Envelope, progress: &Progress, instance_headers: &Headers) -> bool {
+    let headers = &event.context.headers;
+    instance_headers.get(TENANT_HEADER).zip(headers.get(TENANT_HEADER)).is_some_and(|(owner, tenant)| owner != tenant)
+        && reply_to(headers).is_none_or(|command| !progress.commands().contains(&command))
 }
 
 /// Returns the headers of a new instance. Its commands keep the tenant, because their handlers must select it.

@@ -77,11 +77,13 @@ pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
     Ok(row.map(|row| dialect.get_timestamp(&row, "available_at")).transpose()?)
 }
 
-/// Applies `change`, whose statements must commit together. Returns `false` if the event is not scheduled.
+/// Applies `change`, whose statements must commit together. Returns `false` if the event is not scheduled, or if
+/// its sequence ID does not start with `prefix`.
 pub(crate) async fn apply(
     tx: &impl ConnectionTrait,
     dialect: Dialect,
     event_id: Uuid,
+    prefix: &str,
     change: ScheduleChange<'_>,
 ) -> Result<bool, DbErr> {
     let mut values = vec![dialect.uuid(event_id)];
@@ -91,10 +93,19 @@ pub(crate) async fn apply(
     } else {
         ("NULL", dialect.now())
     };
-    let sql = format!(
+    let mut sql = format!(
         "UPDATE outbox_pending SET available_at = {available_at} WHERE event_id = $1 AND available_at IS NOT NULL"
     );
-    if tx.execute_raw(dialect.statement(sql, values.clone())).await?.rows_affected() == 0 {
+    let mut update_values = values.clone();
+    if !prefix.is_empty() {
+        update_values.push(prefix.into());
+        let (length, number) = (prefix.chars().count(), update_values.len());
+        sql = format!(
+            "{sql} AND EXISTS (SELECT 1 FROM outbox_events e
+                               WHERE e.event_id = $1 AND substr(e.sequence_id, 1, {length}) = ${number})"
+        );
+    }
+    if tx.execute_raw(dialect.statement(sql, update_values)).await?.rows_affected() == 0 {
         return Ok(false);
     }
 
@@ -143,7 +154,7 @@ pub(crate) async fn apply_audited(
 ) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
     let tx = begin(db, read_committed(db)).await?;
-    if !apply(&tx, dialect, event_id, change).await? {
+    if !apply(&tx, dialect, event_id, "", change).await? {
         tx.rollback().await?;
         return Ok(false);
     }
