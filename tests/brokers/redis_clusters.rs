@@ -15,7 +15,7 @@ use outbox_runtime::{
     Consumer, Delivery, Tx,
     transport::{PublishError, Publisher as _},
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::adapters::Redis;
 use crate::{
@@ -28,6 +28,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RESUME_WITHIN: Duration = Duration::from_secs(30);
 const SYNC_IMMEDIATELY: &str = "--repl-diskless-sync-delay 0";
 
 fn url(server: &Server) -> String {
@@ -71,8 +72,11 @@ async fn assert_resumes(connector: RedisConnector, min_replicas: usize, disrupti
     within(publish(&publisher, 1)).await;
     until(&mut status, |status| status.applied == 24).await;
     disruption.await;
-    within(publish(&publisher, 4)).await;
-    until(&mut status, |status| status.applied == 48).await;
+    let resumed = async {
+        publish(&publisher, 4).await;
+        until(&mut status, |status| status.applied == 48).await;
+    };
+    timeout(RESUME_WITHIN, Box::pin(resumed)).await.expect("publishing and consuming should resume");
     task.abort();
 }
 
@@ -154,7 +158,9 @@ async fn cluster_moves_the_slot() {
         let slot: u16 = query(&from, "CLUSTER KEYSLOT outbox").await;
         query::<()>(&to, &format!("CLUSTER SETSLOT {slot} IMPORTING {from_id}")).await;
         query::<()>(&from, &format!("CLUSTER SETSLOT {slot} MIGRATING {to_id}")).await;
-        for key in query::<Vec<String>>(&from, &format!("CLUSTER GETKEYSINSLOT {slot} 100")).await {
+        let keys: Vec<String> = query(&from, &format!("CLUSTER GETKEYSINSLOT {slot} 100")).await;
+        assert!(!keys.is_empty(), "the streams should be in slot {slot}");
+        for key in keys {
             query::<()>(&from, &format!("MIGRATE 127.0.0.1 {} {key} 0 30000", to.port)).await;
         }
         for node in [&to, &from] {
