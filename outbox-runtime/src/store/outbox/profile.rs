@@ -39,7 +39,7 @@ impl RelayProfile {
     pub(crate) async fn claim_outbox(&self, db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
         let dialect = Dialect::of(db)?;
         let keep = dialect.upsert("only_row", &["only_row"]);
-        let insert = format!("INSERT INTO outbox_owner (profile) VALUES ($1) {keep}");
+        let insert = format!("INSERT INTO outbox_owner (only_row, profile) VALUES (true, $1) {keep}");
         let insert = dialect.statement(insert, [json!(self).to_string().into()]);
         let select = dialect.statement("SELECT profile FROM outbox_owner", []);
         for _ in 0..MAX_CLAIM_ATTEMPTS {
