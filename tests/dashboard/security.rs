@@ -173,7 +173,7 @@ async fn standalone_command_is_local_secret_and_read_only_by_default() {
 }
 
 #[tokio::test]
-async fn publisher_errors_require_the_reveal_permission() {
+async fn publisher_errors_are_hidden_until_a_permitted_user_reveals_them() {
     let db = TestDb::new(Kind::Sqlite).await;
     crate::fixtures::create_tables(&db).await;
     save_orders(&db, 1, 2).await;
@@ -186,11 +186,16 @@ async fn publisher_errors_require_the_reveal_permission() {
         fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).quarantine_policy(QuarantinePolicy::Skip);
     let (_relay, site) = (relay.start().await.unwrap(), Site::start(&db.conn).await);
     let id = db.texts("SELECT event_id FROM outbox_events ORDER BY aggregate_sequence").await.remove(0);
-    for path in ["audit", &format!("event?id={id}"), "overview"] {
-        while !site.get("admin", path).await.body.contains(SECRET) {
+    for path in ["audit?", &format!("event?id={id}&"), "overview?"] {
+        let (revealed, hidden) = (format!("{path}reveal=true"), format!("{path}reveal=false"));
+        while !site.get("admin", &revealed).await.body.contains(SECRET) {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
-        let page = site.get("operator", path).await;
-        assert!(!page.body.contains(SECRET), "{page:?}");
+        site.get("operator", &revealed).await.assert(403, "");
+        site.get("admin", &hidden).await.assert(200, "Reveal redacted fields");
+        for user in ["operator", "admin"] {
+            let page = site.get(user, &hidden).await;
+            assert!(!page.body.contains(SECRET), "{page:?}");
+        }
     }
 }

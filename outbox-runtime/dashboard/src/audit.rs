@@ -9,18 +9,22 @@ use uuid::Uuid;
 use super::{
     html::{PAGE_SIZE, badge, empty, event_url, short_id, table, time, url},
     page::{Context, PageResult},
-    payload::library_message,
+    payload::{Visibility, library_message},
 };
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Cursor {
     before: Option<Uuid>,
+    #[serde(default)]
+    reveal: bool,
 }
 
 pub(super) async fn show(
     Extension(context): Extension<Context>,
-    Query(Cursor { before }): Query<Cursor>,
+    Query(Cursor { before, reveal }): Query<Cursor>,
 ) -> PageResult {
+    let visibility = Visibility::new(&context, reveal, "audit errors")?;
+    let this_page = before.map_or_else(|| "audit".to_owned(), |id| format!("audit?before={id}"));
     let entries = admin::audit_log(&context.db, before, PAGE_SIZE).await?;
     let rows = html! {
         @for entry in &entries {
@@ -29,13 +33,14 @@ pub(super) async fn show(
                 td { (entry.actor) }
                 td { (badge("note", entry.kind.replace('_', " "))) }
                 td { (subject(&entry.subject)) }
-                td { (library_message(&context, &entry.reason)) }
+                td { (library_message(&context, &entry.reason, visibility)) }
             }
         }
     };
     let body = html! {
         @if entries.is_empty() { (empty("No repairs yet", "Repairs from the dashboard, the command line and the API appear here.")) }
         @else { (table(&["Time", "Actor", "Action", "Subject", "Reason"], &rows)) }
+        @if context.access.may_reveal() && !entries.is_empty() { p { (visibility.link(&context, &this_page)) } }
         @if let Some(last) = entries.last().filter(|_| entries.len() == PAGE_SIZE as usize) {
             p { a.button href={ "audit?before=" (last.id) } { "Next page" } }
         }

@@ -206,7 +206,7 @@ pub(super) async fn show(
             @if let Some(at) = scheduled_for { dt { "Scheduled for" } dd { (time(at)) } }
             @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::event_error(&context, &event.event_type, error, visibility)) } }
             @if let Some(repair) = &stored.repair {
-                dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (payload::library_message(&context, &repair.reason)) }
+                dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (payload::library_message(&context, &repair.reason, visibility)) }
             }
             (origin(id, &stored.headers))
             @for (name, value) in stored.headers.as_object().into_iter().flatten().filter(|(name, _)| !ORIGIN_HEADERS.contains(&name.as_str())) {

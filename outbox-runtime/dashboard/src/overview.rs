@@ -21,7 +21,7 @@ use super::{
     consumers as health,
     html::{badge, duration, empty, event_count, message, number, table, url},
     page::{Context, PageResult},
-    payload::library_message,
+    payload::{Visibility, library_message},
 };
 
 const REFRESH_SECONDS: u8 = 5;
@@ -66,13 +66,18 @@ impl Snapshot {
 pub(super) struct Parameters {
     #[serde(default)]
     paused: bool,
+    #[serde(default)]
+    reveal: bool,
 }
 
 pub(super) async fn show(
     Extension(context): Extension<Context>,
     State(cache): State<Arc<Cache>>,
-    Query(Parameters { paused }): Query<Parameters>,
+    Query(Parameters { paused, reveal }): Query<Parameters>,
 ) -> PageResult {
+    let visibility = Visibility::new(&context, reveal, "overview errors")?;
+    // Each refresh would reveal new errors.
+    let paused = paused || reveal;
     let mut cached = cache.0.lock().await;
     let snapshot = if let Some((_, snapshot)) = cached.as_ref().filter(|(taken_at, _)| taken_at.elapsed() < CACHE_TTL) {
         Arc::clone(snapshot)
@@ -88,9 +93,10 @@ pub(super) async fn show(
             @if let Some(id) = &status.producer_id { "Producer " code { (id) } " · " }
             @if paused { a href="overview" { "Resume refreshing" } }
             @else { "Refreshes every " (REFRESH_SECONDS) " seconds · " a href="overview?paused=true" { "Pause" } }
+            @if context.access.may_reveal() { " · " (visibility.link(&context, "overview")) }
         }
         @if issues.is_empty() { p.notice.good { strong { "Healthy." } " No problems were found." } }
-        @for finding in issues { (issue(&context, finding)) }
+        @for finding in issues { (issue(&context, finding, visibility)) }
         (summary(status))
         h2 { "Throughput" }
         div.charts { @for (title, throughput) in charts { (chart(title, throughput)) } }
@@ -103,7 +109,7 @@ pub(super) async fn show(
                 tr {
                     td { (if finding.severity == Severity::Good { badge("good", "passed") } else { badge("note", "note") }) }
                     td { (finding.subject) }
-                    td { (library_message(&context, &finding.found)) @if !finding.remedy.is_empty() { p.muted { (message(&finding.remedy)) } } }
+                    td { (library_message(&context, &finding.found, visibility)) @if !finding.remedy.is_empty() { p.muted { (message(&finding.remedy)) } } }
                 }
             }
         }))
@@ -112,7 +118,7 @@ pub(super) async fn show(
     Ok(context.refreshing_page("overview", "Overview", (!paused).then_some(REFRESH_SECONDS), &body))
 }
 
-fn issue(context: &Context, finding: &Finding) -> Markup {
+fn issue(context: &Context, finding: &Finding, visibility: Visibility) -> Markup {
     let (tone, label) =
         if finding.severity == Severity::Problem { ("problem", "Problem") } else { ("warning", "Warning") };
     let link = match finding.subject {
@@ -127,7 +133,7 @@ fn issue(context: &Context, finding: &Finding) -> Markup {
     };
     html! {
         div.notice.(tone) {
-            p { strong { (label) ": " } (library_message(context, &finding.found)) }
+            p { strong { (label) ": " } (library_message(context, &finding.found, visibility)) }
             p {
                 @if let Some((href, text)) = link { a href=(href) { (text) } " · " }
                 span.muted { (message(&finding.remedy)) }

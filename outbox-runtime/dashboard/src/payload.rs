@@ -47,7 +47,7 @@ impl Visibility {
             @if self == Self::Revealed {
                 a href=(url) { "Hide redacted fields" }
             } @else if context.access.may_reveal() {
-                a href={ (url) "&reveal=true" } { "Reveal redacted fields" }
+                a href={ (url) (if url.contains('?') { "&" } else { "?" }) "reveal=true" } { "Reveal redacted fields" }
             }
         }
     }
@@ -125,8 +125,8 @@ pub(super) fn event_error(context: &Context, event_type: &str, error: &str, visi
     stored_error(context, &visibility.error(event_type, error))
 }
 
-/// Renders a library message. Any error that it quotes is rendered as a [`stored_error`].
-pub(super) fn library_message(context: &Context, text: &str) -> Markup {
+/// Renders a library message. Any error that it quotes is a [`stored_error`] that must be revealed.
+pub(super) fn library_message(context: &Context, text: &str, visibility: Visibility) -> Markup {
     const PRECEDE_AN_ERROR: [&str; 7] = [
         "skipped automatically:",
         "cannot publish:",
@@ -138,7 +138,9 @@ pub(super) fn library_message(context: &Context, text: &str) -> Markup {
     ];
     let end = PRECEDE_AN_ERROR.iter().filter_map(|words| Some(text.find(words)? + words.len())).min();
     let (own, quoted) = end.and_then(|end| text.split_at_checked(end)).unwrap_or((text, ""));
-    html! { (message(own)) @if !quoted.is_empty() { " " (stored_error(context, quoted.trim_start_matches([':', ' ']))) } }
+    let quoted = quoted.trim_start_matches([':', ' ']);
+    let shown = if visibility == Visibility::Revealed { quoted.to_owned() } else { redacted_error(None, quoted) };
+    html! { (message(own)) @if !quoted.is_empty() { " " (stored_error(context, &shown)) } }
 }
 
 pub(super) fn json(value: &Value) -> Markup {

@@ -138,7 +138,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
     let visibility = Visibility::new(&context, *reveal, format_args!("{name}/{key}"))?;
     let instance = find(&context, name, key).await?;
     let progress = &instance.progress;
-    let text = |text: &str| payload::library_message(&context, text);
+    let text = |text: &str| payload::library_message(&context, text, visibility);
     let prefix = instance.headers.get(TENANT_HEADER).map(|tenant| tenant.replace('~', "~0").replace('/', "~1") + "/");
     let id = prefix.unwrap_or_default() + key.as_str();
     let repairs: Vec<_> = REPAIRS.iter().filter(|(repair, ..)| progress.repair_obstacle(*repair).is_none()).collect();
@@ -162,7 +162,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
             dt { "Commands" }
             dd { a href=(url("events", &[("aggregate_type", name), ("aggregate_id", &id)])) { "Show the events" } }
         }
-        h2 { "History" }
+        h2 { "History" @if progress.state().is_none() { (visibility.link(&context, &saga_url(name, key))) } }
         (table(&["Time", "Phase", "Step", "Change"], &html! {
             @for entry in progress.history() {
                 tr { td { (time(entry.at)) } td { (entry.phase) } td { (entry.step) } td { (text(&entry.change.to_string())) } }
