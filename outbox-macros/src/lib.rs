@@ -211,7 +211,8 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 ///   into zero or more others, with a `fn(Old, &EventContext) -> Result<Vec<NameEvent>, BoxError>`.
 /// - `version = column`: enables optimistic locking with an integer column that every save increments. `load` takes no
 ///   lock, and `save` reports a concurrent change as a conflict.
-/// - `formerly = "…"`: the aggregate's original `name`, so that its sequences continue after a rename.
+/// - `formerly = "…"`: the aggregate's original `name`, so that its sequences continue after a rename. With
+///   `sequence`, repeat it for each former name, so that an erasure finds the events.
 /// - `sequence = "…"`: numbers the events together with those of all aggregates that name this sequence, so that they
 ///   are published and applied in commit order. Transactions that write to a shared sequence run one at a time.
 /// - `nested`: uses `ActiveModelEx` as the row, so that child rows are saved too, and passes `ModelEx` to `emit_with`

@@ -23,6 +23,7 @@ use outbox_runtime::{
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde_json::{Value, json};
+use tokio::sync::Barrier;
 
 use crate::{
     cli::outbox::{outbox, outbox_ok},
@@ -92,6 +93,9 @@ pub struct Patient;
 
 #[aggregate(name = "outpatient", key = i64, sequence = "clinic", events(Admitted))]
 pub struct Outpatient;
+
+#[aggregate(name = "inmate", key = i64, sequence = "home", formerly = "lodger", formerly = "boarder", events(Admitted))]
+pub struct Inmate;
 
 fn admitted(ward: i64) -> Admitted {
     Admitted {
@@ -499,8 +503,166 @@ each_database! {
         assert_eq!(leaks(&db).await, NOWHERE);
         let log = db.log().await;
         assert_eq!(json!(log[0].decode::<Admitted>()), json!([erased_payload(1)]));
-        assert_eq!(log[1].payload["ward"], 1);
+        assert_eq!(log[1].payload["ward"], Value::Null);
     }
+}
+
+each_database! {
+    async fn secret_in_another_field_of_an_undecodable_payload_is_cleared(kind: Kind) {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        admit(&db, 1, &[1, 1]).await;
+        let mut mistyped = json!(admitted(1));
+        mistyped["ward"] = SECRET.into();
+        let mut events = publish(&db, 2).await;
+        db.run(&format!("UPDATE outbox_events SET payload = '{mistyped}' WHERE aggregate_sequence = 1")).await;
+        events[0].payload = mistyped;
+
+        erase(&db.conn, 1).await.unwrap();
+        events.extend(publish(&db, 1).await);
+        clinic.consume(&events, &["1 quarantined 1", "2 behind_parked 0", "3 behind_parked 0"]).await;
+        assert_eq!(leaks(&db).await, NOWHERE);
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        assert_eq!(db.log().await[1].payload, erased_payload(1));
+        assert_eq!(clinic.parked_payloads().await[1], erased_payload(1));
+    }
+}
+
+each_database! {
+    async fn older_program_does_not_erase_a_field_of_a_compatible_version(db: TestDb) {
+        admit(&db, 1, &[1, 1]).await;
+        let (mut newer, headers) = (json!(admitted(1)), json!({ "compatibleversion": "3" }));
+        newer["bed"] = 12.into();
+        db.run(&format!(
+            "UPDATE outbox_events SET schema_version = 4, payload = '{newer}', headers = '{headers}' \
+             WHERE aggregate_sequence = 2"
+        ))
+        .await;
+        let log = db.log().await;
+        assert!(erase(&db.conn, 1).await.is_err());
+        assert_eq!(db.log().await, log);
+    }
+}
+
+each_database! {
+    async fn shared_sequence_is_erased_under_every_former_name(kind: Kind) {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            let events: Vec<(i64, Admitted)> = (1..=4).map(|ward| (1, admitted(ward))).collect();
+            Inmate::append_all(tx, events).await?;
+            Ok::<(), Failed>(())
+        });
+        Box::pin(saved).await.unwrap();
+        for (number, name) in [(1, "carer"), (2, "lodger"), (3, "boarder")] {
+            let sql = format!("UPDATE outbox_events SET aggregate_type = '{name}' WHERE aggregate_sequence = {number}");
+            db.run(&sql).await;
+        }
+        let mut events = publish(&db, 4).await;
+        assert_eq!(erasure::erase(&db.conn, "inmate", "1", AUDIT).await.unwrap().events, 3);
+        let intact = "SELECT aggregate_type FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
+        assert_eq!(db.texts(intact).await, ["carer"]);
+        assert_eq!(erasure::list(&db.conn).await.unwrap().len(), 1);
+
+        events.extend(publish(&db, 3).await);
+        let mut blocked = vec!["2 gap 0".to_owned()];
+        blocked.extend((3..=7).map(|sequence| format!("{sequence} behind_parked 0")));
+        clinic.consume(&events[1..], &blocked.iter().map(String::as_str).collect::<Vec<_>>()).await;
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    }
+}
+
+each_database! {
+    async fn copy_keeps_its_other_fields_without_the_struct_and_the_logged_event(kind: Kind) {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        admit(&db, 1, &[1, 2]).await;
+        let mut events = publish(&db, 2).await;
+        db.run("DELETE FROM outbox_events").await;
+        erase(&db.conn, 1).await.unwrap();
+        events.extend(publish(&db, 1).await);
+        let text = json!(events[1..]).to_string().replace("patient.admitted", "patient.unlinked");
+        let events: Vec<Envelope> = serde_json::from_str(&text).unwrap();
+        clinic.consume(&events, &["2 gap 0", "3 behind_parked 0"]).await;
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        assert_eq!(clinic.parked_payloads().await[0]["ward"], 2);
+    }
+}
+
+each_database! {
+    async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(kind: Kind) {
+        for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1", "2 behind_parked 0"][..])] {
+            let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+            let consumer = || {
+                Consumer::builder(clinic.db.conn.clone(), "clinic")
+                    .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
+                    .effects(async |event: Admitted, _: Delivery, effects: Effects| {
+                        let ward = event.ward;
+                        effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
+                        let bill = async move || if ward == 1 { Ok(()) } else { Err(CallError::rejected("declined")) };
+                        effects.at_least_once("bill", bill).await?;
+                        Ok(())
+                    })
+                    .on(async |event: Admitted, _: Delivery, _: &Tx| {
+                        anyhow::ensure!(event.email.is_empty(), "unknown address");
+                        Ok(())
+                    })
+            };
+            admit(&db, 1, &[ward]).await;
+            let mut events = publish(&db, 1).await;
+            erase(&db.conn, 1).await.unwrap();
+            events.extend(publish(&db, 1).await);
+            Box::pin(clinic.run(consumer(), &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
+
+            clinic.repair(&events[0], Change::Retry).await;
+            Box::pin(clinic.run(consumer(), &[], expected)).await;
+            assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE attempt_count = 1").await, 2);
+        }
+    }
+}
+
+each_database! {
+    async fn attempt_that_an_erasure_overtakes_stores_nothing(kind: Kind) {
+        for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1"][..])] {
+            let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+            admit(&db, 1, &[ward]).await;
+            let original = publish(&db, 1).await;
+            erase(&db.conn, 1).await.unwrap();
+            let marker = publish(&db, 1).await;
+            let barrier = Arc::new(Barrier::new(2));
+            let consumer = || {
+                let barrier = Arc::clone(&barrier);
+                Consumer::builder(clinic.db.conn.clone(), "clinic").order(OrderPolicy::Ignore).effects(
+                    move |event: Admitted, _: Delivery, effects: Effects| async move {
+                        let (first, second) = (event.email.clone(), event.email.clone());
+                        let slow = async move || {
+                            barrier.wait().await;
+                            barrier.wait().await;
+                            Ok::<String, CallError>(first)
+                        };
+                        effects.at_least_once("running", slow).await?;
+                        effects.at_least_once("later", async move || Ok::<String, CallError>(second)).await?;
+                        if event.ward == 1 { Ok(()) } else { Err(permanent(event.email)) }
+                    },
+                )
+            };
+            let overtaking = async {
+                within(barrier.wait()).await;
+                Box::pin(clinic.run(consumer(), &marker, &[])).await;
+                within(barrier.wait()).await;
+            };
+            tokio::join!(Box::pin(clinic.run(consumer(), &original, expected)), overtaking);
+            assert_eq!(leaks(&clinic.db).await, NOWHERE);
+            assert_eq!(clinic.db.rows("consumer_effects").await, 2);
+        }
+    }
+}
+
+#[tokio::test]
+async fn installed_binary_refuses_to_erase_and_names_the_alternative() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    admit(&db, 1, &[1]).await;
+    let args = ["--database-url", &db.url, "erase", "patient", "1", "--actor", "ada", "--reason", "asked", "--yes"];
+    let output = tokio::process::Command::new(env!("CARGO_BIN_EXE_outbox-cli")).args(args).output().await.unwrap();
+    assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("embed `outbox_cli::Cli`"));
+    assert_eq!(db.rows("outbox_audit").await, 0);
 }
 
 each_database! {

@@ -38,6 +38,8 @@ pub(super) struct Aggregate {
     pub(super) root: Ident,
     pub(super) name: String,
     pub(super) sequence_name: String,
+    /// Empty unless the sequence is shared.
+    pub(super) former_names: Vec<String>,
     pub(super) events: Vec<Path>,
     /// The event enum. `None` if there are no events or an event has the enum's name.
     pub(super) set: Option<EventSet>,
@@ -102,7 +104,8 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
         attributes,
         vis: vis.clone(),
         root,
-        sequence_name: match (args.sequence, args.formerly) {
+        former_names: args.formerly.iter().filter(|_| args.sequence.is_some()).map(syn::LitStr::value).collect(),
+        sequence_name: match (args.sequence, args.formerly.first()) {
             (Some(sequence), _) => format!("{}{}", names::SHARED_SEQUENCE_PREFIX, sequence.value()),
             (None, Some(formerly)) => formerly.value(),
             (None, None) => name.clone(),
@@ -213,11 +216,11 @@ fn check_names(args: &Args, errors: &Diagnostics) {
     }
     if let Some(sequence) = &args.sequence {
         names::check_sequence_name(sequence, errors);
-        if let Some(formerly) = &args.formerly {
-            errors.push_spanned(formerly, "a shared sequence does not depend on `name`; remove `formerly`");
-        }
-    } else if let (Some(name), Some(formerly)) = (&args.name, &args.formerly)
-        && name.value() == formerly.value()
+    } else if let Some(second) = args.formerly.get(1) {
+        errors.push_spanned(second, "`formerly` can only be repeated with `sequence`; keep only the original name");
+    }
+    if let Some(name) = &args.name
+        && let Some(formerly) = args.formerly.iter().find(|formerly| formerly.value() == name.value())
     {
         errors.push_spanned(
             formerly,

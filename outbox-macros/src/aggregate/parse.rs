@@ -40,7 +40,7 @@ pub(super) struct Args {
     pub(super) events: Vec<Path>,
     pub(super) reads: Vec<ReadEntry>,
     pub(super) version: Option<Ident>,
-    pub(super) formerly: Option<LitStr>,
+    pub(super) formerly: Vec<LitStr>,
     pub(super) sequence: Option<LitStr>,
     pub(super) nested: Option<Nested>,
     pub(super) skip_hooks: Option<Span>,
@@ -70,7 +70,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
     let (mut root, mut name, mut events, mut reads) =
         (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
     let (mut version, mut formerly, mut nested, mut krate) =
-        (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
+        (SingleValue::default(), Vec::new(), SingleValue::default(), SingleValue::default());
     let parser = |input: ParseStream<'_>| {
         keys::each_key(input, &KEYS, errors, |key, input| {
             match key.name {
@@ -81,7 +81,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                 "events" => events.set(key, key.list(input, EVENTS_EXAMPLE, |list| event_list(list, errors))?, errors),
                 "reads" => reads.set(key, key.list(input, READS_EXAMPLE, |list| read_list(list, errors))?, errors),
                 "version" => version.set(key, key.ident(input, "version = column")?, errors),
-                "formerly" => formerly.set(key, key.string(input, r#"formerly = "old_name""#)?, errors),
+                "formerly" => formerly.push(key.string(input, r#"formerly = "old_name""#)?),
                 "sequence" => sequence.set(key, key.string(input, r#"sequence = "ledger""#)?, errors),
                 "nested" => {
                     let children = if input.peek(syn::token::Paren) || input.peek(Token![=]) {
@@ -106,7 +106,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         events: events.into_inner().unwrap_or_default(),
         reads: reads.into_inner().unwrap_or_default(),
         version: version.into_inner(),
-        formerly: formerly.into_inner(),
+        formerly,
         sequence: sequence.into_inner(),
         nested: nested.into_inner(),
         skip_hooks: skip_hooks.into_inner(),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use outbox_runtime::{admin::erasure, aggregate::with_tenant};
+use outbox_runtime::{admin::erasure, aggregate::with_tenant, event::EventDescriptor};
 use sea_orm::DatabaseConnection;
 use serde::Deserialize;
 use serde_json::json;
@@ -34,6 +34,14 @@ impl Target {
 pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Output, CliError> {
     let EraseArgs { aggregate_type, aggregate_id, tenant, from, repair } = args;
     repair.audit().validate()?;
+    // Lock files cannot tell which erased values the event types decode.
+    if EventDescriptor::all().next().is_none() {
+        return Err(CliError::Usage(
+            "cannot erase: this program links no event types; embed `outbox_cli::Cli` in the service that defines \
+             them, and run `erase` there (see \"Embedding the command line\" in the guide)"
+                .into(),
+        ));
+    }
     let targets = match (aggregate_type.clone().zip(aggregate_id.clone()), from) {
         (Some((aggregate_type, aggregate_id)), _) => {
             BTreeSet::from([Target { aggregate_type, aggregate_id, tenant: tenant.clone() }])

@@ -102,12 +102,13 @@ pub trait Append: Sized {
     ///
     /// Each field becomes the first of these values with which the event still decodes: null, an empty value or zero,
     /// or the `Default` of a redacted field's type. If there is none, each part of the field is cleared in that way.
-    /// In an event with a `redact` list, keys that its struct does not declare become null.
+    /// In an event with a `redact` list, keys that its struct does not declare become null, and so do all values of a
+    /// payload that does not decode.
     /// Custom headers are removed, and error messages and the reasons of repairs become `[erased]`. The same applies
     /// to replacement payloads and to the queues of the database transport.
     ///
     /// Like [`append`](Self::append), this locks the sequence and does not touch the aggregate's row. In a shared
-    /// sequence, it scans that sequence and only finds the events that have the aggregate's current name.
+    /// sequence, it scans that sequence and appends an event for the aggregate's `name` and for each `formerly`.
     ///
     /// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). The reasons in the
     /// audit log are cleared for every tenant with this ID. If the aggregate has

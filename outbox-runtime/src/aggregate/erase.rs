@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     db::{ConnectionRef, Dialect},
-    event::{Erased, Payload as _, TENANT_HEADER, erase_headers},
+    event::{AggregateDescriptor, Erased, Payload as _, TENANT_HEADER, declared_rules, erase_headers},
     store::{
         inbox::history::{Withheld, withhold},
         outbox::{
@@ -109,7 +109,7 @@ fn erase_on(
     Box::pin(async move {
         let (aggregate, event_id) = (marker.aggregate_type, marker.event_id);
         let failed = move |source: DbErr| SaveError::Db { aggregate, source };
-        let erasure = AggregateErasure {
+        let mut erasure = AggregateErasure {
             tx,
             dialect: Dialect::of(&tx).map_err(|error| failed(DbErr::Custom(error.to_string())))?,
             sequence_name: marker.sequence_name,
@@ -118,17 +118,32 @@ fn erase_on(
             aggregate_id: marker.aggregate_id.clone(),
             tenant: marker.headers.get(TENANT_HEADER).cloned(),
         };
-        let (erased, events) = erasure.run().await.map_err(|failure| match failure {
-            EraseFailure::Db(source) => failed(source),
-            EraseFailure::Event { event_id, event_type, schema_version, problem } => {
-                SaveError::NotErasable { event_id, event_type, schema_version, problem }
+        let mut result = Erasure { events: 0, event_id: None };
+        // Consumers find their copies by the name in a marker, so each name needs one.
+        for name in names_of(aggregate, marker.sequence_name) {
+            (erasure.aggregate_type, marker.aggregate_type) = (name, name);
+            let (erased, events) = erasure.run(declared_rules(aggregate)).await.map_err(|failure| match failure {
+                EraseFailure::Db(source) => failed(source),
+                EraseFailure::Event { event_id, event_type, schema_version, problem } => {
+                    SaveError::NotErasable { event_id, event_type, schema_version, problem }
+                }
+            })?;
+            result.events += events;
+            if let Some(erased) = &erased {
+                marker.payload = json!(erased);
+                append_events(aggregate, tx, std::slice::from_ref(&marker), None).await?;
+                (result.event_id, marker.event_id) = (Some(event_id), Uuid::now_v7());
             }
-        })?;
-        if let Some(erased) = &erased {
-            marker.payload = json!(erased);
-            append_events(aggregate, tx, std::slice::from_ref(&marker), None).await?;
         }
+        erasure.aggregate_type = aggregate;
         erasure.record(event_id, &actor, &reason).await.map_err(failed)?;
-        Ok(Erasure { events, event_id: erased.is_some().then_some(event_id) })
+        Ok(result)
     })
+}
+
+/// Returns the aggregate's name, followed by its former names if it is in a shared sequence.
+fn names_of(aggregate: &'static str, sequence_name: &str) -> Vec<&'static str> {
+    let declared =
+        AggregateDescriptor::all().filter(|known| (known.name, known.sequence_name) == (aggregate, sequence_name));
+    std::iter::once(aggregate).chain(declared.flat_map(|known| known.formerly).copied()).collect()
 }

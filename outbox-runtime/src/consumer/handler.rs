@@ -217,10 +217,13 @@ impl Handlers {
                 let (_, calls) = prepare(decoder, event)?;
                 for (part, call) in (0..).zip(calls) {
                     let effects = Effects::new(Arc::clone(context), part);
-                    call(delivery.for_part(part), effects).await.map_err(Failure::from_handler)?;
+                    let Err(error) = call(delivery.for_part(part), effects).await else { continue };
+                    if !Box::pin(context.ends_at_erased_response(&error)).await {
+                        return Err(Failure::from_handler(error));
+                    }
                 }
             }
-            Ok(())
+            Ok::<(), Failure>(())
         };
         AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
     }

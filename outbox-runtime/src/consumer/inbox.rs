@@ -170,13 +170,22 @@ impl<'a> InboxTx<'a> {
     /// A failure in `prior` is recorded in place of a new attempt, unless the event has been resolved in the meantime.
     pub(super) fn plan(self, item: &'a WorkItem, prior: &'a PriorAttempt) -> BoxFuture<'a, Result<Plan, AttemptError>> {
         let failed = prior.failed();
-        match item {
+        let planning: BoxFuture<'a, Result<Plan, AttemptError>> = match item {
             WorkItem::Delivery(event, DeliveryOrigin::Rebuild { id, accept_gaps, pass }) => {
                 Box::pin(self.plan_rebuild(event, *id, *accept_gaps, *pass, failed))
             }
             WorkItem::Delivery(event, origin) => Box::pin(self.plan_delivery(event, *origin, failed)),
             WorkItem::Parked(key) => Box::pin(self.plan_parked(key, failed)),
-        }
+        };
+        let Some(attempted) = prior.event() else { return planning };
+        Box::pin(async move {
+            let plan = planning.await?;
+            // No lock was held since the attempt was planned, so another instance may have applied an erasure.
+            if matches!(plan, Plan::Commit(_)) {
+                self.store.erasures.clear_attempt(self.tx, attempted).await?;
+            }
+            Ok(plan)
+        })
     }
 
     /// Records an event as processed, advances the position and unblocks the next parked event.

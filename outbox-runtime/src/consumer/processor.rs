@@ -135,6 +135,13 @@ impl Processor {
             match reason {
                 Rollback::Error(error) => retry.on_attempt_error(error, is_transient, prior, Some(connection)).await?,
                 Rollback::EffectsPending(info, delivery) => {
+                    // Effects run again if their event has changed, for example through an erasure.
+                    if let Some(attempted) = prior.event().cloned()
+                        && let Err(error) = Box::pin(self.clear_attempt(&attempted)).await
+                    {
+                        retry.on_attempt_error(error, false, prior, Some(connection)).await?;
+                        continue;
+                    }
                     drop(connection);
                     match self.run_effects(info, &delivery).await {
                         Ok(()) => *prior = PriorAttempt::EffectsCompleted(Arc::clone(delivery.event())),
@@ -143,6 +150,17 @@ impl Processor {
                 }
             }
         }
+    }
+
+    /// Clears the responses that an erasure has missed because their steps started after it.
+    async fn clear_attempt(&self, attempted: &Envelope) -> Result<(), AttemptError> {
+        let db = &self.instance.db;
+        let tx = Tx::open_without_calls(db, default_options(db)).await?;
+        if let Err(error) = self.instance.store.erasures.clear_attempt(&tx, attempted).await {
+            tx.abort().await;
+            return Err(error.into());
+        }
+        Ok(tx.finish().await?)
     }
 
     async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<(), AttemptError> {

@@ -326,6 +326,15 @@ impl PriorAttempt {
         if let Self::Failed(failed) = self { Some(failed) } else { None }
     }
 
+    /// Returns the event as application code has received it.
+    pub(super) fn event(&self) -> Option<&Envelope> {
+        match self {
+            Self::None => None,
+            Self::Failed(failed) => failed.info.event.as_deref(),
+            Self::EffectsCompleted(event) => Some(&**event),
+        }
+    }
+
     pub(super) fn has_completed_effects(&self, event: &Envelope) -> bool {
         matches!(self, Self::EffectsCompleted(completed) if **completed == *event)
     }

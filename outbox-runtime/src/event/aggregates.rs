@@ -18,6 +18,8 @@ pub struct AggregateDescriptor {
     pub sequence_name: &'static str,
     /// The Rust path of the root type, for diagnostics.
     pub rust_path: &'static str,
+    /// The former names of an aggregate in a shared sequence.
+    pub(crate) formerly: &'static [&'static str],
 }
 
 inventory::collect!(AggregateDescriptor);
@@ -25,7 +27,12 @@ inventory::collect!(AggregateDescriptor);
 impl AggregateDescriptor {
     #[doc(hidden)]
     pub const fn __new(name: &'static str, sequence_name: &'static str, rust_path: &'static str) -> Self {
-        Self { name, sequence_name, rust_path }
+        Self { name, sequence_name, rust_path, formerly: &[] }
+    }
+
+    #[doc(hidden)]
+    pub const fn __formerly(self, formerly: &'static [&'static str]) -> Self {
+        Self { formerly, ..self }
     }
 
     /// Returns all aggregates linked into the program, in unspecified order.

@@ -11,6 +11,8 @@ use super::payload::DomainEvent;
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct EmittedEvent {
+    #[cfg_attr(not(feature = "_database"), allow(dead_code, reason = "only an erasure reads it"))]
+    aggregate: &'static str,
     event_type: &'static str,
     version: u16,
     type_id: TypeId,
@@ -20,8 +22,14 @@ pub struct EmittedEvent {
 inventory::collect!(EmittedEvent);
 
 impl EmittedEvent {
-    pub const fn of<E: DomainEvent>() -> Self {
-        Self { event_type: E::TYPE, version: E::VERSION, type_id: TypeId::of::<E>(), rust_path: type_name::<E> }
+    pub const fn of<E: DomainEvent>(aggregate: &'static str) -> Self {
+        Self {
+            aggregate,
+            event_type: E::TYPE,
+            version: E::VERSION,
+            type_id: TypeId::of::<E>(),
+            rust_path: type_name::<E>,
+        }
     }
 }
 
@@ -41,6 +49,12 @@ pub struct DuplicateEventError {
     pub version: u16,
     /// The paths of the two structs, in alphabetical order.
     pub rust_paths: [&'static str; 2],
+}
+
+/// Returns whether the aggregate with this name can emit `event_type`.
+#[cfg(feature = "_database")]
+pub(super) fn emits(aggregate: &str, event_type: &str) -> bool {
+    inventory::iter::<EmittedEvent>().any(|event| (event.aggregate, event.event_type) == (aggregate, event_type))
 }
 
 pub(crate) fn check_emitted_events() -> Result<(), DuplicateEventError> {

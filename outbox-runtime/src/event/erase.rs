@@ -5,16 +5,18 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
+use schemars::Schema;
 use serde_json::{Map, Value};
 
 use super::{
-    descriptor::EventDescriptor,
+    descriptor::{EventDescriptor, Redaction},
+    emitted::emits,
     envelope::{Envelope, Headers, SKIPPED_EVENT},
     erased::{Erased, Rule},
     error::DecodeError,
     headers::is_reserved,
     payload::Payload as _,
-    redact::{Redactor, redacted_by_schema, shapes_of},
+    redact::{Redactor, is_sensitive, redacted_by_schema, shapes_of},
     upcaster::UpcasterError,
 };
 
@@ -31,6 +33,36 @@ pub(crate) fn erase_headers(headers: &mut Headers) {
     headers.retain(|name, _| is_reserved(name));
 }
 
+/// Returns a marker with a rule for each event that `aggregate` may have emitted. A consumer can still have a copy of
+/// an event that cleanup has deleted.
+pub(crate) fn declared_rules(aggregate: &str) -> Erased {
+    let mut versions = BTreeSet::<(&str, u16)>::new();
+    for known in EventDescriptor::all().filter(|known| known.retired || emits(aggregate, known.event_type)) {
+        for &name in std::iter::once(&known.event_type).chain(known.formerly) {
+            versions.extend((1..=known.latest_version).map(|version| (name, version)));
+        }
+    }
+    versions
+        .retain(|&(name, version)| !is_sensitive(name) || matches!(Redactor::new(name, version), Redactor::Known(_)));
+    let rules = versions.into_iter().map(|(name, version)| declared_rule(name, version)).collect();
+    Erased { rules, ..Erased::default() }
+}
+
+fn declared_rule(event_type: &str, schema_version: u16) -> Rule {
+    let mut rule = Rule { event_type: event_type.to_owned(), schema_version, ..Rule::default() };
+    let Redactor::Known(redactions) = Redactor::new(event_type, schema_version) else { return rule };
+    let owned = |names: &[&str]| names.iter().copied().map(str::to_owned).collect::<BTreeSet<_>>();
+    for redaction in redactions {
+        match redaction {
+            Redaction::Fields(names) => rule.fields.extend(owned(names)),
+            Redaction::AllExcept(names) => {
+                rule.all_except.get_or_insert_with(|| owned(names)).retain(|key| names.contains(&key.as_str()));
+            }
+        }
+    }
+    rule
+}
+
 /// Erases the payload of a logged event or its repair, and adds the rule for its copies to `marker`.
 ///
 /// After an error, which contains no data, the payload may be partly erased.
@@ -41,11 +73,20 @@ pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Resul
     let index = marker.rules.iter().position(|rule| covers(rule, event));
     let mut rule = match index {
         Some(index) => marker.rules.remove(index),
-        None => Rule { event_type: event.event_type.clone(), schema_version: event.schema_version, ..Rule::default() },
+        None => declared_rule(&event.event_type, event.schema_version),
     };
+    let shapes = catch_unwind(AssertUnwindSafe(|| shapes_of(event))).unwrap_or_default();
     erase_payload(event, &mut rule)?;
     if let Some(eraser) = Eraser::new(event)? {
-        erase_undeclared(&eraser, event, &mut rule);
+        erase_undeclared(&eraser, &shapes, event, &mut rule);
+    }
+    if shapes.is_empty() || shapes.iter().any(|(_, decodes)| *decodes) {
+        // If this is a replacement, consumers have received it instead of the original.
+        marker.undecodable.remove(&event.context.event_id);
+    } else {
+        // This is not added to the rule, which also applies to intact events.
+        clear_all(&mut event.payload);
+        marker.undecodable.insert(event.context.event_id);
     }
     marker.rules.push(rule);
     Ok(())
@@ -53,8 +94,7 @@ pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Resul
 
 /// Sets the keys that no struct declares to null, unless a decoder needs them. Only the producer does this, because a
 /// consumer's struct may omit fields.
-fn erase_undeclared(eraser: &Eraser, event: &mut Envelope, rule: &mut Rule) {
-    let shapes = catch_unwind(AssertUnwindSafe(|| shapes_of(event))).unwrap_or_default();
+fn erase_undeclared(eraser: &Eraser, shapes: &[(Schema, bool)], event: &mut Envelope, rule: &mut Rule) {
     let hidden = shapes
         .iter()
         .map(|(schema, _)| differences("", &event.payload, &redacted_by_schema(schema.as_value(), &event.payload)));
@@ -94,12 +134,48 @@ pub(crate) fn erase_copy(event: &mut Envelope, marker: &Erased) {
     if erase_library_event(event) {
         return;
     }
+    // A copy that decodes may be the consumer's own replacement.
+    let is_undecodable = marker.undecodable.contains(&event.context.event_id) && Eraser::of(event).checks.is_empty();
     let rule = marker.rules.iter().find(|rule| covers(rule, event));
     if let Some(rule) = rule {
         apply(rule, &mut event.payload);
     }
     if erase_payload(event, &mut Rule::default()).is_err() && rule.is_none() {
         event.payload = Value::Object(Map::new());
+    }
+    if let Some(rule) = rule {
+        clear_declared(rule, event);
+    }
+    if is_undecodable {
+        clear_all(&mut event.payload);
+    }
+}
+
+/// Clears the sensitive fields for which `rule` has no value.
+fn clear_declared(rule: &Rule, event: &mut Envelope) {
+    if rule.fields.is_empty() && rule.all_except.is_none() {
+        return;
+    }
+    let eraser = Eraser::of(event);
+    let keys: Vec<String> = event.payload.as_object().into_iter().flat_map(Map::keys).cloned().collect();
+    let mut pointers = if event.payload.is_object() { Vec::new() } else { vec![String::new()] };
+    for key in keys.iter().filter(|key| !rule.values.contains_key(&child("", key))) {
+        let is_key_hidden = rule.all_except.as_ref().is_some_and(|shown| !shown.contains(key));
+        if rule.fields.contains(key) || (is_key_hidden && !eraser.remove(event, "", key)) {
+            pointers.push(child("", key));
+        }
+    }
+    for pointer in pointers {
+        if !rule.values.contains_key(&pointer) && !eraser.clear(event, &pointer) {
+            set(&mut event.payload, &pointer, Value::Null);
+        }
+    }
+}
+
+/// Sets every field to null. In a payload that does not decode, a sensitive value may be in any of them.
+fn clear_all(payload: &mut Value) {
+    for value in payload.as_object_mut().into_iter().flat_map(Map::values_mut) {
+        *value = Value::Null;
     }
 }
 
@@ -183,7 +259,11 @@ impl Eraser {
     fn new(event: &Envelope) -> Result<Option<Self>, String> {
         let version = event.schema_version;
         let Some(latest) = EventDescriptor::find(&event.event_type) else {
-            return Err("its type is unknown; link the crate that defines it, or declare it as `retired`".into());
+            return Err(
+                "its type is unknown; erase it in a program that links the type, such as the producer with an \
+                 embedded command line, or declare it as `retired`"
+                    .into(),
+            );
         };
         if !(1..=latest.latest_version).contains(&version) {
             return Err("its version is unknown; erase it with the program that wrote it".into());
@@ -195,10 +275,17 @@ impl Eraser {
         if descriptors().all(|known| known.redaction(version).is_none()) {
             return Err("its version has no struct; declare one as `retired`, with a `redact` list".into());
         }
-        Ok(Some(Self {
+        Ok(Some(Self::of(event)))
+    }
+
+    /// Uses the structs that this program has for the event, if any.
+    fn of(event: &Envelope) -> Self {
+        let current = EventDescriptor::find(&event.event_type).map(|latest| latest.event_type);
+        let descriptors = || EventDescriptor::all().filter(move |known| Some(known.event_type) == current);
+        Self {
             checks: descriptors().map(|known| known.check).filter(|check| accepts(*check, event)).collect(),
             defaults: descriptors().flat_map(|known| (known.defaults)()).flatten().collect(),
-        }))
+        }
     }
 
     fn decodes(&self, event: &Envelope) -> bool {

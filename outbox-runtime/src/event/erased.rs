@@ -8,6 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use uuid::Uuid;
 
 use super::{decode::parse, envelope::Envelope, error::DecodeError, payload::Payload};
 
@@ -17,17 +18,22 @@ use super::{decode::parse, envelope::Envelope, error::DecodeError, payload::Payl
 /// model too; the delivery names the aggregate. The event needs no handler, even if unknown types are parked.
 ///
 /// A parked event keeps its place, and its handlers see the erased values. If one of its effects had already succeeded,
-/// the call is not repeated. The step then fails, unless its response is `()` or an `Option`, and the event must be
-/// skipped.
+/// the call is not repeated. Unless its response is `()` or an `Option`, the step returns
+/// `EffectError::ResponseNotStored`. A closure that returns this error ends there with a warning, and the event is
+/// applied. If another step has failed or has no outcome, the event fails instead, so that the call is not dropped
+/// unnoticed. Handle the error in the closure, or skip the event.
 ///
-/// The payload tells a consumer which fields to clear, for each type and version that was in the log. The consumer also
-/// applies its own `redact` lists. If it has no struct for a stored event, and cleanup had already deleted all events
-/// of that type and version from the aggregate's log, it replaces the whole payload with an empty object.
+/// The payload tells a consumer which fields to clear, for each type that the aggregate emits, that is retired or that
+/// was in the log. The consumer also applies its own `redact` lists. If neither side declares the type and version of a
+/// stored event, the consumer replaces the whole payload with an empty object. Undeclared keys and payloads that do not
+/// decode are only detected in events that were still in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[doc(alias("GDPR", "tombstone"))]
 pub struct Erased {
     pub(super) rules: Vec<Rule>,
+    /// The events whose values were all erased, because they did not decode.
+    pub(super) undecodable: BTreeSet<Uuid>,
 }
 
 impl Payload for Erased {
@@ -50,6 +56,10 @@ pub(super) struct Rule {
     /// Whether to remove the keys that are not in `keys`. They cannot be listed, because they may be data.
     pub(super) removes_other_keys: bool,
     pub(super) keys: BTreeSet<String>,
+    /// The names of the sensitive fields, including those that no logged event has provided a value for.
+    pub(super) fields: BTreeSet<String>,
+    /// If set, all other keys are sensitive too.
+    pub(super) all_except: Option<BTreeSet<String>>,
 }
 
 /// Serializes the default of a field's type. Method lookup falls back to [`NoDefault`] if the bounds do not hold.

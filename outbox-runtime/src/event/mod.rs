@@ -43,7 +43,7 @@ pub use envelope::{
 };
 pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
 #[cfg(feature = "_database")]
-pub(crate) use erase::{ERASED_TEXT, erase_copy, erase_headers, erase_original, is_erasure};
+pub(crate) use erase::{ERASED_TEXT, declared_rules, erase_copy, erase_headers, erase_original, is_erasure};
 pub use erased::Erased;
 pub(crate) use error::chain;
 pub use error::{BoxError, DecodeError};

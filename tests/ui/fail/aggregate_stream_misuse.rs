@@ -3,7 +3,7 @@ use outbox_runtime::aggregate;
 #[aggregate(name = "fee", key = i64, sequence = "main ledger")]
 pub struct InvalidName;
 
-#[aggregate(name = "tax", key = i64, sequence = "ledger", formerly = "duty")]
+#[aggregate(name = "tax", key = i64, formerly = "toll", formerly = "duty")]
 pub struct Renamed;
 
 #[aggregate(name = "outbox.shared.ledger", key = i64)]

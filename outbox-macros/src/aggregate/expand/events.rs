@@ -7,13 +7,13 @@ use super::super::check::Aggregate;
 use crate::event_set::{self, EventSet};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { root, events, krate, .. } = aggregate;
+    let Aggregate { root, name, events, krate, .. } = aggregate;
     let set = aggregate.set.as_ref().map(|set| event_enum(aggregate, set));
     quote! {
         #(
             #[automatically_derived]
             impl #krate::event::EventOf<#root> for #events {}
-            #krate::__private::inventory::submit!(#krate::__private::EmittedEvent::of::<#events>());
+            #krate::__private::inventory::submit!(#krate::__private::EmittedEvent::of::<#events>(#name));
         )*
         #set
     }

@@ -72,7 +72,8 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
 }
 
 pub(super) fn descriptor(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { root, name, sequence_name, krate, .. } = aggregate;
+    let Aggregate { root, name, sequence_name, former_names, krate, .. } = aggregate;
+    let formerly = (!former_names.is_empty()).then(|| quote!(.__formerly(&[#(#former_names),*])));
     quote! {
         #krate::__private::inventory::submit! {
             #krate::event::AggregateDescriptor::__new(
@@ -80,6 +81,7 @@ pub(super) fn descriptor(aggregate: &Aggregate) -> TokenStream {
                 #sequence_name,
                 ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#root)),
             )
+            #formerly
         }
     }
 }

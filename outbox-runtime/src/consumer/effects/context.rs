@@ -15,12 +15,13 @@ use uuid::Uuid;
 use super::error::{CallError, EffectError};
 use crate::{
     consumer::{
+        error::HandlerError,
         instance::Instance,
         retry::{rejection_backoff, try_with_retry},
         types::{AttemptError, key_of},
     },
     db::{StoreError, is_invalid_data},
-    event::Envelope,
+    event::{ERASED_TEXT, Envelope},
     store::inbox::effects::{EffectJournal, EffectState, StoredResponse},
     telemetry::chain,
 };
@@ -198,6 +199,19 @@ impl EffectContext {
         self.with_retry(step, || journal.record_failure(db, key, claim.call_id, state, &message)).await
     }
 
+    /// Returns whether the event can be applied although a closure has returned `error`: the closure needs a response
+    /// that was erased, and no call is unfinished.
+    pub(in crate::consumer) async fn ends_at_erased_response(&self, error: &HandlerError) -> bool {
+        let Some(step) = erased_step(error) else { return false };
+        let (db, journal) = (&self.instance.db, &self.journal);
+        let is_complete = self.with_retry(step, || journal.is_complete(db)).await.unwrap_or(false);
+        if is_complete {
+            let (consumer, event_id) = (&*self.instance.name, self.event.context.event_id);
+            tracing::warn!(consumer, %event_id, step, "step response was erased; omitting the rest of its closure");
+        }
+        is_complete
+    }
+
     fn reserve_name(&self, part: i32, step: &str) -> Result<(), EffectError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         let reason = if step.is_empty() || step.len() > 64 || !step.chars().all(is_allowed) {
@@ -226,6 +240,14 @@ impl EffectContext {
         self.interruption.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(cause);
         EffectError::Interrupted { step: step.to_owned() }
     }
+}
+
+/// Returns the name of the step whose erased response has caused `error`.
+fn erased_step(error: &HandlerError) -> Option<&str> {
+    error.chain().find_map(|cause| match cause.downcast_ref::<EffectError>()? {
+        EffectError::ResponseNotStored { step, reason } if reason == ERASED_TEXT => Some(step.as_str()),
+        _ => None,
+    })
 }
 
 /// Derives a step's key. Changing the result would repeat calls, such as payments, after an upgrade.

@@ -90,7 +90,7 @@ pub enum EffectError {
     },
     /// The call succeeded and is not repeated, but its response could not be serialized, was rejected by the database
     /// or exceeded [`MAX_EFFECT_RESPONSE`](crate::consumer::effects::MAX_EFFECT_RESPONSE). Retrying does not recover
-    /// the response.
+    /// the response. A response can also have been [erased](crate::event::Erased).
     #[error("step `{step}` succeeded and will not be repeated, but its response was not stored: {reason}")]
     #[non_exhaustive]
     ResponseNotStored {

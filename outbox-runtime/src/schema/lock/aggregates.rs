@@ -25,7 +25,7 @@ pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problem
     let mut lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     check_shared_names(AggregateDescriptor::all(), &lines, &path, problems);
     let locked: BTreeSet<&str> = lines.iter().copied().collect();
-    let names: Vec<String> = AggregateDescriptor::all().map(locked_name).collect();
+    let names: Vec<String> = AggregateDescriptor::all().flat_map(locked_names).collect();
     let declared: BTreeSet<&str> = names.iter().map(String::as_str).collect();
     let removed = locked.difference(&declared);
     problems.extend(removed.map(|name| LockProblem::AggregateRenamed { name: (*name).to_owned(), path: path.clone() }));
@@ -46,11 +46,15 @@ pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problem
     }
 }
 
-/// Returns the aggregate's line in the file. Members of a shared sequence have a line each, so that none can leave
-/// unnoticed.
-fn locked_name(aggregate: &AggregateDescriptor) -> String {
-    let AggregateDescriptor { name, sequence_name, .. } = aggregate;
-    if is_shared_sequence(sequence_name) { format!("{name} in {sequence_name}") } else { (*sequence_name).to_owned() }
+/// Returns the aggregate's lines in the file. Members of a shared sequence have a line for each of their names, so that
+/// none can leave or be renamed unnoticed.
+fn locked_names(aggregate: &AggregateDescriptor) -> Vec<String> {
+    let AggregateDescriptor { name, sequence_name, formerly, .. } = *aggregate;
+    if is_shared_sequence(sequence_name) {
+        std::iter::once(&name).chain(formerly).map(|name| format!("{name} in {sequence_name}")).collect()
+    } else {
+        vec![sequence_name.to_owned()]
+    }
 }
 
 /// Reports sequence names that are used by more aggregates than the file has lines for.
@@ -64,7 +68,9 @@ fn check_shared_names(
 ) {
     let mut by_name: BTreeMap<String, Vec<&'static str>> = BTreeMap::new();
     for aggregate in aggregates {
-        by_name.entry(locked_name(aggregate)).or_default().push(aggregate.rust_path);
+        for name in locked_names(aggregate) {
+            by_name.entry(name).or_default().push(aggregate.rust_path);
+        }
     }
     for (name, mut roots) in by_name {
         let allowed = lines.iter().filter(|line| **line == name).count().max(1);
@@ -80,12 +86,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn former_name_in_a_shared_sequence_cannot_be_reused() {
+        static ROOTS: [AggregateDescriptor; 2] = [
+            AggregateDescriptor::__new("tax", "outbox.shared.ledger", "a::Tax").__formerly(&["duty"]),
+            AggregateDescriptor::__new("duty", "outbox.shared.ledger", "b::Duty"),
+        ];
+        let mut problems = Vec::new();
+        check_shared_names(ROOTS.iter(), &[], Path::new(FILE_NAME), &mut problems);
+        assert_eq!(problems.len(), 1);
+    }
+
+    #[test]
     fn shared_name_requires_one_line_per_aggregate() {
         static ROOTS: [AggregateDescriptor; 4] = [
-            AggregateDescriptor { name: "bill", sequence_name: "bill", rust_path: "a::Bill" },
-            AggregateDescriptor { name: "invoice", sequence_name: "bill", rust_path: "b::Invoice" },
-            AggregateDescriptor { name: "order", sequence_name: "order", rust_path: "c::Order" },
-            AggregateDescriptor { name: "bill", sequence_name: "bill", rust_path: "d::Bill" },
+            AggregateDescriptor::__new("bill", "bill", "a::Bill"),
+            AggregateDescriptor::__new("invoice", "bill", "b::Invoice"),
+            AggregateDescriptor::__new("order", "order", "c::Order"),
+            AggregateDescriptor::__new("bill", "bill", "d::Bill"),
         ];
         for lines in 0..=3 {
             let mut problems = Vec::new();

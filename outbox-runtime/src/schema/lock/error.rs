@@ -362,9 +362,10 @@ pub enum LockProblem {
     },
     /// No aggregate uses a locked sequence name any more.
     #[error(
-        "locked aggregate name `{name}` is no longer used; if the aggregate was renamed, add `formerly = \"{name}\"` \
+        "locked aggregate name `{name}` is no longer used; if the aggregate was renamed, add `formerly = \"{}\"` \
          so that its sequences do not restart at 1; if it was deleted or its `sequence` changed, remove the name \
          from {}",
+        .name.split(' ').next().unwrap_or_default(),
         .path.display()
     )]
     #[non_exhaustive]

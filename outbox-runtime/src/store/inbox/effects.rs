@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::scope::{ConsumerScope, aggregate_key_of};
 use crate::{
     db::{Dialect, StoreError, autocommit, dialect::millis},
-    event::EventContext,
+    event::{ERASED_TEXT, EventContext},
     telemetry::metrics,
 };
 
@@ -122,14 +122,16 @@ impl EffectJournal {
         let (now, interval) = (dialect.now(), dialect.interval("$6"));
         let sql = format!(
             "UPDATE consumer_effects
-             SET state = 'started', attempt_count = attempt_count + 1, call_id = $5, busy_until = {now} + {interval}
+             SET state = 'started', attempt_count = attempt_count + 1, call_id = $5, busy_until = {now} + {interval},
+               last_error = NULLIF(last_error, '{ERASED_TEXT}')
              WHERE {MATCH_STEP} AND call_id = $7 AND state <> 'succeeded'"
         );
         let values = [dialect.uuid(call_id), millis(timeout).into(), dialect.uuid(previous_call_id)];
         Ok(autocommit::execute(db, &self.step_statement(sql, step, values)).await? == 1)
     }
 
-    /// Records a success, even if another call has started since. The first recorded response is kept.
+    /// Records a success, even if another call has started since. The first recorded response is kept. No
+    /// response is stored if the aggregate was erased during the call.
     pub(crate) async fn record_success(
         &self,
         db: &DatabaseConnection,
@@ -138,7 +140,9 @@ impl EffectJournal {
     ) -> Result<(), StoreError> {
         let now = self.scope.dialect().now();
         let sql = format!(
-            "UPDATE consumer_effects SET state = 'succeeded', response = $5, last_error = $6, ended_at = {now}
+            "UPDATE consumer_effects SET state = 'succeeded', ended_at = {now},
+               response = CASE WHEN last_error = '{ERASED_TEXT}' THEN NULL ELSE $5 END,
+               last_error = CASE WHEN last_error = '{ERASED_TEXT}' THEN last_error ELSE $6 END
              WHERE {MATCH_STEP} AND state <> 'succeeded'"
         );
         let values: [Value; 2] = [response.as_ref().ok().cloned().into(), response.as_ref().err().cloned().into()];
@@ -159,7 +163,8 @@ impl EffectJournal {
         let dialect = self.scope.dialect();
         let now = dialect.now();
         let sql = format!(
-            "UPDATE consumer_effects SET state = $6, last_error = $7, ended_at = {now}
+            "UPDATE consumer_effects SET state = $6, ended_at = {now},
+               last_error = CASE WHEN last_error = '{ERASED_TEXT}' THEN last_error ELSE $7 END
              WHERE {MATCH_STEP} AND call_id = $5 AND state = 'started'"
         );
         let values = [dialect.uuid(call_id), state.as_str().into(), error.into()];
@@ -189,6 +194,12 @@ impl EffectJournal {
             busy_for: Duration::from_millis(u64::try_from(busy_for).unwrap_or(0)),
             response: decode_response(&row)?,
         }))
+    }
+
+    /// Returns whether every step that has started has succeeded.
+    pub(crate) async fn is_complete(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
+        let sql = "SELECT 1 FROM consumer_effects WHERE consumer_name = $1 AND event_id = $2 AND state <> 'succeeded'";
+        Ok(autocommit::query_one(db, &self.scope.event_statement(sql, self.event_id, [])).await?.is_none())
     }
 
     /// Returns the part, name and response of each successful step.

@@ -63,6 +63,21 @@ impl Erasures {
         Ok(Some(copy))
     }
 
+    /// Clears the error and the responses of an attempt, if `attempted` has data that an erasure has since removed.
+    pub(crate) async fn clear_attempt(&self, tx: &Tx, attempted: &Envelope) -> Result<(), DbErr> {
+        if self.erased_copy(tx, attempted).await?.is_none_or(|copy| copy == *attempted) {
+            return Ok(());
+        }
+        let (event_id, group) = (attempted.context.event_id, error_group(ERASED_TEXT));
+        let parked = "UPDATE consumer_parked SET last_error = $3, error_group = $4
+                      WHERE consumer_name = $1 AND event_id = $2 AND last_error IS NOT NULL";
+        let values: [Value; 2] = [ERASED_TEXT.into(), group.into()];
+        tx.execute_raw(self.scope.event_statement(parked, event_id, values)).await?;
+        let effects =
+            "UPDATE consumer_effects SET response = NULL, last_error = $3 WHERE consumer_name = $1 AND event_id = $2";
+        tx.execute_raw(self.scope.event_statement(effects, event_id, [Value::from(ERASED_TEXT)])).await.map(drop)
+    }
+
     /// Returns the condition for the aggregate key `$2`. On PostgreSQL, the collation excludes the other indexes.
     fn of_aggregate(&self) -> &'static str {
         if self.scope.dialect() == Dialect::Postgres {

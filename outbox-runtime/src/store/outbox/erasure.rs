@@ -46,13 +46,13 @@ pub(crate) struct AggregateErasure<'a> {
 impl AggregateErasure<'_> {
     /// Locks the sequence and clears the tables. Returns the payload of the marker, which the caller must append, and
     /// the number of logged events. There is no marker if its number could belong to an event of another outbox.
-    pub(crate) async fn run(&self) -> Result<(Option<Erased>, u64), EraseFailure> {
+    pub(crate) async fn run(&self, mut marker: Erased) -> Result<(Option<Erased>, u64), EraseFailure> {
         let sequence = self.lock_sequence().await?;
         let sql = "SELECT event_id FROM outbox_holds WHERE sequence_name = $1 AND sequence_id = $2";
         let hold = self.query(sql, vec![self.sequence_name.into(), self.sequence_id().into()]).await?.pop();
         let blocking_event = hold.map(|row| self.dialect.get_uuid(&row, "event_id")).transpose()?;
         let mut names = BTreeSet::from([self.aggregate_type.to_owned(), self.sequence_name.to_owned()]);
-        let (mut marker, mut events, mut after) = (Erased::default(), 0, 0_i64);
+        let (mut events, mut after) = (0, 0_i64);
         loop {
             let rows = self.log_page(after).await?;
             for row in &rows {
@@ -243,6 +243,7 @@ fn erased_payload(
 ) -> Result<serde_json::Value, EraseFailure> {
     let schema_version = u16::try_from(version).unwrap_or(0);
     let mut event = Envelope::new(event_type, schema_version, payload);
+    event.context.event_id = event_id;
     match erase_original(&mut event, marker) {
         Ok(()) => Ok(event.payload),
         Err(problem) => Err(EraseFailure::Event { event_id, event_type: event.event_type, schema_version, problem }),
