@@ -158,8 +158,8 @@ each_database! {
         let mut tally = open(&a, 1, 1).await;
         move_tally(&a, &b, 1).await;
         raise(&b, &mut tally).await;
-        open(&a, 2, 2).await;
-        open(&b, 2, 1).await;
+        let _ = open(&a, 2, 2).await;
+        let _ = open(&b, 2, 1).await;
 
         let (from, to) = (a.begin().await, b.begin().await);
         for (id, reason) in [(1, "already moved"), (2, "another aggregate")] {
@@ -175,7 +175,7 @@ each_database! {
 each_database! {
     async fn former_shard_refuses_events_of_a_moved_aggregate(kind: Kind) {
         let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
-        open(&a, 1, 1).await;
+        let _ = open(&a, 1, 1).await;
         move_tally(&a, &b, 1).await;
         // One event and several events use different statements.
         for raises in 0..2 {
@@ -196,7 +196,7 @@ each_database! {
 each_database! {
     async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
         let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
-        open(&a, 1, 2).await;
+        let _ = open(&a, 1, 2).await;
         move_tally(&a, &b, 1).await;
         let erase = transact(&a.conn, TxPolicy::default(), async |tx: &Tx| Tally::erase(tx, 1_i64).await);
         let erasure = Box::pin(erase).await.unwrap();
@@ -247,7 +247,7 @@ each_database! {
         inbox.assert_complete(&[&new], 1).await;
 
         admin::set_producer_id(&new.conn, "old").await.unwrap();
-        open(&new, 2, 1).await;
+        let _ = open(&new, 2, 1).await;
         assert_eq!(inbox.consume(&publish(&new).await, 3).await[2], "old/tally/2 1");
     }
 }
@@ -268,7 +268,7 @@ each_database! {
         }
         raise(&a, &mut first).await;
         raise(&b, &mut second).await;
-        open(&b, 3, 1).await;
+        let _ = open(&b, 3, 1).await;
         let mut seen = inbox.consume(&[publish(&a).await, publish(&b).await].concat(), 5).await;
         seen.sort();
         assert_eq!(seen, ["a/tally/1 1", "a/tally/1 2", "a/tally/2 1", "a/tally/2 2", "b/tally/3 1"]);
