@@ -388,7 +388,7 @@ each_database! {
         // More than a page. Only an order by byte separates the letter cases.
         let ids: Vec<String> = (0..6_000_usize).map(|n| format!("{}{n}", ["a", "B", "c", "D/é"][n % 4])).collect();
         let rows = |row: fn(&String) -> String| ids.iter().map(row).collect::<Vec<_>>().join(", ");
-        let sequences = rows(|id| format!("('memo', '{id}', 1, 'notes', NULL)"));
+        let sequences = rows(|id| format!("('memo', '{id}', 1, 'notes')"));
         let columns = "sequence_name, sequence_id, last_sequence, producer_id";
         db.run(&format!("INSERT INTO outbox_sequences ({columns}) VALUES {sequences}")).await;
         let positions = rows(|id| format!("('billing', 'notes/memo/{id}', 1)"));
