@@ -162,8 +162,13 @@ fn inherent_methods_are_in_the_file_of_their_type() {
 #[test]
 fn errors_are_not_classified_by_message() {
     let patterns = [".message()", "to_string().contains(", "to_string().starts_with(", "to_string().find("];
-    // Constraint names and serde's messages are the same in every locale.
-    let exceptions = ["\"outbox_events_sequence'\"", "starts_with(\"missing field `\")"];
+    // Constraint names and the messages of serde and PgBouncer are the same in every locale.
+    let exceptions = [
+        "\"outbox_events_sequence'\"",
+        "\"outbox_sequences_moved\"",
+        "\"unsupported startup parameter\"",
+        "starts_with(\"missing field `\")",
+    ];
     for (module, code) in modules() {
         for line in code.lines().filter(|line| patterns.iter().any(|pattern| line.contains(pattern))) {
             assert!(exceptions.iter().any(|exception| line.contains(exception)), "{module}: {line}");
