@@ -268,9 +268,14 @@ impl Pipeline {
                 // Kill a backfill on its second page, so that it has progress to resume from.
                 let (history, occurrence) =
                     if point == FaultPoint::DuringBackfill { (BACKFILL_PAGE_SIZE + 50, 2) } else { (50, 1) };
-                let has_history = self
-                    .until(async |pipeline| pipeline.stack.producer.rows("outbox_deliveries").await > history)
-                    .await;
+                let mut has_history = true;
+                // The writer is slow on a busy machine, so each step gets its own timeout.
+                for step in 1..=5 {
+                    let rows = history * step / 5;
+                    has_history &= self
+                        .until(async |pipeline| pipeline.stack.producer.rows("outbox_deliveries").await > rows)
+                        .await;
+                }
                 let faults = format!("{point}@{occurrence}");
                 self.spawn(Role::Consumer, 0, Some(&faults), None);
                 let was_reached = self.until_killed().await;

@@ -74,7 +74,7 @@ async fn write_outbox(db: &TestDb) {
     }
     for (aggregate, last) in [("plain", 3), ("late", 2), ("failing", 3), ("poison", 2), ("going", 4)] {
         let row = format!("'order', '{aggregate}', {last}, producer_id, NULL");
-        db.run(&format!("INSERT INTO outbox_sequences SELECT {row}, NULL FROM outbox_meta")).await;
+        db.run(&format!("INSERT INTO outbox_sequences SELECT {row} FROM outbox_meta")).await;
     }
     for (aggregate, head, state, through, retry) in [
         ("late", 4, "scheduled", "NULL", at),
