@@ -1341,8 +1341,12 @@ impl ::outbox_runtime::DomainEvent for CoinMinted {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(CoinMinted)), retired : false, redactions : &
     [::outbox_runtime::event::Redaction::Fields(& ["mint"]),
-    ::outbox_runtime::event::Redaction::Fields(& [])], check : | raw | < CoinMinted as
-    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    ::outbox_runtime::event::Redaction::Fields(& [])], defaults : ||
+    ::std::vec::Vec::from([::outbox_runtime::__private::FieldDefault::of:: < CoinMintedV1
+    > (| event | & event.mint).json()]), shapes : &
+    [::outbox_runtime::__private::shape_of:: < CoinMintedV1 >,
+    ::outbox_runtime::__private::shape_of:: < CoinMinted >], check : | raw | < CoinMinted
+    as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < CoinMintedV1 >,
     ::outbox_runtime::__private::schema_of:: < CoinMinted >], show : & [| raw | <
     CoinMintedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |

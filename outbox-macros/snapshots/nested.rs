@@ -448,7 +448,7 @@ impl Cart {
 #[automatically_derived]
 impl ::outbox_runtime::event::EventOf<Cart> for LineAdded {}
 ::outbox_runtime::__private::inventory::submit!(
-    ::outbox_runtime::__private::EmittedEvent::of:: < LineAdded > ()
+    ::outbox_runtime::__private::EmittedEvent::of:: < LineAdded > ("cart")
 );
 ///An event of the `cart` aggregate.
 ///

@@ -212,7 +212,8 @@ impl CartLine {
 #[automatically_derived]
 impl ::outbox_runtime::event::EventOf<CartLine> for crate::nested::LineAdded {}
 ::outbox_runtime::__private::inventory::submit!(
-    ::outbox_runtime::__private::EmittedEvent::of:: < crate ::nested::LineAdded > ()
+    ::outbox_runtime::__private::EmittedEvent::of:: < crate ::nested::LineAdded >
+    ("line")
 );
 ///An event of the `line` aggregate.
 ///

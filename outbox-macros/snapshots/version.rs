@@ -267,7 +267,7 @@ impl Account {
 #[automatically_derived]
 impl ::outbox_runtime::event::EventOf<Account> for AccountDebited {}
 ::outbox_runtime::__private::inventory::submit!(
-    ::outbox_runtime::__private::EmittedEvent::of:: < AccountDebited > ()
+    ::outbox_runtime::__private::EmittedEvent::of:: < AccountDebited > ("account")
 );
 ///An event of the `account` aggregate.
 ///
