@@ -136,6 +136,35 @@ async fn probes_do_not_keep_deliveries_from_being_parked() {
 }
 
 #[tokio::test]
+async fn new_event_is_the_next_probe() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (failures, failures_at_success) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
+    let counters = (Arc::clone(&failures), Arc::clone(&failures_at_success));
+    let retries = fast_retries().backoff(Duration::from_millis(100), Duration::from_millis(100));
+    let builder = Consumer::builder(db.conn.clone(), "billing").concurrency(1).retries(retries).on(
+        async move |_: Added, delivery: Delivery, _: &Tx| {
+            if delivery.aggregate_id() == "healthy" {
+                counters.1.store(counters.0.load(Ordering::SeqCst), Ordering::SeqCst);
+                return Ok(());
+            }
+            counters.0.fetch_add(1, Ordering::SeqCst);
+            Err(unavailable("HTTP 503"))
+        },
+    );
+    let (broker, source) = Broker::new();
+    let consumer = within(builder.start(source)).await.unwrap();
+    for aggregate in 0..30 {
+        broker.deliver(&event(&aggregate.to_string(), 1)).await;
+    }
+    db.until("SELECT count(*) FROM consumer_parked", 30).await;
+    let before = failures.load(Ordering::SeqCst);
+    broker.deliver(&event("healthy", 1)).await;
+    until(&mut consumer.status(), |status| status.applied == 1).await;
+    let probes = failures_at_success.load(Ordering::SeqCst) - before;
+    assert!(probes < 10, "the event waited for {probes} probes");
+}
+
+#[tokio::test]
 async fn rate_limit_covers_batches_and_parked_events() {
     let db = TestDb::new(Kind::Sqlite).await;
     make_ledger(&db.conn).await;

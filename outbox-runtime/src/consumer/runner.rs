@@ -188,6 +188,9 @@ async fn work<S: Source>(
         if is_stopping {
             scheduler.discard_queued();
         }
+        if throttle.is_probing() {
+            scheduler.promote_delivery();
+        }
         let now = Instant::now();
         // A pause keeps the queued deliveries unacknowledged, like an outage of the database.
         while !is_paused
@@ -230,7 +233,7 @@ async fn work<S: Source>(
                 let all_active = keys.iter().all(|key| scheduler.is_active(key));
                 due = Some(poller.next_due(all_active, jobs.len()));
                 for key in keys {
-                    scheduler.push_retry(key, throttle.is_probing());
+                    scheduler.push_retry(key);
                 }
             }
             Wakeup::Received(received) => is_source_open = enqueue(instance, &mut scheduler, received, &mut fatal),

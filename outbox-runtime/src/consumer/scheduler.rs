@@ -2,6 +2,7 @@
 
 use std::{
     collections::{HashMap, VecDeque},
+    mem,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
@@ -147,17 +148,14 @@ impl Scheduler {
     }
 
     /// Queues a retry ahead of the aggregate's deliveries, so that they cannot starve it.
-    ///
-    /// A probe follows the queued deliveries instead. It waits so long that the next one is due before it runs, so the
-    /// deliveries would never be parked, and would keep other aggregates out of the buffer.
-    pub(super) fn push_retry(&mut self, key: AggregateKey, is_probe: bool) {
+    pub(super) fn push_retry(&mut self, key: AggregateKey) {
         match self.queues.get_mut(&key) {
             Some(queue) if queue.iter().any(Task::is_retry) => {}
-            Some(queue) if !is_probe => {
+            Some(queue) => {
                 self.queued += 1;
                 queue.push_front(Task::RetryParked);
             }
-            _ => self.push(key, Task::RetryParked),
+            None => self.push(key, Task::RetryParked),
         }
     }
 
@@ -169,6 +167,24 @@ impl Scheduler {
             self.queued = self.queued.saturating_sub(before - queue.len());
         }
         self.push(key, Task::RetryParked);
+    }
+
+    /// Makes a delivery the next task if one can run, even if retries were queued before it.
+    ///
+    /// During an outage, each retry takes a whole probe interval. Deliveries that waited for them would delay healthy
+    /// aggregates, and fill the buffer.
+    pub(super) fn promote_delivery(&mut self) {
+        let index = self.ready.iter_mut().position(|(key, task)| {
+            if task.is_retry()
+                && let Some(delivery) = self.queues.get_mut(key).into_iter().flatten().find(|task| !task.is_retry())
+            {
+                mem::swap(task, delivery);
+            }
+            !task.is_retry()
+        });
+        if let Some(entry) = index.and_then(|index| self.ready.remove(index)) {
+            self.ready.push_front(entry);
+        }
     }
 
     fn push(&mut self, key: AggregateKey, task: Task) {
