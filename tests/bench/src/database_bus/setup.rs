@@ -9,10 +9,11 @@ use outbox_runtime::{
     testing::LocalBus,
     transport::{DatabaseBus, Transport},
 };
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement, sqlx};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Schema, Statement, sqlx};
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
+    order,
     report::Side,
 };
 
@@ -66,6 +67,7 @@ impl Consumers {
     pub(super) async fn database(self, side: Side) -> Result<BenchDatabase> {
         let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
         database.conn.execute_unprepared(CREATE_APPLIED).await?;
+        database.conn.execute(&Schema::new(DbBackend::Postgres).create_table_from_entity(order::Entity)).await?;
         if self.count > 0 {
             self.start(&database.conn, side).await?.stop().await?;
         }
