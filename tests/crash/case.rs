@@ -222,6 +222,14 @@ impl Pipeline {
         true
     }
 
+    /// Waits until the writer has committed `events` events. Returns `false` on timeout.
+    async fn until_committed(&mut self, events: i64) -> bool {
+        let committed = async |pipeline: &mut Self| {
+            checker::committed(&pipeline.stack.producer).await.values().sum::<i64>() >= events
+        };
+        self.until(committed).await
+    }
+
     /// Waits until a process has aborted at its fault point, and restarts it. Returns `false` on timeout.
     async fn until_killed(&mut self) -> bool {
         self.until(async |pipeline| {
@@ -251,16 +259,18 @@ impl Pipeline {
                 self.child(Role::Migrator, 0, &[], None).wait_for_line(|line| line == "done").await;
                 self.stack.subscribe(scenario).await;
                 self.start(None);
+                self.until_committed(1).await;
                 pause(1_000, 1_000).await;
                 return (self.kills < 2).then(|| "the migration was not killed".into());
             }
             Scenario::Point(FaultPoint::DuringReplay) => {
                 self.start(None);
                 // Wait for three pages, because the first replay process is killed after sending two.
-                let committed = async |pipeline: &mut Self| {
-                    checker::committed(&pipeline.stack.producer).await.values().sum::<i64>() > 3 * REPLAY_PAGE_SIZE
-                };
-                return (!self.until(committed).await).then(|| "too few events were committed for the replay".into());
+                let mut is_enough = true;
+                for pages in 1..=3 {
+                    is_enough &= self.until_committed(pages * REPLAY_PAGE_SIZE + 1).await;
+                }
+                return (!is_enough).then(|| "too few events were committed for the replay".into());
             }
             Scenario::Point(point) if scenario.backfills() => {
                 self.spawn(Role::Writer, 0, None, None);
