@@ -853,6 +853,46 @@ each_database! {
 }
 
 each_database! {
+    /// The stalled instance repeats the step `bill`, and is the first to reach `mail`.
+    async fn stalled_ordered_instance_stores_nothing_after_the_marker_is_applied(kind: Kind) {
+        for step in ["bill", "mail"] {
+            let clinic = Box::pin(Clinic::new(kind)).await;
+            let events = Box::pin(original_and_marker(kind, 1)).await;
+            let barrier = Arc::new(Barrier::new(2));
+            let stall = Arc::clone(&barrier);
+            let stalled = Consumer::builder(clinic.db.conn.clone(), "clinic").effects(
+                move |event: Admitted, _: Delivery, effects: Effects| async move {
+                    stall.wait().await;
+                    stall.wait().await;
+                    effects.at_least_once(step, async move || Ok::<String, CallError>(event.email)).await?;
+                    stall.wait().await;
+                    stall.wait().await;
+                    Ok(())
+                },
+            );
+            let other = Consumer::builder(clinic.db.conn.clone(), "clinic").effects(
+                async |_: Admitted, _: Delivery, effects: Effects| {
+                    let rejected = async move || Err::<(), CallError>(CallError::rejected("declined"));
+                    effects.at_least_once("bill", rejected).await.unwrap_err();
+                    Ok(())
+                },
+            );
+            let overtaking = async {
+                within(barrier.wait()).await;
+                Box::pin(clinic.run(other, &events, &[])).await;
+                within(barrier.wait()).await;
+                // A crash at this point would leave the row as it is.
+                within(barrier.wait()).await;
+                assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE state = 'succeeded'").await, 1);
+                assert_eq!(leaks(&clinic.db).await, NOWHERE);
+                within(barrier.wait()).await;
+            };
+            tokio::join!(Box::pin(clinic.run(stalled, &events[..1], &[])), Box::pin(overtaking));
+        }
+    }
+}
+
+each_database! {
     async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_marker(kind: Kind) {
         let clinic = Box::pin(Clinic::new(kind)).await;
         let [original, marker] = Box::pin(original_and_marker(kind, 1)).await;
@@ -1127,6 +1167,30 @@ each_database! {
         relay.stop().await.unwrap();
         admin::set_producer_id(&db.conn, "renamed").await.unwrap();
         erase(&db.conn, 1).await.unwrap();
+        assert_eq!(leaks(&db).await, NOWHERE);
+    }
+}
+
+each_database! {
+    async fn delivery_that_is_newer_than_the_snapshot_of_an_erasure_is_cleared(kind: Kind) {
+        // SQLite allows one writer at a time, and on PostgreSQL such an erasure is refused.
+        if matches!(kind, Kind::Sqlite | Kind::Postgres) {
+            return;
+        }
+        let db = TestDb::new(kind).await;
+        admit(&db, 1, &[1]).await;
+        let bus = DatabaseBus::new(db.conn.clone());
+        bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+        let eraser = db.connect().await;
+        let tx = eraser.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
+        tx.execute_unprepared("SELECT count(*) FROM outbox_sequences").await.unwrap();
+        let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        relay.stop().await.unwrap();
+
+        Patient::erase(&NotCancelSafe(&tx), 1_i64).await.unwrap();
+        tx.commit().await.unwrap();
+        assert_eq!(db.rows("outbox_deliveries").await, 1);
         assert_eq!(leaks(&db).await, NOWHERE);
     }
 }

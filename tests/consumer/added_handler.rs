@@ -12,7 +12,7 @@ use outbox_runtime::{
 use super::{
     fixture::*,
     heartbeat::until_health,
-    shop::{book, booked, bookings, shop, unbook},
+    shop::{Change, book, booked, bookings, shop, unbook},
 };
 use crate::{
     relay::age,
@@ -156,6 +156,38 @@ each_database! {
         within(rebuild(old().on(refund))).await.unwrap();
         new.stop().await.unwrap();
         within(rebuild(old())).await.unwrap();
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=2));
+    }
+}
+
+each_database! {
+    async fn rebuild_is_not_resumed_without_an_added_handler(db: TestDb) {
+        let (ids, _) = shop(&db, 1, 2).await;
+        let builder = || Consumer::builder(db.conn.clone(), "billing");
+        let (_new, _broker) = start(builder().on(book).on(refund)).await;
+        let failing = builder().on(refund).on(async |change: Change, delivery: Delivery, tx: &Tx| {
+            if delivery.aggregate_sequence() == 2 {
+                return Err(HandlerError::msg("no good"));
+            }
+            book(change, delivery, tx).await
+        });
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing, unbook);
+        let id = replay.id();
+        let failed = within(Box::pin(replay.run())).await;
+        assert!(matches!(&failed, Err(ReplayError::Failed { .. })), "{failed:?}");
+
+        let resume = |consumer: ConsumerBuilder| {
+            Box::pin(Replay::resume_rebuild(db.conn.clone(), id, consumer, unbook).run())
+        };
+        let refused = within(resume(builder().on(book))).await;
+        assert!(
+            matches!(&refused, Err(ReplayError::InvalidConfig(problem)) if problem.contains("`ledger.refunded`")),
+            "{refused:?}"
+        );
+        assert_eq!(db.count("SELECT count(*) FROM consumer_rebuild_locks WHERE locked_by IS NOT NULL").await, 1);
+
+        within(resume(builder().on(book).on(refund))).await.unwrap();
+        db.until("SELECT count(*) FROM consumer_parked", 0).await;
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=2));
     }
 }
