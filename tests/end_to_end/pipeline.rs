@@ -80,6 +80,14 @@ fn aggregate_id(key: Key) -> String {
     }
 }
 
+fn order_cents(event: &OrderEvent) -> i64 {
+    match event {
+        OrderEvent::OrderPlaced(placed) => placed.total_cents,
+        OrderEvent::OrderRaised(raised) => raised.by_cents,
+        OrderEvent::OrderPaid(_) => 0,
+    }
+}
+
 fn name(role: Role) -> &'static str {
     match role {
         Role::Billing => "billing",
@@ -184,11 +192,11 @@ impl Application {
         consumer.effects(move |_: E, delivery: Delivery, effects: Effects| application.call(delivery, effects))
     }
 
-    fn configure(&self, role: Role, consumer: ConsumerBuilder) -> ConsumerBuilder {
+    fn configure(&self, role: Role, has_batch_handlers: bool, consumer: ConsumerBuilder) -> ConsumerBuilder {
         let application = self.clone();
         let consumer = match role {
-            Role::Billing => self.add_effects::<OrderPlaced>(consumer),
-            Role::Shipping => self.add_effects::<OrderEvent>(consumer),
+            Role::Shipping if !has_batch_handlers => self.add_effects::<OrderEvent>(consumer),
+            Role::Billing | Role::Shipping => self.add_effects::<OrderPlaced>(consumer),
             Role::Mailing => self.add_effects::<AccountEvent>(consumer),
         };
         if role == Role::Mailing {
@@ -197,13 +205,16 @@ impl Application {
                 application.project(credited.cents, &delivery, tx).await
             });
         }
+        if has_batch_handlers {
+            return consumer.on_batch(async move |events: Vec<(OrderEvent, Delivery)>, tx: &Tx| {
+                for (event, delivery) in events {
+                    application.project(order_cents(&event), &delivery, tx).await?;
+                }
+                Ok(())
+            });
+        }
         consumer.on(async move |event: OrderEvent, delivery: Delivery, tx: &Tx| {
-            let cents = match event {
-                OrderEvent::OrderPlaced(placed) => placed.total_cents,
-                OrderEvent::OrderRaised(raised) => raised.by_cents,
-                OrderEvent::OrderPaid(_) => 0,
-            };
-            application.project(cents, &delivery, tx).await
+            application.project(order_cents(&event), &delivery, tx).await
         })
     }
 }
@@ -239,7 +250,8 @@ impl Snapshot {
             all.queued.extend(vec![name(*role).to_owned(); subscriber.queue.len()]);
             for (key, inbox) in &subscriber.inboxes {
                 let prefix = format!("{} {}", name(*role), aggregate_id(*key));
-                all.effects.extend(inbox.effects.iter().map(|sequence| format!("{prefix} {sequence}")));
+                let effects = inbox.effects.iter().filter(|sequence| reference.has_effect(*role, **sequence));
+                all.effects.extend(effects.map(|sequence| format!("{prefix} {sequence}")));
                 all.read_models
                     .extend(inbox.rows.iter().map(|(sequence, cents)| format!("{prefix} {sequence} {cents}")));
                 for sequence in &inbox.parked {
@@ -548,7 +560,8 @@ impl Pipeline {
 
     fn consumer(&self, reference: &Reference, role: Role) -> ConsumerBuilder {
         let start = if reference.subscribers[&role].from_now { StartFrom::Now } else { StartFrom::Beginning };
-        self.application.configure(role, Consumer::builder(self.db.conn.clone(), name(role)).start_from(start))
+        let builder = Consumer::builder(self.db.conn.clone(), name(role)).start_from(start);
+        self.application.configure(role, reference.has_batch_handlers, builder)
     }
 
     async fn start(&mut self, reference: &Reference, role: Role, batches: bool) {

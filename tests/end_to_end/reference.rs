@@ -30,7 +30,7 @@ pub enum Transport {
 pub enum Role {
     /// Emits a bill for each event of an order. Only the first event has an effect, so the others can be batched.
     Billing,
-    /// Has an effect for each event of an order.
+    /// Has an effect for each event of an order, or only for the first if it has a batch handler.
     Shipping,
     /// Has an effect for each bill.
     Mailing,
@@ -266,7 +266,7 @@ pub struct Inbox {
     pub parked: BTreeSet<usize>,
     /// Whether the event after the position awaits a repair.
     pub is_quarantined: bool,
-    /// The events whose effect has run.
+    /// The events whose effect has run, if they [have one](Reference::has_effect).
     pub effects: BTreeSet<usize>,
     /// The events up to this sequence precede the join. They have no effects, even after a rebuild.
     joined_after: usize,
@@ -293,7 +293,7 @@ impl Inbox {
                 && !self.skipped.contains(&sequence)
             {
                 // Effects precede the handler, so they also run if it fails.
-                self.run_effect(role, sequence);
+                self.run_effect(sequence);
                 if handler != Handler::Succeeds {
                     self.is_quarantined = handler == Handler::Broken;
                     break;
@@ -305,8 +305,8 @@ impl Inbox {
         }
     }
 
-    fn run_effect(&mut self, role: Role, sequence: usize) {
-        if self.received_live.contains(&sequence) && (role != Role::Billing || sequence == 1) {
+    fn run_effect(&mut self, sequence: usize) {
+        if self.received_live.contains(&sequence) {
             self.effects.insert(sequence);
         }
     }
@@ -362,7 +362,7 @@ impl Subscriber {
             inbox.advance(role, key, &streams[&key].events, handler);
         }
         for inbox in self.inboxes.values_mut() {
-            inbox.completed().into_iter().for_each(|sequence| inbox.run_effect(role, sequence));
+            inbox.completed().into_iter().for_each(|sequence| inbox.run_effect(sequence));
         }
     }
 }
@@ -370,6 +370,9 @@ impl Subscriber {
 #[derive(Clone, Debug)]
 pub struct Reference {
     pub transport: Transport,
+    /// Whether the consumers of orders use `on_batch`. Shipping can commit several events per call. Billing emits
+    /// events, so such a call is rolled back and repeated for each event.
+    pub has_batch_handlers: bool,
     pub streams: BTreeMap<Key, Stream>,
     pub subscribers: BTreeMap<Role, Subscriber>,
     /// The number of events that the last step published.
@@ -392,9 +395,10 @@ fn operation<A: Copy>(weight: u32, arguments: &[A], step: impl Fn(A) -> Step) ->
 }
 
 impl Reference {
-    pub fn new(transport: Transport) -> Self {
+    pub fn new(transport: Transport, has_batch_handlers: bool) -> Self {
         Self {
             transport,
+            has_batch_handlers,
             streams: (0..ORDERS).map(|order| (Key::Order(order), Stream::default())).collect(),
             subscribers: BTreeMap::new(),
             sent: 0,
@@ -612,6 +616,15 @@ impl Reference {
             };
             stream.published == stream.events.len() && self.subscribers.values().all(is_current)
         })
+    }
+
+    /// Returns whether a consumer has an effect for the events with this sequence. Such events are never batched.
+    pub fn has_effect(&self, role: Role, sequence: usize) -> bool {
+        match role {
+            Role::Billing => sequence == 1,
+            Role::Shipping => sequence == 1 || !self.has_batch_handlers,
+            Role::Mailing => true,
+        }
     }
 
     pub fn order(&self, order: usize) -> &Stream {

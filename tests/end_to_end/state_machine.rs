@@ -48,10 +48,10 @@ async fn run_steps(kind: Kind, mut reference: Reference, steps: Vec<Step>, on_st
 }
 
 /// Runs the sequence that `seed` determines. Describes a failure, after shrinking it for up to a minute if `shrinks`.
-fn run_seed(kind: Kind, transport: Transport, seed: u64, shrinks: bool) -> Result<(), String> {
+fn run_seed(kind: Kind, initial: Reference, seed: u64, shrinks: bool) -> Result<(), String> {
     let sequences = Sequential::new(
         (25..50_usize).into(),
-        move || Just(Reference::new(transport)),
+        move || Just(initial.clone()),
         |reference: &Reference, step: &Step| reference.allows(*step),
         Reference::next_step,
         |mut reference: Reference, step: &Step| {
@@ -87,13 +87,14 @@ fn run_seed(kind: Kind, transport: Transport, seed: u64, shrinks: bool) -> Resul
     })
 }
 
-/// Runs consecutive seeds until the time is up, and at least one.
+/// Runs consecutive seeds until the time is up, and at least one. Odd seeds use batch handlers.
 fn check(kind: Kind, transport: Transport) {
     let first: u64 = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     let deadline = Instant::now() + scale(Duration::from_secs(5), Duration::from_mins(5));
     let mut seed = first;
     while seed == first || Instant::now() < deadline {
-        run_seed(kind, transport, seed, true).unwrap_or_else(|failure| panic!("{failure}"));
+        let initial = Reference::new(transport, seed % 2 == 1);
+        run_seed(kind, initial, seed, true).unwrap_or_else(|failure| panic!("{failure}"));
         seed = seed.wrapping_add(1);
     }
 }
@@ -129,7 +130,8 @@ matches_reference_model!(pipeline_with_database_transport_matches_reference_mode
 /// Checks that a deliberate bug makes one of the first seeds fail with `message`.
 fn assert_detects(mutation: Mutation, message: &str) {
     enable_mutation(mutation);
-    let failure = (0..40).find_map(|seed| run_seed(Kind::Sqlite, Transport::Broker, seed, false).err());
+    let initial = Reference::new(Transport::Broker, false);
+    let failure = (0..40).find_map(|seed| run_seed(Kind::Sqlite, initial.clone(), seed, false).err());
     let failure = failure.expect("no sequence detected the bug");
     assert!(failure.contains(message), "{failure}");
 }
