@@ -3,7 +3,7 @@
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
 FULL_STAGES=(extended versions quickstart kafka aws clusters debezium browser crash-matrix crash-mutations drills
-  randomized simulation fuzz features entities asyncapi benchmarks plain)
+  randomized simulation fuzz features entities loco asyncapi benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
@@ -332,6 +332,7 @@ stage_features() {
   done
   # The `lint` stage runs Clippy on the examples. Running it here would lint the runtime again for each.
   for example in examples/*/; do
+    [[ $example != examples/loco/ ]] || continue
     echo "$example"
     cargo check --quiet -p "$(basename "$example")"
   done
@@ -345,6 +346,16 @@ stage_entities() {
   require_crate sea-orm-cli@2.0.4 --bin sea-orm-cli --no-default-features --features codegen,sqlx-sqlite,runtime-tokio
   stage_build
   TMPDIR=$SCRATCH tests/scripts/entities "${EVERYTHING[@]}" --exclude outbox-macros --all-targets
+}
+
+# The example is a separate workspace. `cargo test` also builds the binary that the script runs.
+stage_loco() {
+  local manifest=(--manifest-path examples/loco/Cargo.toml)
+  require_packages curl:curl
+  cargo fmt "${manifest[@]}" --check
+  TMPDIR=$SCRATCH cargo test --quiet --locked "${manifest[@]}"
+  TMPDIR=$SCRATCH tests/scripts/loco
+  cargo clippy --quiet --locked "${manifest[@]}" --all-targets -- -D warnings
 }
 
 stage_asyncapi() {

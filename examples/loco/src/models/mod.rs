@@ -1,0 +1,3 @@
+pub mod _entities;
+pub mod orders;
+pub mod tickets;
