@@ -13,7 +13,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = "book/src/"
 FRONT = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "RELEASING.md", "CHANGELOG.md"]
-LANGUAGES = {".json": "json", ".rs": "rust,ignore", ".sql": "sql", ".toml": "toml", ".yml": "yaml"}
+LANGUAGES = {".json": "json", ".rs": "rust,ignore", ".sql": "sql", ".toml": "toml", ".yaml": "yaml", ".yml": "yaml"}
 
 
 def book_path(file):

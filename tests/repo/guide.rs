@@ -82,11 +82,27 @@ fn adoption_diff_matches_the_example() {
     }
 }
 
+/// A missing anchor would leave an empty code block in the rendered guide.
+#[test]
+fn included_anchors_exist() {
+    let text: String = pages().into_values().collect();
+    let includes: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("{{#include ")).collect();
+    assert!(!includes.is_empty());
+    for include in includes {
+        let (file, anchor) = include.trim_end_matches('}').split_once(':').unwrap();
+        let source = fs::read_to_string(book_dir().join(file)).unwrap();
+        for marker in ["ANCHOR", "ANCHOR_END"] {
+            let comment = format!("{marker}: {anchor}");
+            assert!(source.lines().any(|line| line.ends_with(&comment)), "{file} lacks `{comment}`");
+        }
+    }
+}
+
 #[tokio::test]
 async fn loco_configuration_ignores_every_table() {
     let db = TestDb::new(Kind::Sqlite).await;
     let sql = "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite_%' ORDER BY name";
-    let page = &pages()["adding-to-an-existing-service.md"];
-    let ignored = page.split("\"\"\"").nth(1).unwrap().replace(['\\', '\n', ' '], "");
+    let manifest = include_str!("../../examples/loco/Cargo.toml");
+    let ignored = manifest.split("\"\"\"").nth(1).unwrap().replace(['\\', '\n', ' '], "");
     assert_eq!(ignored, db.texts(sql).await.join(","));
 }

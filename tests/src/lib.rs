@@ -31,6 +31,9 @@ struct Aggregates;
 #[doc = include_str!("../../book/src/recipes.md")]
 struct Recipes;
 
+#[doc = include_str!("../../book/src/loco.md")]
+struct Loco;
+
 #[doc = include_str!("../../book/src/headers.md")]
 struct Headers;
 
