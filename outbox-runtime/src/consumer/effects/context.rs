@@ -134,6 +134,20 @@ impl EffectContext {
         overlap: Overlap,
     ) -> Result<StepStart, EffectError> {
         self.reserve_name(part, step)?;
+        let start = self.claim(part, step, timeout, overlap).await?;
+        if matches!(start, StepStart::Claimed(_)) && !self.can_be_overtaken {
+            self.with_retry(step, || self.erase_if_late((part, step))).await?;
+        }
+        Ok(start)
+    }
+
+    async fn claim(
+        &self,
+        part: i32,
+        step: &str,
+        timeout: Duration,
+        overlap: Overlap,
+    ) -> Result<StepStart, EffectError> {
         let (db, journal, key) = (&self.instance.db, &self.journal, (part, step));
         let (call_id, stays_erased) = (Uuid::now_v7(), self.can_be_overtaken);
         // Each write computes a new deadline, because an outage may outlast the timeout. It does so before the database
@@ -182,23 +196,60 @@ impl EffectContext {
                 let is_new = self.journal.start(&self.instance.db, step, call_id, timeout, &self.event.context).await?;
                 return Ok(is_new.then_some(deadline));
             }
-            let (instance, event) = (Arc::clone(&self.instance), Arc::clone(&self.event));
+            let (journal, event) = (self.journal.clone(), Arc::clone(&self.event));
             let (part, name) = (step.0, step.1.to_owned());
-            let transaction: BoxFuture<'static, Result<Option<Instant>, StoreError>> = Box::pin(async move {
-                let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
-                let inserted =
-                    insert_step_locked(&instance, &tx, &event, (part, name.as_str()), call_id, timeout).await;
-                if inserted.is_ok() {
-                    tx.finish().await?;
-                } else {
-                    tx.abort().await;
-                }
-                inserted
-            });
-            // The closure may stop polling this step while it awaits another one, which needs the same lock.
-            let task = AbortOnDropHandle::new(tokio::spawn(transaction.in_current_span()));
-            task.await.map_err(|error| DbErr::Custom(format!("failed to journal a step: {error}")))?
+            self.with_position_lock(move |tx, is_erased| {
+                Box::pin(async move {
+                    let (step, deadline) = ((part, name.as_str()), Instant::now() + timeout);
+                    let is_new = journal.start_locked(tx, step, call_id, timeout, &event.context, is_erased).await?;
+                    Ok(is_new.then_some(deadline))
+                })
+            })
+            .await
         })
+    }
+
+    /// Keeps a step from storing its outcome if other instances have applied both the event and a later erasure while
+    /// this one was stalled. If the event is still pending, the marker will find the step.
+    fn erase_if_late<'a>(&'a self, step: StepKey<'a>) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let Instance { db, store, .. } = &*self.instance;
+            let context = &self.event.context;
+            if context.is_foreign()
+                || !store.positions.has_reached(db, &key_of(&self.event), context.aggregate_sequence).await?
+            {
+                return Ok(());
+            }
+            let (journal, part, name) = (self.journal.clone(), step.0, step.1.to_owned());
+            self.with_position_lock(move |tx, is_erased| {
+                Box::pin(async move { if is_erased { journal.erase(tx, (part, &name)).await } else { Ok(()) } })
+            })
+            .await
+        })
+    }
+
+    /// Runs `write` in a transaction that holds the position lock, and tells it whether the event was erased.
+    async fn with_position_lock<T: Send + 'static>(
+        &self,
+        write: impl for<'t> FnOnce(&'t Tx, bool) -> BoxFuture<'t, Result<T, DbErr>> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let (instance, event) = (Arc::clone(&self.instance), Arc::clone(&self.event));
+        let transaction: BoxFuture<'static, Result<T, StoreError>> = Box::pin(async move {
+            let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
+            let written = match lock_and_find_erasure(&instance, &tx, &event).await {
+                Ok(is_erased) => write(&tx, is_erased).await.map_err(StoreError::from),
+                Err(error) => Err(error),
+            };
+            if written.is_ok() {
+                tx.finish().await?;
+            } else {
+                tx.abort().await;
+            }
+            written
+        });
+        // The closure may stop polling this step while it awaits another one, which needs the same lock.
+        let task = AbortOnDropHandle::new(tokio::spawn(transaction.in_current_span()));
+        task.await.map_err(|error| DbErr::Custom(format!("failed to journal a step: {error}")))?
     }
 
     /// Records a successful call and returns the response as stored.
@@ -292,22 +343,13 @@ impl EffectContext {
     }
 }
 
-async fn insert_step_locked(
-    instance: &Instance,
-    tx: &Tx,
-    event: &Envelope,
-    step: StepKey<'_>,
-    call_id: Uuid,
-    timeout: Duration,
-) -> Result<Option<Instant>, StoreError> {
+/// Takes the position lock, and returns whether `event` precedes a recorded erasure.
+async fn lock_and_find_erasure(instance: &Instance, tx: &Tx, event: &Envelope) -> Result<bool, StoreError> {
     let store = &instance.store;
     // This sets the transaction's timeouts. A rebuild does not stop effects that have begun.
     store.rebuild_lock.try_share(tx).await?;
     store.positions.lock(tx, &key_of(event)).await?;
-    let is_erased = store.erasures.erased_copy(tx, event).await?.is_some();
-    let (journal, deadline) = (store.effects(event.context.event_id), Instant::now() + timeout);
-    let is_new = journal.start_locked(tx, step, call_id, timeout, &event.context, is_erased).await?;
-    Ok(is_new.then_some(deadline))
+    Ok(store.erasures.erased_copy(tx, event).await?.is_some())
 }
 
 /// Returns the name of the step whose erased response has caused `error`.

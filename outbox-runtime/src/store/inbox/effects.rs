@@ -63,7 +63,7 @@ pub(crate) type StoredResponse = Result<String, String>;
 pub(crate) type StepKey<'a> = (i32, &'a str);
 
 /// The external calls that one consumer makes for one event.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct EffectJournal {
     scope: ConsumerScope,
     event_id: Uuid,
@@ -157,6 +157,12 @@ impl EffectJournal {
         );
         let values = [dialect.uuid(call_id), millis(timeout).into(), dialect.uuid(previous_call_id)];
         Ok(autocommit::execute(db, &self.step_statement(sql, step, values)).await? == 1)
+    }
+
+    /// Clears a step's outcome, and keeps a running call from storing another.
+    pub(crate) async fn erase(&self, tx: &Tx, step: StepKey<'_>) -> Result<(), DbErr> {
+        let sql = format!("UPDATE consumer_effects SET response = NULL, last_error = $5 WHERE {MATCH_STEP}");
+        tx.execute_raw(self.step_statement(sql, step, [ERASED_TEXT.into()])).await.map(drop)
     }
 
     /// Records a success, even if another call has started since. The first recorded response is kept. No

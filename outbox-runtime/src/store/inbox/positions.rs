@@ -2,11 +2,11 @@
 //!
 //! The row lock on a position serializes work on the aggregate across all instances of a consumer.
 
-use sea_orm::{ConnectionTrait, DbErr};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 use uuid::Uuid;
 
 use super::scope::{ConsumerScope, parked_for, share_rebuild_lock};
-use crate::db::Dialect;
+use crate::db::{Dialect, StoreError, autocommit};
 
 /// The result of [`Positions::try_lock`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +81,18 @@ impl Positions {
         let sql = "UPDATE consumer_positions SET last_sequence = $3
                    WHERE consumer_name = $1 AND ordering_key = $2";
         Ok(tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await?.rows_affected() == 1)
+    }
+
+    /// Returns whether the committed position is at least `sequence`. Takes no lock.
+    pub(crate) async fn has_reached(
+        &self,
+        db: &DatabaseConnection,
+        key: &str,
+        sequence: i64,
+    ) -> Result<bool, StoreError> {
+        let sql =
+            "SELECT 1 FROM consumer_positions WHERE consumer_name = $1 AND ordering_key = $2 AND last_sequence >= $3";
+        Ok(autocommit::query_one(db, &self.scope.key_statement(sql, key, [sequence.into()])).await?.is_some())
     }
 
     /// Records that the consumer has joined a [locked](Self::lock) aggregate at `sequence`.
