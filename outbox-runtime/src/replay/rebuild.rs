@@ -113,7 +113,10 @@ where
             return Err(ReplayError::RebuildInProgress(other).into());
         }
         // The check precedes the transaction that clears the state, because a log may share the consumer's pool.
-        if consumer.wait_for_deliveries(id).await? == RebuildPhase::Requested {
+        let phase = consumer.wait_for_deliveries(id).await?;
+        if phase == RebuildPhase::Cleared {
+            Box::pin(check_handlers(consumer)).await?;
+        } else if phase == RebuildPhase::Requested {
             let checked = match Box::pin(check_handlers(consumer)).await {
                 Ok(()) => Box::pin(coverage::check(consumer, logs, config)).await,
                 Err(refusal) => Err(refusal),
