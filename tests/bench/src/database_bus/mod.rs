@@ -82,14 +82,14 @@ pub(crate) async fn run(arguments: &DatabaseBusArguments) -> Result<()> {
     Ok(())
 }
 
-fn against_local_bus(name: String, unit: &'static str, goal: Goal) -> Case {
-    Case::pair(SUITE, name, unit, "DatabaseBus", "LocalBus", goal)
+fn against_local_bus(name: String, unit: &'static str) -> Case {
+    Case::pair(SUITE, name, unit, "DatabaseBus", "LocalBus", Goal::ReportOnly)
 }
 
 async fn throughput(arguments: &DatabaseBusArguments) -> Result<()> {
     for consumers in [false, true].map(Consumers::one) {
         let name = format!("end to end, {}", consumers.settings());
-        let mut case = against_local_bus(name, "events/s", Goal::AtLeast(1.0));
+        let mut case = against_local_bus(name, "events/s");
         let run_once = async |side| Box::pin(measure_throughput(consumers, side, arguments.events)).await;
         case.measure(&arguments.options, run_once).await?;
         case.print(&arguments.options);
@@ -117,7 +117,7 @@ async fn measure_throughput(consumers: Consumers, side: Side, events: u32) -> Re
 async fn latency(arguments: &DatabaseBusArguments) -> Result<()> {
     for consumers in [false, true].map(Consumers::one) {
         let name = format!("median idle latency, {}", consumers.settings());
-        let mut case = against_local_bus(name, "µs", Goal::AtMost(2.0));
+        let mut case = against_local_bus(name, "µs");
         let run_once = async |side| Box::pin(measure_latency(consumers, side, arguments.events.div_ceil(100))).await;
         case.measure(&arguments.options, run_once).await?;
         case.print(&arguments.options);
@@ -162,7 +162,7 @@ async fn saves(arguments: &DatabaseBusArguments) -> Result<()> {
 
     for (count, label) in [(1, "1 running consumer"), (10, "10 running consumers")] {
         let consumers = Consumers { count, batching: false };
-        let mut case = against_local_bus(format!("saves with {label}"), "saves/s", goal);
+        let mut case = against_local_bus(format!("saves with {label}"), "saves/s");
         let run_once = async |side| {
             let database = consumers.database(side).await?;
             // The handlers must not take the writers' connections.

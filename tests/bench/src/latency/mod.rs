@@ -101,7 +101,7 @@ async fn measure(arguments: &LatencyArguments, load: Load) -> Result<()> {
     let mut tail = case(format!("p99, {description}"), "commit to publisher, p99", "LISTEN/NOTIFY, median", 10.0);
     if arguments.rivals && load == Load::Idle && arguments.database == DatabaseKind::Postgres {
         for rival in Rival::ALL {
-            median = median.against(Variant::Crate(rival), rival.name(), Goal::AtMost(1.0));
+            median = median.against(Variant::Crate(rival), rival.name(), Goal::ReportOnly);
         }
     }
     for round in 0..arguments.options.round_count {

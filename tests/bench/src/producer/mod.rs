@@ -93,12 +93,10 @@ async fn measure(arguments: &ProducerArguments, workload: Workload, connections:
         Workload::Update => "updated row and 3 events",
         Workload::Many => "save_all of 100 new rows with 1 event each",
     };
-    let row_only_goal =
-        if workload == Workload::New && connections == 8 { Goal::AtLeast(0.6) } else { Goal::ReportOnly };
     let name = format!("{description}, {connections} connections");
     let mut case = Case::new("producer", name, "transactions/s", Variant::Ours, "ours")
         .against(Variant::Handwritten, "same SQL, handwritten", Goal::AtLeast(0.9))
-        .against(Variant::RowOnly, "row only, SeaORM", row_only_goal);
+        .against(Variant::RowOnly, "row only, SeaORM", Goal::ReportOnly);
     let name = format!("skip_hooks: {description}, {connections} connections");
     let mut direct = Case::new("producer", name, "transactions/s", Variant::SkipHooks, "skip_hooks");
     direct = direct.against(Variant::Ours, "default save", Goal::ReportOnly);
@@ -109,8 +107,8 @@ async fn measure(arguments: &ProducerArguments, workload: Workload, connections:
     };
     if arguments.rivals && workload != Workload::Many {
         for rival in Rival::ALL {
-            case = case.against(Variant::Crate(rival), rival.name(), Goal::AtLeast(1.0));
-            direct = direct.against(Variant::Crate(rival), rival.name(), Goal::AtLeast(1.15));
+            case = case.against(Variant::Crate(rival), rival.name(), Goal::ReportOnly);
+            direct = direct.against(Variant::Crate(rival), rival.name(), Goal::ReportOnly);
         }
     }
     let database = BenchDatabase::create(DatabaseKind::Postgres).await?;

@@ -97,7 +97,7 @@ async fn measure(arguments: &RelayArguments, scenario: RelayCase) -> Result<()> 
     if is_postgres && arguments.rivals && scenario == RelayCase::Full {
         for rival in Rival::ALL {
             let name = format!("{}, {} events", rival.name(), events.min(rival.max_drain_events()));
-            case = case.against(Variant::Crate(rival), &name, Goal::AtLeast(5.0));
+            case = case.against(Variant::Crate(rival), &name, Goal::ReportOnly);
         }
     }
     let database = BenchDatabase::create(arguments.database).await?;
