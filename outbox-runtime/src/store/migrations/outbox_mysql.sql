@@ -230,6 +230,8 @@ CREATE TABLE outbox_deliveries (
   envelope longtext NOT NULL,
   PRIMARY KEY (subscription_id, position),
   KEY outbox_deliveries_position (position),
+  -- Limits the rows that an erasure locks.
+  KEY outbox_deliveries_key (key_hash, position),
   KEY outbox_deliveries_event (event_id)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

@@ -261,9 +261,15 @@ impl AggregateErasure<'_> {
     /// Clears the copies in the queues of the database transport.
     async fn erase_deliveries(&self, producer_id: &str, marker: &Erased) -> Result<(), DbErr> {
         let key = OrderingKey { producer_id, name: self.sequence_name, id: self.sequence_id() };
+        // On MySQL, only a locking read sees the rows that were queued after the transaction's snapshot.
+        let (hint, lock) = if self.dialect == Dialect::MySql {
+            ("FORCE INDEX (outbox_deliveries_key)", "FOR UPDATE")
+        } else {
+            ("", "")
+        };
         let select = format!(
-            "SELECT subscription_id, position, envelope FROM outbox_deliveries WHERE key_hash = $1 AND position > $2
-             ORDER BY position LIMIT {PAGE_ROWS}"
+            "SELECT subscription_id, position, envelope FROM outbox_deliveries {hint}
+             WHERE key_hash = $1 AND position > $2 ORDER BY position LIMIT {PAGE_ROWS} {lock}"
         );
         let update =
             "UPDATE outbox_deliveries SET envelope = $3, size_bytes = $4 WHERE subscription_id = $1 AND position = $2";
