@@ -375,6 +375,10 @@ impl<'a> InboxTx<'a> {
         Box::pin(async move {
             self.require_row(self.store.parked.update(self.tx, info.event_id, &state).await?, "consumer_parked")?;
             self.clear_late_error(&ready).await?;
+            // The attempt's clearing was rolled back, and an operator may now skip the marker.
+            if is_erasure(&ready.event) {
+                Box::pin(self.store.erasures.apply(self.tx, &ready.event)).await?;
+            }
             let is_failure = !matches!(state.reason, ParkReason::NewerVersion | ParkReason::Unavailable);
             if state.reason == ParkReason::NewerVersion && previous_reason == Some(ParkReason::NewerVersion) {
                 return Ok(Outcome::Unchanged);
