@@ -1270,3 +1270,73 @@ async fn debezium_receives_only_the_marker() {
     assert_eq!(changes, ["I"]);
     assert_eq!(leaks(&db).await, NOWHERE);
 }
+
+/// Has a first part only until the email address is erased.
+#[derive(Debug)]
+enum Intake {
+    Contact,
+    Bill,
+}
+
+impl outbox_runtime::EventSet for Intake {
+    fn decode(raw: &Envelope) -> Result<Vec<Self>, outbox_runtime::event::DecodeError> {
+        let event = <Admitted as outbox_runtime::EventSet>::decode(raw)?.remove(0);
+        Ok(if event.email.is_empty() { vec![Self::Bill] } else { vec![Self::Contact, Self::Bill] })
+    }
+}
+
+each_database! {
+    async fn erasure_that_removes_a_part_repeats_no_call(kind: Kind) {
+        let clinic = Box::pin(Clinic::new(kind)).await;
+        let events = Box::pin(original_and_marker(kind, 1)).await;
+        let keys = Arc::new(Mutex::new(Vec::new()));
+        let consumer = || {
+            let keys = Arc::clone(&keys);
+            Consumer::builder(clinic.db.conn.clone(), "clinic")
+                .retries(fast_retries().max_attempts(1))
+                .effects(async move |part: Intake, _: Delivery, effects: Effects| {
+                    if matches!(part, Intake::Bill) {
+                        let bill = async move |key: uuid::Uuid| {
+                            keys.lock().unwrap().push(key);
+                            Ok::<(), CallError>(())
+                        };
+                        effects.idempotent("bill", bill).await?;
+                    }
+                    Ok(())
+                })
+                .on(async |_: Admitted, _: Delivery, _: &Tx| Err(permanent("no good")))
+        };
+        let blocked = ["1 quarantined 1", "2 behind_parked 0"];
+        Box::pin(clinic.run(consumer(), &events, &blocked)).await;
+        clinic.repair(&events[0], Change::Retry).await;
+        Box::pin(clinic.run(consumer(), &[], &blocked)).await;
+        assert_eq!(keys.lock().unwrap().len(), 1);
+        let explained = "SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%number of parts%'";
+        assert_eq!(clinic.db.count(explained).await, 1);
+    }
+}
+
+each_database! {
+    async fn skipped_marker_leaves_no_response(kind: Kind) {
+        let clinic = Box::pin(Clinic::new(kind)).await;
+        let events = Box::pin(original_and_marker(kind, 1)).await;
+        let consumer = || {
+            Consumer::builder(clinic.db.conn.clone(), "clinic")
+                .retries(fast_retries().max_attempts(1))
+                .effects(async |event: Admitted, _: Delivery, effects: Effects| {
+                    anyhow::ensure!(event.email.is_empty(), "not yet");
+                    effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
+                    Ok(())
+                })
+                .on(async |_: Erased, _: Delivery, _: &Tx| Err(permanent("no good")))
+        };
+        Box::pin(clinic.run(consumer(), &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
+        clinic.repair(&events[0], Change::Retry).await;
+        Box::pin(clinic.run(consumer(), &[], &["2 quarantined 1"])).await;
+        let (target, marker) = (Target::Consumer("clinic"), events[1].context.event_id);
+        repair::apply(&clinic.db.conn, target, marker, None, Change::Skip, crate::support::RETRY).await.unwrap();
+        Box::pin(clinic.run(consumer(), &[], &[])).await;
+        assert_eq!(clinic.db.rows("consumer_effects").await, 1);
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    }
+}

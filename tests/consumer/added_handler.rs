@@ -15,6 +15,7 @@ use super::{
     shop::{Change, book, booked, bookings, shop, unbook},
 };
 use crate::{
+    fixtures::order::{OrderPlaced, OrderRaised},
     relay::age,
     support::{TestDb, each_database},
 };
@@ -189,5 +190,34 @@ each_database! {
         within(resume(builder().on(book).on(refund))).await.unwrap();
         db.until("SELECT count(*) FROM consumer_parked", 0).await;
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=2));
+    }
+}
+
+each_database! {
+    async fn resumed_rebuild_does_not_repeat_events_for_a_handler_that_it_did_not_reset(db: TestDb) {
+        let (_, live) = shop(&db, 1, 2).await;
+        let builder = || Consumer::builder(db.conn.clone(), "billing");
+        let full = || {
+            builder().on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(())).on(
+                async |event: OrderRaised, delivery: Delivery, tx: &Tx| book(Change::Raised(event), delivery, tx).await,
+            )
+        };
+        let (running, mut broker) = start(full()).await;
+        for event in &live {
+            broker.settle(event).await;
+        }
+        running.stop().await.unwrap();
+        let old = builder().on(async |_: OrderPlaced, _: Delivery, _: &Tx| Err(HandlerError::msg("no good")));
+        let keep = async move |_: &Tx| -> Result<(), HandlerError> { Ok(()) };
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), old, keep);
+        let id = replay.id();
+        within(Box::pin(replay.run())).await.unwrap_err();
+
+        let refused = within(Box::pin(Replay::resume_rebuild(db.conn.clone(), id, full(), unbook).run())).await;
+        assert_eq!(db.rows("ledger").await, 1);
+        assert!(matches!(&refused, Err(ReplayError::InvalidConfig(problem)) if problem.contains("replace")), "{refused:?}");
+        let replacement = Replay::rebuild(db.conn.clone(), Selection::all(), full(), unbook).replaces(id);
+        within(Box::pin(replacement.run())).await.unwrap();
+        assert_eq!(db.rows("ledger").await, 1);
     }
 }

@@ -374,8 +374,9 @@ impl Handlers {
         let future = async {
             for prepare in &self.effects {
                 let (_, calls) = prepare(decoder, event)?;
+                let part_count = i32::try_from(calls.len()).unwrap_or(i32::MAX);
                 for (part, call) in (0..).zip(calls) {
-                    let effects = Effects::new(Arc::clone(context), part);
+                    let effects = Effects::new(Arc::clone(context), part, part_count);
                     let Err(error) = call(delivery.for_part(part), effects).await else { continue };
                     if !Box::pin(context.ends_at_erased_response(&error)).await {
                         return Err(Failure::from_handler(error));

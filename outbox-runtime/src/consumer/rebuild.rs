@@ -287,6 +287,13 @@ impl ReplayConsumer {
         with_retry(instance, || instance.store.heartbeat.missing_event_type(&instance.db)).await
     }
 
+    /// Returns an event type whose handler was added or removed since `rebuild` cleared the state.
+    pub(crate) async fn changed_event_type(&self, rebuild: Uuid) -> Result<Option<String>, Halt> {
+        let instance = self.processor.instance();
+        let cleared = with_retry(instance, || instance.store.rebuild_lock.event_types(&instance.db, rebuild)).await?;
+        Ok(cleared.and_then(|cleared| cleared.difference(instance.store.heartbeat.event_types())))
+    }
+
     /// Returns the ordering keys and numbers of up to `limit` positions that follow the key `after`.
     pub(crate) async fn positions(
         &self,
@@ -388,7 +395,7 @@ impl ReplayConsumer {
                     return Ok(ClearAttempt::NotCovered(name));
                 }
             }
-            lock.acquire_and_clear(&tx, rebuild).await?;
+            lock.acquire_and_clear(&tx, rebuild, store.heartbeat.event_types()).await?;
             let interrupted = tx.discard_on_interrupt();
             let result = tx.locks().enclose(reset.clone()(&tx)).await;
             interrupted.disarm();

@@ -115,7 +115,7 @@ where
         // The check precedes the transaction that clears the state, because a log may share the consumer's pool.
         let phase = consumer.wait_for_deliveries(id).await?;
         if phase == RebuildPhase::Cleared {
-            Box::pin(check_handlers(consumer)).await?;
+            Box::pin(check_same_handlers(consumer, id)).await?;
         } else if phase == RebuildPhase::Requested {
             let checked = match Box::pin(check_handlers(consumer)).await {
                 Ok(()) => Box::pin(coverage::check(consumer, logs, config)).await,
@@ -166,6 +166,17 @@ async fn check_handlers(consumer: &ReplayConsumer) -> Result<(), Interrupt> {
     let problem = format!(
         "a running instance handles `{event_type}`, but the consumer to rebuild does not; add that handler or stop the \
          instance, and if all instances have crashed, run `outbox consumers retire`"
+    );
+    Err(ReplayError::InvalidConfig(problem).into())
+}
+
+/// Fails unless a resumed rebuild handles the event types whose state it has reset. An added handler would apply
+/// events to its old state, and a removed one would miss the rest of the log.
+async fn check_same_handlers(consumer: &ReplayConsumer, id: Uuid) -> Result<(), Interrupt> {
+    let Some(event_type) = consumer.changed_event_type(id).await? else { return Ok(()) };
+    let problem = format!(
+        "the handler for `{event_type}` was added or removed since rebuild {id} started; resume it with its original \
+         event types, or replace it with a new rebuild"
     );
     Err(ReplayError::InvalidConfig(problem).into())
 }

@@ -26,7 +26,7 @@ use crate::{
     },
     db::{StoreError, Tx, is_invalid_data, read_committed},
     event::{ERASED_TEXT, Envelope},
-    store::inbox::effects::{EffectJournal, EffectState, StepKey, StoredResponse},
+    store::inbox::effects::{EffectJournal, EffectState, NewCall, StepKey, StoredResponse},
     telemetry::chain,
 };
 
@@ -128,32 +128,44 @@ impl EffectContext {
     /// Records that a call is about to be made, unless the step has already succeeded.
     pub(super) async fn start(
         &self,
-        part: i32,
-        step: &str,
+        (part, step): StepKey<'_>,
+        part_count: i32,
         timeout: Duration,
         overlap: Overlap,
     ) -> Result<StepStart, EffectError> {
         self.reserve_name(part, step)?;
-        let start = self.claim(part, step, timeout, overlap).await?;
-        if matches!(start, StepStart::Claimed(_)) && !self.can_be_overtaken {
-            self.with_retry(step, || self.erase_if_late((part, step))).await?;
+        // A repair, an erasure or a deployment can renumber the parts, which would give a step another key.
+        if self.with_retry(step, || self.journal.is_renumbered(&self.instance.db, step, part_count)).await? {
+            let reason = "already used while this event had another number of parts, so its call could be repeated";
+            return Err(EffectError::InvalidName { step: step.to_owned(), reason });
+        }
+        let (key, call) = ((part, step), NewCall { id: Uuid::now_v7(), timeout, part_count });
+        let start = Box::pin(self.claim(key, call, overlap, self.can_be_overtaken)).await?;
+        if let StepStart::Claimed(claim) = &start
+            && !self.can_be_overtaken
+        {
+            self.with_retry(step, || self.erase_if_late(key)).await?;
+            // That may have waited for an outage to end, during which another instance can have made the call.
+            if claim.deadline <= Instant::now() {
+                return Box::pin(self.claim(key, call, overlap, true)).await;
+            }
         }
         Ok(start)
     }
 
     async fn claim(
         &self,
-        part: i32,
-        step: &str,
-        timeout: Duration,
+        key: StepKey<'_>,
+        call: NewCall,
         overlap: Overlap,
+        stays_erased: bool,
     ) -> Result<StepStart, EffectError> {
-        let (db, journal, key) = (&self.instance.db, &self.journal, (part, step));
-        let (call_id, stays_erased) = (Uuid::now_v7(), self.can_be_overtaken);
+        let (db, journal, step) = (&self.instance.db, &self.journal, key.1);
+        let NewCall { id: call_id, timeout, .. } = call;
         // Each write computes a new deadline, because an outage may outlast the timeout. It does so before the database
         // reads its clock, so that the call is cancelled before other instances see the claim expire.
         loop {
-            if let Some(deadline) = self.with_retry(step, || self.insert_step(key, call_id, timeout)).await? {
+            if let Some(deadline) = self.with_retry(step, || self.insert_step(key, call)).await? {
                 return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: false }));
             }
             let queried_at = Instant::now();
@@ -171,7 +183,7 @@ impl EffectContext {
             }
             let restart = || async move {
                 let deadline = Instant::now() + timeout;
-                Ok(journal.restart(db, key, call_id, timeout, row.call_id, stays_erased).await?.then_some(deadline))
+                Ok(journal.restart(db, key, call, row.call_id, stays_erased).await?.then_some(deadline))
             };
             if let Some(deadline) = self.with_retry(step, restart).await? {
                 let is_in_doubt = row.state != EffectState::Failed;
@@ -187,21 +199,20 @@ impl EffectContext {
     fn insert_step<'a>(
         &'a self,
         step: StepKey<'a>,
-        call_id: Uuid,
-        timeout: Duration,
+        call: NewCall,
     ) -> BoxFuture<'a, Result<Option<Instant>, StoreError>> {
         Box::pin(async move {
             if !self.can_be_overtaken {
-                let deadline = Instant::now() + timeout;
-                let is_new = self.journal.start(&self.instance.db, step, call_id, timeout, &self.event.context).await?;
+                let deadline = Instant::now() + call.timeout;
+                let is_new = self.journal.start(&self.instance.db, step, call, &self.event.context).await?;
                 return Ok(is_new.then_some(deadline));
             }
             let (journal, event) = (self.journal.clone(), Arc::clone(&self.event));
             let (part, name) = (step.0, step.1.to_owned());
             self.with_position_lock(move |tx, is_erased| {
                 Box::pin(async move {
-                    let (step, deadline) = ((part, name.as_str()), Instant::now() + timeout);
-                    let is_new = journal.start_locked(tx, step, call_id, timeout, &event.context, is_erased).await?;
+                    let (step, deadline) = ((part, name.as_str()), Instant::now() + call.timeout);
+                    let is_new = journal.start_locked(tx, step, call, &event.context, is_erased).await?;
                     Ok(is_new.then_some(deadline))
                 })
             })

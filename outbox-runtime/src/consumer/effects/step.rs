@@ -56,12 +56,13 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 pub struct Effects {
     context: Arc<EffectContext>,
     part: i32,
+    part_count: i32,
     timeout: Duration,
 }
 
 impl Effects {
-    pub(in crate::consumer) fn new(context: Arc<EffectContext>, part: i32) -> Self {
-        Self { context, part, timeout: DEFAULT_TIMEOUT }
+    pub(in crate::consumer) fn new(context: Arc<EffectContext>, part: i32, part_count: i32) -> Self {
+        Self { context, part, part_count, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Returns a copy with a different timeout per step. Defaults to 30 seconds and is capped at one day.
@@ -74,7 +75,9 @@ impl Effects {
     /// Returns a step's idempotency key, which is stable across attempts, restarts and library versions.
     ///
     /// The key is a version 5 UUID with the event ID as its namespace and `{part}/{step}/{consumer}` as its name. The
-    /// part is 0, or the event's zero-based index if an upcast has split the stored event.
+    /// part is 0, or the event's zero-based index if an upcast has split the stored event. The order of the parts must
+    /// therefore not change while the event may be retried. If their number changes, a step that has already started
+    /// fails with [`EffectError::InvalidName`].
     pub fn key(&self, step: &str) -> Uuid {
         self.context.key(self.part, step)
     }
@@ -93,7 +96,7 @@ impl Effects {
         C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
     {
         let _step = self.context.step_guard();
-        match self.context.start(self.part, step, self.timeout, Overlap::Allow).await? {
+        match self.context.start((self.part, step), self.part_count, self.timeout, Overlap::Allow).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
             StepStart::Claimed(claim) => self.execute(step, &claim, call(self.key(step))).await,
         }
@@ -126,7 +129,7 @@ impl Effects {
         C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
     {
         let _step = self.context.step_guard();
-        let claim = match self.context.start(self.part, step, self.timeout, Overlap::Forbid).await? {
+        let claim = match self.context.start((self.part, step), self.part_count, self.timeout, Overlap::Forbid).await? {
             StepStart::AlreadySucceeded(stored) => return decode_response(step, &stored),
             StepStart::Claimed(claim) => claim,
         };
@@ -159,7 +162,7 @@ impl Effects {
         C: AsyncFnOnce() -> Result<T, CallError>,
     {
         let _step = self.context.step_guard();
-        match self.context.start(self.part, step, self.timeout, Overlap::Forbid).await? {
+        match self.context.start((self.part, step), self.part_count, self.timeout, Overlap::Forbid).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
             StepStart::Claimed(claim) => self.execute(step, &claim, call()).await,
         }

@@ -62,6 +62,15 @@ pub(crate) type StoredResponse = Result<String, String>;
 /// A step's part and name. The part distinguishes events that were decoded from the same stored event.
 pub(crate) type StepKey<'a> = (i32, &'a str);
 
+/// A call that is about to be made.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NewCall {
+    pub(crate) id: Uuid,
+    pub(crate) timeout: Duration,
+    /// The number of parts that the stored event was decoded to.
+    pub(crate) part_count: i32,
+}
+
 /// The external calls that one consumer makes for one event.
 #[derive(Clone, Debug)]
 pub(crate) struct EffectJournal {
@@ -79,11 +88,10 @@ impl EffectJournal {
         &self,
         db: &DatabaseConnection,
         step: StepKey<'_>,
-        call_id: Uuid,
-        timeout: Duration,
+        call: NewCall,
         event: &EventContext,
     ) -> Result<bool, StoreError> {
-        let statement = self.insert_statement(step, call_id, timeout, event, false);
+        let statement = self.insert_statement(step, call, event, false);
         match autocommit::execute(db, &statement).await {
             // On MySQL, two instances can both pass the `NOT EXISTS` check.
             Err(StoreError::Db(error)) if matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))) => {
@@ -98,25 +106,18 @@ impl EffectJournal {
         &self,
         tx: &Tx,
         step: StepKey<'_>,
-        call_id: Uuid,
-        timeout: Duration,
+        call: NewCall,
         event: &EventContext,
         is_erased: bool,
     ) -> Result<bool, DbErr> {
-        let statement = self.insert_statement(step, call_id, timeout, event, is_erased);
+        let statement = self.insert_statement(step, call, event, is_erased);
         Ok(tx.execute_raw(statement).await?.rows_affected() == 1)
     }
 
-    fn insert_statement(
-        &self,
-        step: StepKey<'_>,
-        call_id: Uuid,
-        timeout: Duration,
-        event: &EventContext,
-        is_erased: bool,
-    ) -> Statement {
+    fn insert_statement(&self, step: StepKey<'_>, call: NewCall, event: &EventContext, is_erased: bool) -> Statement {
         let dialect = self.scope.dialect();
-        let row = format!("$1, $2, $3, $4, 'started', $5, {} + {}, $7, $8, $9", dialect.now(), dialect.interval("$6"));
+        let row =
+            format!("$1, $2, $3, $4, 'started', $5, {} + {}, $7, $8, $9, $10", dialect.now(), dialect.interval("$6"));
         let source = match dialect {
             Dialect::Postgres | Dialect::Sqlite => format!("VALUES ({row}) ON CONFLICT DO NOTHING"),
             Dialect::MySql => format!(
@@ -126,12 +127,18 @@ impl EffectJournal {
         };
         let sql = format!(
             "INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until,
-               aggregate_key, aggregate_sequence, last_error) {source}"
+               aggregate_key, aggregate_sequence, last_error, part_count) {source}"
         );
         let (key, sequence) = (aggregate_key_of(event), event.aggregate_sequence);
         let error: Option<String> = is_erased.then(|| ERASED_TEXT.to_owned());
-        let values: [Value; 5] =
-            [dialect.uuid(call_id), millis(timeout).into(), key.into(), sequence.into(), error.into()];
+        let values: [Value; 6] = [
+            dialect.uuid(call.id),
+            millis(call.timeout).into(),
+            key.into(),
+            sequence.into(),
+            error.into(),
+            call.part_count.into(),
+        ];
         self.step_statement(sql, step, values)
     }
 
@@ -141,8 +148,7 @@ impl EffectJournal {
         &self,
         db: &DatabaseConnection,
         step: StepKey<'_>,
-        call_id: Uuid,
-        timeout: Duration,
+        call: NewCall,
         previous_call_id: Uuid,
         stays_erased: bool,
     ) -> Result<bool, StoreError> {
@@ -155,7 +161,7 @@ impl EffectJournal {
                last_error = {error}
              WHERE {MATCH_STEP} AND call_id = $7 AND state <> 'succeeded'"
         );
-        let values = [dialect.uuid(call_id), millis(timeout).into(), dialect.uuid(previous_call_id)];
+        let values = [dialect.uuid(call.id), millis(call.timeout).into(), dialect.uuid(previous_call_id)];
         Ok(autocommit::execute(db, &self.step_statement(sql, step, values)).await? == 1)
     }
 
@@ -227,6 +233,19 @@ impl EffectJournal {
             busy_for: Duration::from_millis(u64::try_from(busy_for).unwrap_or(0)),
             response: decode_response(&row)?,
         }))
+    }
+
+    /// Returns whether a step with this name was started while the event had another number of parts.
+    pub(crate) async fn is_renumbered(
+        &self,
+        db: &DatabaseConnection,
+        name: &str,
+        part_count: i32,
+    ) -> Result<bool, StoreError> {
+        let sql = "SELECT 1 FROM consumer_effects
+                   WHERE consumer_name = $1 AND event_id = $2 AND step = $3 AND part_count <> $4 LIMIT 1";
+        let statement = self.scope.event_statement(sql, self.event_id, [Value::from(name), Value::from(part_count)]);
+        Ok(autocommit::query_one(db, &statement).await?.is_some())
     }
 
     /// Returns whether every step that has started has succeeded.

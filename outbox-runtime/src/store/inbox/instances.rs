@@ -87,7 +87,12 @@ impl EventTypes {
         self.0.contains(event_type) || self.0.contains(ANY_EVENT_TYPE)
     }
 
-    fn from_rows(rows: &[QueryResult]) -> Result<Self, DbErr> {
+    /// Returns a type that only one of the sets has.
+    pub(crate) fn difference(&self, other: &Self) -> Option<String> {
+        self.0.symmetric_difference(&other.0).next().cloned()
+    }
+
+    pub(super) fn from_rows(rows: &[QueryResult]) -> Result<Self, DbErr> {
         let mut types = Self::default();
         for row in rows {
             let column: String = row.try_get("", "event_types")?;
@@ -97,7 +102,7 @@ impl EventTypes {
     }
 
     /// Returns the stored form, which has one type per line. Equal sets have the same text.
-    fn to_column(&self) -> String {
+    pub(super) fn to_column(&self) -> String {
         self.0.iter().map(String::as_str).collect::<Vec<_>>().join("\n")
     }
 }

@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use super::{
     envelope,
+    instances::EventTypes,
     scope::{ConsumerScope, after_name, aggregate_key_of, parse_key},
 };
 use crate::{
@@ -185,6 +186,17 @@ impl RebuildLock {
         Ok(row.try_get::<Option<String>>("", "last_rebuild")? == Some(rebuild.to_string()))
     }
 
+    /// Returns the event types with which `rebuild` has cleared the state, or `None` unless it holds the lock.
+    pub(crate) async fn event_types(
+        &self,
+        db: &DatabaseConnection,
+        rebuild: Uuid,
+    ) -> Result<Option<EventTypes>, StoreError> {
+        let sql = "SELECT event_types FROM consumer_rebuild_locks WHERE consumer_name = $1 AND locked_by = $2";
+        let row = autocommit::query_one(db, &self.scope.statement(sql, [rebuild.to_string().into()])).await?;
+        Ok(row.map(|row| EventTypes::from_rows(&[row])).transpose()?)
+    }
+
     /// Requests the lock, so that new deliveries park their events. If another rebuild was first, returns its ID.
     pub(crate) async fn request(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<Option<Uuid>, StoreError> {
         if self.requested_by(db).await?.is_none() {
@@ -289,10 +301,10 @@ impl RebuildLock {
 
     /// Makes `rebuild` the owner and deletes all positions and processed events. Parked events are reset, to be
     /// retried after the rebuild. Requires [`lock_exclusive`](Self::lock_exclusive).
-    pub(crate) async fn acquire_and_clear(&self, tx: &Tx, rebuild: Uuid) -> Result<(), DbErr> {
+    pub(crate) async fn acquire_and_clear(&self, tx: &Tx, rebuild: Uuid, types: &EventTypes) -> Result<(), DbErr> {
         self.save_progress(tx).await?;
-        let sql = "UPDATE consumer_rebuild_locks SET locked_by = $2 WHERE consumer_name = $1";
-        tx.execute_raw(self.scope.statement(sql, [rebuild.to_string().into()])).await?;
+        let sql = "UPDATE consumer_rebuild_locks SET locked_by = $2, event_types = $3 WHERE consumer_name = $1";
+        tx.execute_raw(self.scope.statement(sql, [rebuild.to_string().into(), types.to_column().into()])).await?;
         self.execute(tx, "DELETE FROM consumer_positions WHERE consumer_name = $1").await?;
         self.execute(tx, "DELETE FROM processed_events WHERE consumer_name = $1").await?;
         // A discarded message is usually not in the log, so the rebuild would not record it again. Without a

@@ -140,6 +140,8 @@ CREATE TABLE consumer_rebuild_locks (
   consumer_name varchar(255) NOT NULL,
   -- The rebuild that holds the lock.
   locked_by char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  -- The event types that its consumer handles, one per line.
+  event_types longtext,
   -- The rebuild that last released the lock.
   last_rebuild char(36) CHARACTER SET ascii COLLATE ascii_bin,
   PRIMARY KEY (consumer_name)
@@ -204,6 +206,8 @@ CREATE TABLE consumer_effects (
   aggregate_sequence bigint,
   -- Distinguishes events that were decoded from the same envelope.
   part integer NOT NULL,
+  -- The number of those events. If it changes, `part` may refer to another one.
+  part_count integer NOT NULL DEFAULT 1,
   step varchar(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   state varchar(16) NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
   -- The latest attempt and its deadline.

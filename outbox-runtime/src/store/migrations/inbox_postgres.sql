@@ -131,6 +131,8 @@ CREATE TABLE consumer_rebuild_locks (
   consumer_name text PRIMARY KEY NOT NULL,
   -- The rebuild that holds the lock.
   locked_by text,
+  -- The event types that its consumer handles, one per line.
+  event_types text,
   -- The rebuild that last released the lock.
   last_rebuild text
 );
@@ -186,6 +188,8 @@ CREATE TABLE consumer_effects (
   aggregate_sequence bigint,
   -- Distinguishes events that were decoded from the same envelope.
   part integer NOT NULL,
+  -- The number of those events. If it changes, `part` may refer to another one.
+  part_count integer NOT NULL DEFAULT 1,
   step text NOT NULL,
   state text NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
   -- The latest attempt and its deadline.

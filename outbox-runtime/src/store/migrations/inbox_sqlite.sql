@@ -128,6 +128,8 @@ CREATE TABLE consumer_rebuild_locks (
   consumer_name TEXT PRIMARY KEY NOT NULL,
   -- The rebuild that holds the lock.
   locked_by TEXT,
+  -- The event types that its consumer handles, one per line.
+  event_types TEXT,
   -- The rebuild that last released the lock.
   last_rebuild TEXT
 );
@@ -183,6 +185,8 @@ CREATE TABLE consumer_effects (
   aggregate_sequence INTEGER,
   -- Distinguishes events that were decoded from the same envelope.
   part INTEGER NOT NULL,
+  -- The number of those events. If it changes, `part` may refer to another one.
+  part_count INTEGER NOT NULL DEFAULT 1,
   step TEXT NOT NULL,
   state TEXT NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
   -- The latest attempt and its deadline.
