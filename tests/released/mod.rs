@@ -1,8 +1,9 @@
-//! Messages and lock files in the formats of published releases. Never change or regenerate the fixtures.
+//! Tables, messages and lock files in the formats of published releases. Never change or regenerate the fixtures.
 
 use std::{collections::BTreeMap, fs};
 
 use outbox_runtime::{
+    MigrateOptions,
     event::{
         CAUSATION_HEADER, COMPATIBLE_VERSION_HEADER, CORRELATION_HEADER, CloudEvents, EventDescriptor, REPLAY_HEADER,
         TENANT_HEADER,
@@ -10,9 +11,29 @@ use outbox_runtime::{
     prelude::*,
     schema::LockProblem,
 };
+use sea_orm::DbBackend;
 use serde_json::{Value, json};
 
 use crate::schema::{LockDir, single_problem};
+
+/// Returns the output of `outbox migrate --sql` in 0.1.0.
+pub fn schema_of_0_1(backend: DbBackend) -> String {
+    let dialect = match backend {
+        DbBackend::Postgres => "postgres",
+        DbBackend::MySql => "mysql",
+        _ => "sqlite",
+    };
+    let path = format!("{}/released/0.1/{dialect}.sql", env!("CARGO_MANIFEST_DIR"));
+    fs::read_to_string(path).unwrap().replace('\r', "")
+}
+
+#[test]
+fn migration_of_0_1_is_unchanged() {
+    for backend in [DbBackend::Postgres, DbBackend::MySql, DbBackend::Sqlite] {
+        let sql = MigrateOptions::default().sql(backend).unwrap();
+        assert!(sql.starts_with(&schema_of_0_1(backend)), "the released migration for {backend:?} has changed");
+    }
+}
 
 #[derive(Deserialize)]
 struct Message {

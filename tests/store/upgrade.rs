@@ -1,6 +1,6 @@
 //! Upgrades a database that version 0.1.0 left with unfinished work.
 //!
-//! The fixture uses plain SQL in the 0.1.0 format. Do not adapt it to later schemas.
+//! The tables and rows are plain SQL in the 0.1.0 format. Do not adapt them to later schemas.
 
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use crate::{
     drill::until,
     fixtures::order::OrderEvent,
     relay::fast_relay,
+    released::schema_of_0_1,
     support::{Kind, TestDb, each_database, publisher::Recorder},
 };
 
@@ -160,7 +161,8 @@ async fn drain_inbox(db: &TestDb) {
 
 each_database! {
     async fn rows_written_by_0_1_0_are_published_and_consumed(kind: Kind) {
-        let db = TestDb::new(kind).await;
+        let db = TestDb::empty(kind).await;
+        db.run(&schema_of_0_1(db.conn.get_database_backend())).await;
         write_outbox(&db).await;
         write_inbox(&db).await;
         db.migrate().await;

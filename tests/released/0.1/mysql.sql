@@ -1,0 +1,540 @@
+-- Revision 1 of the outbox schema for MySQL and MariaDB.
+--
+-- Each DDL statement commits implicitly. An interrupted migration resumes by skipping the tables that exist and have
+-- the library's comment, so indexes must be declared inside their tables.
+--
+-- Timestamps are UTC. UUIDs (lowercase) and JSON are stored as text. Text is compared byte by byte, including trailing
+-- spaces. The two databases name that collation differently.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE outbox_meta (
+  only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
+  -- The producer ID of new sequences.
+  producer_id varchar(64) NOT NULL,
+  revision integer NOT NULL,
+  -- The oldest revision whose builds can use these tables.
+  compatible_revision integer NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The event log. Only an erasure updates its rows.
+CREATE TABLE outbox_events (
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  -- The ordering key: the sequence in which the event was numbered.
+  producer_id varchar(64) NOT NULL,
+  sequence_name varchar(64) NOT NULL,
+  sequence_id varchar(255) NOT NULL,
+  aggregate_sequence bigint NOT NULL CHECK (aggregate_sequence > 0),
+  event_type varchar(128) NOT NULL,
+  schema_version integer NOT NULL CHECK (schema_version > 0),
+  payload longtext NOT NULL,
+  headers longtext NOT NULL DEFAULT ('{}'),
+  occurred_at datetime(6) NOT NULL,
+  recorded_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- Lets readers limit their memory use without reading the payload.
+  size_bytes bigint GENERATED ALWAYS AS (length(payload) + length(headers)) STORED,
+  UNIQUE KEY outbox_events_sequence (sequence_name, sequence_id, aggregate_sequence),
+  KEY outbox_events_recorded (recorded_at)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The queue of unpublished events.
+CREATE TABLE outbox_pending (
+  lane smallint NOT NULL,
+  position bigint NOT NULL AUTO_INCREMENT,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+  available_at datetime(6),
+  held tinyint(1) NOT NULL DEFAULT 0,
+  UNIQUE KEY outbox_pending_position (position),
+  KEY outbox_pending_reading (lane, held, position)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The last number assigned in each sequence.
+CREATE TABLE outbox_sequences (
+  sequence_name varchar(64) NOT NULL,
+  sequence_id varchar(255) NOT NULL,
+  last_sequence bigint NOT NULL,
+  -- Never changes, so a copy of this row continues the sequence in another outbox.
+  producer_id varchar(64) NOT NULL,
+  -- The last number at the time of a move to another outbox, which assigns all later ones.
+  moved_after bigint,
+  PRIMARY KEY (sequence_name, sequence_id),
+  CONSTRAINT outbox_sequences_moved CHECK (last_sequence <= moved_after)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The original name of each declared aggregate type.
+CREATE TABLE outbox_aggregates (
+  aggregate_type varchar(64) NOT NULL PRIMARY KEY,
+  sequence_name varchar(64) NOT NULL,
+  requires_tenant tinyint(1) NOT NULL DEFAULT 0
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Lane leases. The fence increases with every claim.
+CREATE TABLE outbox_lanes (
+  lane smallint PRIMARY KEY,
+  claimed_by varchar(255),
+  claim_until datetime(6),
+  fence bigint NOT NULL DEFAULT 0
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Relay heartbeats.
+CREATE TABLE outbox_relays (
+  relay_id varchar(255) PRIMARY KEY,
+  heartbeat_until datetime(6) NOT NULL,
+  started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
+  standby boolean NOT NULL DEFAULT false,
+  unavailable_routes bigint NOT NULL DEFAULT 0,
+  -- Where the relay publishes: `database`, `broker` or `both`.
+  transport varchar(64) NOT NULL DEFAULT 'broker',
+  -- JSON with the relay's outbox name, brokers and aggregates, which reveal a relay of another service.
+  profile text,
+  -- Why the relay cannot publish. NULL while it can.
+  error text,
+  -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
+  retention_ms bigint
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- At most one row: the profile of the service whose relay started first. Delete it to switch brokers.
+CREATE TABLE outbox_owner (
+  only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  profile text NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
+CREATE TABLE outbox_holds (
+  sequence_name varchar(64) NOT NULL,
+  sequence_id varchar(255) NOT NULL,
+  lane smallint NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  state varchar(32) NOT NULL CHECK (state IN ('retrying', 'scheduled', 'quarantined', 'releasing')),
+  released_through bigint,
+  attempt_count integer NOT NULL DEFAULT 0,
+  retry_at datetime(6),
+  -- The same for errors that differ only in IDs.
+  error_group varchar(16),
+  -- When the state or error was last written. Keeps later failures out of a bulk skip.
+  changed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  last_error longtext,
+  since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  PRIMARY KEY (sequence_name, sequence_id),
+  KEY outbox_holds_due (lane, retry_at)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Payloads and skip markers that are published instead of the logged event.
+CREATE TABLE outbox_repairs (
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+  kind varchar(32) NOT NULL CHECK (kind IN ('replace', 'skip')),
+  payload longtext,
+  schema_version integer,
+  actor varchar(255) NOT NULL,
+  reason text NOT NULL,
+  repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Publication records. Not every published event has one.
+CREATE TABLE outbox_published (
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+  published_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  relay varchar(255) NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Leases that let one process at a time run each cleanup task.
+CREATE TABLE outbox_cleanup_leases (
+  task varchar(255) PRIMARY KEY,
+  owner varchar(255),
+  lease_until datetime(6),
+  next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  fence bigint NOT NULL DEFAULT 0,
+  -- Set by a relay with an archive. Cleanup without one is then refused, also while that relay is stopped.
+  requires_archive boolean NOT NULL DEFAULT false
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The progress and lease of each replay.
+CREATE TABLE outbox_replays (
+  replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY NOT NULL,
+  selection longtext NOT NULL,
+  bound datetime(6) NOT NULL,
+  cursor_name varchar(64) NOT NULL,
+  cursor_id varchar(255) NOT NULL,
+  cursor_sequence bigint NOT NULL,
+  pass bigint NOT NULL DEFAULT 0,
+  sent bigint NOT NULL DEFAULT 0,
+  undecodable bigint NOT NULL DEFAULT 0,
+  rejected bigint NOT NULL DEFAULT 0,
+  state varchar(64) NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
+  fence bigint NOT NULL,
+  heartbeat_until datetime(6) NOT NULL,
+  started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Sequences that a replay must revisit in a later pass.
+CREATE TABLE outbox_replay_deferred (
+  replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  sequence_name varchar(64) NOT NULL,
+  sequence_id varchar(255) NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  PRIMARY KEY (replay_id, sequence_name, sequence_id)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The consumers of the database transport.
+CREATE TABLE outbox_subscriptions (
+  consumer_name varchar(255) PRIMARY KEY NOT NULL,
+  -- Random, so that a subscription that is removed and created again has another ID.
+  subscription_id bigint NOT NULL,
+  -- Empty until the consumer has connected.
+  inbox_id varchar(255) NOT NULL DEFAULT '',
+  state varchar(64) NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
+  -- The position in the log up to which the backfill has been acknowledged.
+  cursor_name varchar(64) NOT NULL DEFAULT '',
+  cursor_id varchar(255) NOT NULL DEFAULT '',
+  cursor_sequence bigint NOT NULL DEFAULT 0,
+  created_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Heartbeats of the instances that read a subscription.
+CREATE TABLE outbox_subscribers (
+  instance_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY NOT NULL,
+  subscription_id bigint NOT NULL,
+  heartbeat_until datetime(6) NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
+CREATE TABLE outbox_deliveries (
+  subscription_id bigint NOT NULL,
+  position bigint NOT NULL AUTO_INCREMENT,
+  -- A hash of the ordering key, which selects an instance.
+  key_hash bigint NOT NULL,
+  -- Set only if the subscription's backfill must omit the event.
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  queued_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  size_bytes bigint NOT NULL,
+  envelope longtext NOT NULL,
+  PRIMARY KEY (subscription_id, position),
+  KEY outbox_deliveries_position (position),
+  -- Limits the rows that an erasure locks.
+  KEY outbox_deliveries_key (key_hash, position),
+  KEY outbox_deliveries_event (event_id)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Stored responses of transact_once.
+CREATE TABLE outbox_idempotency_keys (
+  idempotency_key varchar(255) NOT NULL PRIMARY KEY,
+  fingerprint char(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- JSON, stored as text so that it is returned unchanged. NULL only inside the inserting transaction.
+  response longtext,
+  recorded_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  KEY outbox_idempotency_keys_recorded (recorded_at)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Append-only history of repairs. Rows outlive their events and contain no payloads.
+CREATE TABLE outbox_audit (
+  audit_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  kind varchar(16) NOT NULL,
+  actor longtext NOT NULL,
+  reason longtext NOT NULL,
+  -- The consumer whose subscription was removed.
+  consumer_name varchar(255),
+  -- The tenant of an erased aggregate.
+  tenant longtext,
+  -- The remaining columns are NULL if the event was missing from the log.
+  aggregate_type varchar(255),
+  aggregate_id varchar(255),
+  aggregate_sequence bigint,
+  event_type varchar(255),
+  PRIMARY KEY (audit_id),
+  KEY outbox_audit_event (event_id),
+  KEY outbox_audit_aggregate (aggregate_id)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The publication state of every logged event, for operators.
+CREATE SQL SECURITY INVOKER VIEW outbox_status AS
+SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
+       e.producer_id, e.sequence_name, e.sequence_id, e.occurred_at, e.recorded_at,
+       CASE WHEN p.event_id IS NULL THEN 'published'
+            WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
+            WHEN p.held THEN 'waiting'
+            ELSE 'pending' END AS state,
+       CASE WHEN h.event_id = e.event_id THEN h.attempt_count ELSE 0 END AS attempts,
+       CASE WHEN h.event_id = e.event_id THEN h.last_error END AS last_error,
+       l.claimed_by AS relay
+FROM outbox_events e
+LEFT JOIN outbox_pending p ON p.event_id = e.event_id
+LEFT JOIN outbox_holds h ON h.sequence_name = e.sequence_name AND h.sequence_id = e.sequence_id
+LEFT JOIN outbox_lanes l ON l.lane = p.lane;
+
+INSERT INTO outbox_lanes (lane) VALUES (0), (1), (2), (3), (4), (5), (6), (7), (8), (9), (10), (11), (12), (13), (14), (15), (16), (17), (18), (19), (20), (21), (22), (23), (24), (25), (26), (27), (28), (29), (30), (31), (32), (33), (34), (35), (36), (37), (38), (39), (40), (41), (42), (43), (44), (45), (46), (47), (48), (49), (50), (51), (52), (53), (54), (55), (56), (57), (58), (59), (60), (61), (62), (63);
+INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) VALUES (64, LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 16), 1, 1);
+
+-- Revision 1 of the inbox schema for MySQL and MariaDB.
+--
+-- Each DDL statement commits implicitly. An interrupted migration resumes by skipping the tables that exist and have
+-- the library's comment, so indexes must be declared inside their tables.
+--
+-- Timestamps are UTC. UUIDs (lowercase) and JSON are stored as text. Text is compared byte by byte, including trailing
+-- spaces. The two databases name that collation differently.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE consumer_meta (
+  only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  inbox_id varchar(64) NOT NULL,
+  revision integer NOT NULL,
+  -- The oldest revision whose builds can use these tables.
+  compatible_revision integer NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The IDs of processed events, for deduplication.
+CREATE TABLE processed_events (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  processed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- Whether the event was discarded or replaced by a skip marker.
+  skipped boolean NOT NULL DEFAULT false,
+  PRIMARY KEY (consumer_name, event_id),
+  -- InnoDB appends the primary key, so event_id breaks ties.
+  KEY processed_events_age (consumer_name, processed_at)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
+CREATE TABLE consumer_positions (
+  consumer_name varchar(255) NOT NULL,
+  ordering_key varchar(385) NOT NULL,
+  last_sequence bigint NOT NULL,
+  first_sequence bigint NOT NULL DEFAULT 1,
+  PRIMARY KEY (consumer_name, ordering_key)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Events that were received but cannot be applied yet.
+CREATE TABLE consumer_parked (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  ordering_key varchar(385) NOT NULL,
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  envelope longtext NOT NULL,
+  reason varchar(32) NOT NULL CHECK (reason IN
+    ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'behind_parked', 'sequence_conflict')),
+  attempt_count integer NOT NULL DEFAULT 0,
+  retry_at datetime(6),
+  -- The same for errors that differ only in IDs.
+  error_group varchar(16),
+  -- When the reason or error was last written. Keeps later failures out of a bulk skip.
+  changed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  last_error longtext,
+  since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- Copied from the envelope, so that a saga can find a parked reply before it times out.
+  event_type varchar(128),
+  reply_to varchar(36),
+  PRIMARY KEY (consumer_name, event_id),
+  KEY consumer_parked_order (consumer_name, ordering_key, aggregate_sequence),
+  KEY consumer_parked_replies (event_type, reply_to),
+  KEY consumer_parked_due (consumer_name, retry_at),
+  -- Finds the events that block an aggregate without scanning those queued behind them.
+  KEY consumer_parked_heads (reason, consumer_name, since)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Leases that let one instance of each consumer at a time clean up the inbox.
+CREATE TABLE consumer_cleanup_leases (
+  task varchar(255) PRIMARY KEY,
+  owner varchar(255),
+  lease_until datetime(6),
+  next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  fence bigint NOT NULL DEFAULT 0,
+  -- Cleanup has deleted only inbox rows that are older than this. NULL if it has deleted none.
+  expired_before datetime(6)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- History of repairs to parked events.
+CREATE TABLE consumer_repairs (
+  repair_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key varchar(640),
+  aggregate_sequence bigint,
+  kind varchar(16) NOT NULL,
+  -- The envelope before a replacement, skip or accepted gap. Otherwise the saga's key or the filter of `retry_all`.
+  original longtext NOT NULL,
+  actor longtext NOT NULL,
+  reason longtext NOT NULL,
+  repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
+  replacement longtext,
+  PRIMARY KEY (repair_id),
+  KEY consumer_repairs_event (consumer_name, event_id),
+  KEY consumer_repairs_aggregate (aggregate_key)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
+CREATE TABLE consumer_instances (
+  consumer_name varchar(255) NOT NULL,
+  instance_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  state varchar(16) NOT NULL,
+  -- Why the instance is not ready.
+  problem longtext,
+  last_error longtext,
+  lag_events bigint,
+  started_at datetime(6) NOT NULL,
+  heartbeat_at datetime(6) NOT NULL,
+  -- The first heartbeat since the previous one expired.
+  steady_since datetime(6),
+  progress_at datetime(6),
+  error_at datetime(6),
+  -- When the source last found that its broker had dropped unread messages.
+  loss_at datetime(6),
+  -- The event types that the instance handles, one per line. `*` stands for all types.
+  event_types longtext,
+  PRIMARY KEY (consumer_name, instance_id)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Consumers that an operator has paused.
+CREATE TABLE consumer_pauses (
+  consumer_name varchar(255) NOT NULL,
+  since datetime(6) NOT NULL,
+  PRIMARY KEY (consumer_name)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
+CREATE TABLE consumer_rebuild_locks (
+  consumer_name varchar(255) NOT NULL,
+  -- The rebuild that holds the lock.
+  locked_by char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  -- The event types that its consumer handles, one per line.
+  event_types longtext,
+  -- The rebuild that last released the lock.
+  last_rebuild char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  PRIMARY KEY (consumer_name)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
+CREATE TABLE consumer_rebuilds (
+  consumer_name varchar(255) NOT NULL,
+  replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  PRIMARY KEY (consumer_name)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Positions before the current rebuild. Events up to them are being applied for the second time.
+CREATE TABLE consumer_former_positions (
+  consumer_name varchar(255) NOT NULL,
+  ordering_key varchar(385) NOT NULL,
+  last_sequence bigint NOT NULL,
+  first_sequence bigint NOT NULL DEFAULT 1,
+  PRIMARY KEY (consumer_name, ordering_key)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The settings that each consumer has ever run with, which tell a verification what its positions and inbox prove.
+CREATE TABLE consumer_policies (
+  consumer_name varchar(255) NOT NULL,
+  is_ordered boolean NOT NULL,
+  joins_mid_stream boolean NOT NULL,
+  -- 0 if inbox rows do not expire.
+  retention_ms bigint NOT NULL,
+  since datetime(6) NOT NULL,
+  PRIMARY KEY (consumer_name, is_ordered, joins_mid_stream, retention_ms)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Whether events that are applied as history have had their live delivery.
+CREATE TABLE consumer_history (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- NULL if the event has had it. Otherwise what its handlers emitted, as lines of JSON.
+  withheld longtext,
+  PRIMARY KEY (consumer_name, event_id)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The consumers that have subscribed with `StartFrom::Now`. A lost subscription resumes at `started_at`.
+CREATE TABLE consumer_starts (
+  consumer_name varchar(255) NOT NULL,
+  started_at datetime(6) NOT NULL,
+  PRIMARY KEY (consumer_name)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Journal of external calls, with one row per step of an event.
+CREATE TABLE consumer_effects (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key varchar(640),
+  aggregate_sequence bigint,
+  -- Distinguishes events that were decoded from the same envelope.
+  part integer NOT NULL,
+  -- The number of those events. If it changes, `part` may refer to another one.
+  part_count integer NOT NULL DEFAULT 1,
+  step varchar(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  state varchar(16) NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
+  -- The latest attempt and its deadline.
+  call_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  busy_until datetime(6) NOT NULL,
+  attempt_count integer NOT NULL DEFAULT 1,
+  -- JSON text, or NULL if the response was not stored.
+  response longtext,
+  last_error longtext,
+  started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  ended_at datetime(6),
+  PRIMARY KEY (consumer_name, event_id, part, step),
+  KEY consumer_effects_aggregate (aggregate_key)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Saga instances. The row with an empty key stores the saga's start point in started_at.
+CREATE TABLE consumer_sagas (
+  saga_name varchar(64) NOT NULL,
+  saga_key varchar(255) NOT NULL,
+  phase varchar(16) NOT NULL CHECK (phase IN
+    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'start_point')),
+  step varchar(64) NOT NULL,
+  -- JSON text with the planned steps, state, history, requested repair and headers.
+  record longtext NOT NULL,
+  revision bigint NOT NULL,
+  started_at datetime(6) NOT NULL,
+  deadline datetime(6),
+  stuck_reason longtext,
+  stuck_since datetime(6),
+  finished_at datetime(6),
+  PRIMARY KEY (saga_name, saga_key),
+  KEY consumer_sagas_due (deadline),
+  KEY consumer_sagas_stuck (stuck_since),
+  KEY consumer_sagas_finished (finished_at)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES (LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 16), 1, 1);

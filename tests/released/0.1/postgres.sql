@@ -1,0 +1,754 @@
+-- Revision 1 of the outbox schema for PostgreSQL.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE outbox_meta (
+  only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+  lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
+  -- The producer ID of new sequences.
+  producer_id text NOT NULL,
+  -- The connector's replication slot, if Debezium publishes the log instead of a relay.
+  debezium_slot text,
+  revision integer NOT NULL,
+  -- The oldest revision whose builds can use these tables.
+  compatible_revision integer NOT NULL
+);
+
+-- The event log. Only an erasure updates its rows.
+-- Here and in the queue, the columns are ordered by alignment, so that no bytes are wasted between them.
+CREATE TABLE outbox_events (
+  event_id uuid PRIMARY KEY,
+  aggregate_sequence bigint NOT NULL CHECK (aggregate_sequence > 0),
+  occurred_at timestamptz NOT NULL,
+  recorded_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- Lets readers limit their memory use without reading the payload.
+  size_bytes bigint GENERATED ALWAYS AS (octet_length(payload::text) + octet_length(headers::text)) STORED,
+  schema_version integer NOT NULL CHECK (schema_version > 0),
+  event_type text NOT NULL,
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  -- The ordering key: the sequence in which the event was numbered.
+  producer_id text NOT NULL,
+  sequence_name text NOT NULL,
+  sequence_id text NOT NULL,
+  payload jsonb NOT NULL,
+  headers jsonb NOT NULL DEFAULT '{}',
+  UNIQUE (sequence_name, sequence_id, aggregate_sequence)
+);
+-- event_id breaks ties. Without it, each cleanup batch would sort all rows that share a timestamp.
+-- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
+-- makes this index inapplicable to lookups by event ID.
+CREATE INDEX outbox_events_age ON outbox_events (recorded_at, event_id) WHERE recorded_at IS NOT NULL;
+
+-- The queue of unpublished events.
+CREATE TABLE outbox_pending (
+  event_id uuid PRIMARY KEY,
+  position bigint GENERATED ALWAYS AS IDENTITY,
+  available_at timestamptz,
+  lane smallint NOT NULL,
+  held boolean NOT NULL DEFAULT false
+);
+CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
+
+-- The last number assigned in each sequence.
+CREATE TABLE outbox_sequences (
+  sequence_name text NOT NULL,
+  sequence_id text NOT NULL,
+  last_sequence bigint NOT NULL,
+  -- Never changes, so a copy of this row continues the sequence in another outbox.
+  producer_id text NOT NULL,
+  -- The last number at the time of a move to another outbox, which assigns all later ones.
+  moved_after bigint,
+  PRIMARY KEY (sequence_name, sequence_id),
+  CONSTRAINT outbox_sequences_moved CHECK (last_sequence <= moved_after)
+);
+
+-- The original name of each declared aggregate type.
+CREATE TABLE outbox_aggregates (
+  aggregate_type text NOT NULL PRIMARY KEY,
+  sequence_name text NOT NULL,
+  requires_tenant boolean NOT NULL DEFAULT false
+);
+
+-- Lane leases. The fence increases with every claim.
+CREATE TABLE outbox_lanes (
+  lane smallint PRIMARY KEY,
+  claimed_by text,
+  claim_until timestamptz,
+  fence bigint NOT NULL DEFAULT 0
+);
+
+-- Relay heartbeats.
+CREATE TABLE outbox_relays (
+  relay_id text PRIMARY KEY,
+  heartbeat_until timestamptz NOT NULL,
+  started_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
+  standby boolean NOT NULL DEFAULT false,
+  unavailable_routes bigint NOT NULL DEFAULT 0,
+  -- Where the relay publishes: `database`, `broker` or `both`.
+  transport text NOT NULL DEFAULT 'broker',
+  -- JSON with the relay's outbox name, brokers and aggregates, which reveal a relay of another service.
+  profile text,
+  -- Why the relay cannot publish. NULL while it can.
+  error text,
+  -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
+  retention_ms bigint
+);
+
+-- At most one row: the profile of the service whose relay started first. Delete it to switch brokers.
+CREATE TABLE outbox_owner (
+  only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+  profile text NOT NULL
+);
+
+-- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
+CREATE TABLE outbox_holds (
+  sequence_name text NOT NULL,
+  sequence_id text NOT NULL,
+  lane smallint NOT NULL,
+  event_id uuid NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  state text NOT NULL CHECK (state IN ('retrying', 'scheduled', 'quarantined', 'releasing')),
+  released_through bigint,
+  attempt_count integer NOT NULL DEFAULT 0,
+  retry_at timestamptz,
+  -- The same for errors that differ only in IDs.
+  error_group text,
+  -- When the state or error was last written. Keeps later failures out of a bulk skip.
+  changed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  last_error text,
+  since timestamptz NOT NULL DEFAULT clock_timestamp(),
+  PRIMARY KEY (sequence_name, sequence_id)
+);
+CREATE INDEX outbox_holds_due ON outbox_holds (lane, retry_at);
+
+-- Payloads and skip markers that are published instead of the logged event.
+CREATE TABLE outbox_repairs (
+  event_id uuid PRIMARY KEY,
+  kind text NOT NULL CHECK (kind IN ('replace', 'skip')),
+  payload jsonb,
+  schema_version integer,
+  actor text NOT NULL,
+  reason text NOT NULL,
+  repaired_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+
+-- Publication records. Not every published event has one.
+CREATE TABLE outbox_published (
+  event_id uuid PRIMARY KEY,
+  published_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  relay text NOT NULL
+);
+
+-- Leases that let one process at a time run each cleanup task.
+CREATE TABLE outbox_cleanup_leases (
+  task text PRIMARY KEY,
+  owner text,
+  lease_until timestamptz,
+  next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
+  fence bigint NOT NULL DEFAULT 0,
+  -- Set by a relay with an archive. Cleanup without one is then refused, also while that relay is stopped.
+  requires_archive boolean NOT NULL DEFAULT false
+);
+
+-- The progress and lease of each replay.
+CREATE TABLE outbox_replays (
+  replay_id uuid PRIMARY KEY NOT NULL,
+  selection text NOT NULL,
+  bound timestamptz NOT NULL,
+  cursor_name text NOT NULL,
+  cursor_id text NOT NULL,
+  cursor_sequence bigint NOT NULL,
+  pass bigint NOT NULL DEFAULT 0,
+  sent bigint NOT NULL DEFAULT 0,
+  undecodable bigint NOT NULL DEFAULT 0,
+  rejected bigint NOT NULL DEFAULT 0,
+  state text NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
+  fence bigint NOT NULL,
+  heartbeat_until timestamptz NOT NULL,
+  started_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+
+-- Sequences that a replay must revisit in a later pass.
+CREATE TABLE outbox_replay_deferred (
+  replay_id uuid NOT NULL,
+  sequence_name text NOT NULL,
+  sequence_id text NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  PRIMARY KEY (replay_id, sequence_name, sequence_id)
+);
+
+-- The consumers of the database transport.
+CREATE TABLE outbox_subscriptions (
+  consumer_name text PRIMARY KEY NOT NULL,
+  -- Random, so that a subscription that is removed and created again has another ID.
+  subscription_id bigint NOT NULL,
+  -- Empty until the consumer has connected.
+  inbox_id text NOT NULL DEFAULT '',
+  state text NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
+  -- The position in the log up to which the backfill has been acknowledged.
+  cursor_name text NOT NULL DEFAULT '',
+  cursor_id text NOT NULL DEFAULT '',
+  cursor_sequence bigint NOT NULL DEFAULT 0,
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+
+-- Heartbeats of the instances that read a subscription.
+CREATE TABLE outbox_subscribers (
+  instance_id uuid PRIMARY KEY NOT NULL,
+  subscription_id bigint NOT NULL,
+  heartbeat_until timestamptz NOT NULL
+);
+
+-- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
+CREATE TABLE outbox_deliveries (
+  subscription_id bigint NOT NULL,
+  position bigint GENERATED ALWAYS AS IDENTITY,
+  -- A hash of the ordering key, which selects an instance.
+  key_hash bigint NOT NULL,
+  -- Set only if the subscription's backfill must omit the event.
+  event_id uuid,
+  queued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  size_bytes bigint NOT NULL,
+  envelope text NOT NULL,
+  PRIMARY KEY (subscription_id, position)
+);
+CREATE INDEX outbox_deliveries_event ON outbox_deliveries (event_id) WHERE event_id IS NOT NULL;
+
+-- Stored responses of transact_once.
+CREATE TABLE outbox_idempotency_keys (
+  idempotency_key text PRIMARY KEY NOT NULL,
+  fingerprint text NOT NULL,
+  -- JSON, stored as text so that it is returned unchanged. NULL only inside the inserting transaction.
+  response text,
+  recorded_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+CREATE INDEX outbox_idempotency_keys_recorded ON outbox_idempotency_keys (recorded_at);
+
+-- Append-only history of repairs. Rows outlive their events and contain no payloads.
+CREATE TABLE outbox_audit (
+  audit_id uuid PRIMARY KEY,
+  repaired_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  event_id uuid NOT NULL,
+  kind text NOT NULL,
+  actor text NOT NULL,
+  reason text NOT NULL,
+  -- The consumer whose subscription was removed.
+  consumer_name text,
+  -- The tenant of an erased aggregate.
+  tenant text,
+  -- The remaining columns are NULL if the event was missing from the log.
+  aggregate_type text,
+  aggregate_id text,
+  aggregate_sequence bigint,
+  event_type text
+);
+CREATE INDEX outbox_audit_event ON outbox_audit (event_id);
+CREATE INDEX outbox_audit_aggregate ON outbox_audit (aggregate_id);
+
+-- The publication state of every logged event, for operators.
+CREATE VIEW outbox_status AS
+SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
+       e.producer_id, e.sequence_name, e.sequence_id, e.occurred_at, e.recorded_at,
+       CASE WHEN p.event_id IS NULL THEN (SELECT CASE WHEN debezium_slot IS NULL THEN 'published' ELSE 'delegated' END
+                                          FROM outbox_meta)
+            WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
+            WHEN p.held THEN 'waiting'
+            ELSE 'pending' END AS state,
+       CASE WHEN h.event_id = e.event_id THEN h.attempt_count ELSE 0 END AS attempts,
+       CASE WHEN h.event_id = e.event_id THEN h.last_error END AS last_error,
+       l.claimed_by AS relay
+FROM outbox_events e
+LEFT JOIN outbox_pending p ON p.event_id = e.event_id
+LEFT JOIN outbox_holds h ON h.sequence_name = e.sequence_name AND h.sequence_id = e.sequence_id
+LEFT JOIN outbox_lanes l ON l.lane = p.lane;
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- Table padding
+--
+-- A connection caches the sequential scan that it planned while a table was nearly empty, and keeps using it after a
+-- burst of inserts until the next ANALYZE. Custom plans avoid this, but are too slow for statements that run per event
+-- or per request. Each of their lookups in a padded table must have only one applicable index; see outbox_events_age.
+-- outbox_pending is not padded, because a short queue is read faster without an index.
+--
+-- The planner prefers indexes once a table has enough pages, so this section allocates pages and stops VACUUM from
+-- truncating them. Four rows fill a page. The rows are rolled back, so nothing else sees them.
+
+ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
+ALTER TABLE outbox_deliveries SET (vacuum_truncate = false);
+ALTER TABLE outbox_holds SET (vacuum_truncate = false);
+ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
+ALTER TABLE outbox_events SET (vacuum_truncate = false);
+-- Unlike a savepoint, this block also rolls back if the script runs outside a transaction.
+DO $$ BEGIN
+-- The log needs more pages because it is also queried by lists of IDs.
+INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, producer_id, sequence_name, sequence_id,
+                           aggregate_sequence, event_type, schema_version, payload, occurred_at)
+SELECT gen_random_uuid(), '', '', '', '', '', n, repeat(' ', 1850), 1, '{}', clock_timestamp()
+FROM generate_series(1, 400) n;
+INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state, last_error)
+SELECT '', n::text, 0, gen_random_uuid(), 1, 'retrying', repeat(' ', 1850) FROM generate_series(1, 100) n;
+INSERT INTO outbox_repairs (event_id, kind, actor, reason)
+SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);
+INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint)
+SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
+INSERT INTO outbox_deliveries (subscription_id, key_hash, size_bytes, envelope)
+SELECT 0, 0, 0, repeat(' ', 1850) FROM generate_series(1, 400);
+RAISE EXCEPTION 'roll back the padding';
+EXCEPTION WHEN raise_exception THEN NULL;
+END $$;
+
+-- Functions for producers that do not use the Rust library. They run with the caller's privileges, and may be left over
+-- after another tool has dropped the tables.
+--
+-- Text parameters inherit the collation of the caller's columns, which may be case-insensitive, so comparisons specify
+-- their own.
+
+-- Declares an aggregate type, like `name` and `formerly` in #[aggregate]. Repeating a declaration does nothing.
+CREATE OR REPLACE FUNCTION outbox_declare_aggregate(name text, formerly text DEFAULT NULL)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  pattern CONSTANT text COLLATE "default" := '^[A-Za-z][A-Za-z0-9._-]{0,63}$';
+  declared CONSTANT text COLLATE "default" := name;
+  original CONSTANT text COLLATE "default" := coalesce(formerly, name);
+  conflict record;
+BEGIN
+  IF (declared ~ pattern AND original ~ pattern) IS NOT TRUE THEN
+    RAISE invalid_parameter_value USING
+      MESSAGE = format('cannot declare aggregate type %L: names must match %s', declared, pattern);
+  END IF;
+  IF declared LIKE 'outbox.shared.%' THEN
+    RAISE invalid_parameter_value USING MESSAGE = 'cannot declare aggregate type: the prefix "outbox.shared." is reserved';
+  END IF;
+  IF EXISTS (SELECT FROM outbox_aggregates WHERE aggregate_type = declared AND sequence_name = original) THEN
+    RETURN;
+  END IF;
+  -- Inserting first waits for a concurrent declaration.
+  INSERT INTO outbox_aggregates (aggregate_type, sequence_name) VALUES (declared, original) ON CONFLICT DO NOTHING;
+  -- The log reveals the names of a service that does not call `migrate`.
+  SELECT * INTO conflict
+  FROM (SELECT aggregate_type, sequence_name FROM outbox_aggregates
+        UNION ALL SELECT aggregate_type, sequence_name FROM outbox_events) known
+  WHERE (aggregate_type IN (declared, original) OR sequence_name = declared) AND sequence_name <> original LIMIT 1;
+  IF FOUND THEN
+    RAISE invalid_parameter_value USING
+      MESSAGE = format('cannot declare aggregate type %L: the original name of %L is %L; pass it as formerly',
+                       declared, conflict.aggregate_type, conflict.sequence_name);
+  END IF;
+END $$;
+
+-- Stores an event in the caller's transaction and returns its ID. Errors never quote payloads or header values.
+CREATE OR REPLACE FUNCTION outbox_append(aggregate_type text, aggregate_id text, event_type text,
+                                         schema_version integer, payload jsonb, headers jsonb DEFAULT '{}')
+RETURNS uuid LANGUAGE plpgsql AS $$
+DECLARE
+  library_headers CONSTANT text[] COLLATE "C" :=
+    ARRAY['correlationid', 'causationid', 'traceparent', 'tracestate', 'compatibleversion', 'outbox-tenant'];
+  attributes CONSTANT text[] COLLATE "C" :=
+    ARRAY['specversion', 'id', 'source', 'type', 'subject', 'time', 'datacontenttype', 'dataschema', 'data',
+          'aggregatetype', 'producerid', 'sequencename', 'sequenceid', 'sequence', 'schemaversion', 'headers'];
+  original text COLLATE "default";
+  key_id text;
+  problem text;
+  header text COLLATE "C";
+  header_value text COLLATE "C";
+  value_bytes integer;
+  custom_count integer := 0;
+  custom_bytes integer := 0;
+  meta record;
+  next_sequence bigint;
+  key_producer text;
+  appended_at timestamptz;
+  micros bigint;
+  new_id uuid;
+  digest bytea;
+BEGIN
+  SELECT a.sequence_name INTO original FROM outbox_aggregates a
+  WHERE a.aggregate_type = outbox_append.aggregate_type COLLATE "default";
+  problem := CASE
+    WHEN num_nulls(aggregate_type, aggregate_id, event_type, schema_version, payload, headers) > 0 THEN
+      'arguments must not be null'
+    WHEN original IS NULL THEN
+      format('aggregate type %L is not declared; call outbox_runtime::migrate in the Rust service that defines it, '
+             'or outbox_declare_aggregate', aggregate_type)
+    WHEN length(aggregate_id) > 255 THEN 'aggregate_id is longer than 255 characters'
+    WHEN length(replace(replace(headers ->> 'outbox-tenant', '~', '~0'), '/', '~1')) + length(aggregate_id) > 254 THEN
+      'the tenant and aggregate_id are longer than 254 characters'
+    WHEN length(event_type) > 128 OR event_type COLLATE "C" !~ '^[A-Za-z][A-Za-z0-9._-]*$' THEN
+      'event_type must start with a letter and have at most 128 ASCII letters, digits, ".", "_" or "-"'
+    WHEN event_type COLLATE "C" LIKE 'outbox.%' THEN 'the event_type prefix "outbox." is reserved'
+    WHEN schema_version NOT BETWEEN 1 AND 65535 THEN 'schema_version must be between 1 and 65535'
+    WHEN jsonb_typeof(payload) <> 'object' THEN 'payload must be a JSON object'
+    WHEN jsonb_path_exists(payload, 'strict $.**{100} ? (@.type() == "object" || @.type() == "array")') THEN
+      'payload is nested deeper than 100 levels'
+    WHEN jsonb_path_exists(payload, 'strict $.** ? (@ > 1.7976931348623157e308 || @ < -1.7976931348623157e308)') THEN
+      'payload contains a number outside the range of a 64-bit float; send it as a string'
+    -- serde_json does not parse an object with one of these keys as an object.
+    WHEN jsonb_path_exists(payload, 'strict $.**."$serde_json::private::RawValue"')
+      OR jsonb_path_exists(payload, 'strict $.**."$serde_json::private::Number"') THEN
+      'payload contains a reserved key that starts with "$serde_json::private::"'
+    WHEN jsonb_typeof(headers) <> 'object' THEN 'headers must be a JSON object'
+    -- All names of a renamed aggregate lead to the same sequences.
+    WHEN headers ->> 'outbox-tenant' IS NULL AND EXISTS (
+      SELECT FROM outbox_aggregates a
+      WHERE a.requires_tenant AND a.sequence_name = original
+        AND (original NOT LIKE 'outbox.shared.%' OR a.aggregate_type = outbox_append.aggregate_type COLLATE "default")
+    ) THEN format('aggregate type %L requires a tenant; set the header outbox-tenant', aggregate_type)
+  END;
+  IF problem IS NULL AND headers <> '{}' THEN
+    FOR header, header_value IN SELECT * FROM jsonb_each_text(headers) LOOP
+      value_bytes := octet_length(convert_to(header_value, 'UTF8'));
+      IF header <> ALL (library_headers) THEN
+        custom_count := custom_count + 1;
+        custom_bytes := custom_bytes + length(header) + value_bytes;
+      END IF;
+      problem := CASE
+        WHEN length(header) > 64 OR header !~ '^[A-Za-z0-9._-]+$' THEN
+          format('header name %L must have 1 to 64 ASCII letters, digits, ".", "_" or "-"', header)
+        WHEN header <> ALL (library_headers)
+          AND (lower(header) = ANY (attributes || library_headers) OR lower(header) LIKE 'outbox-%') THEN
+          format('header name %L is reserved', header)
+        WHEN jsonb_typeof(headers -> header) <> 'string' THEN format('value of header %L must be a string', header)
+        WHEN value_bytes > 1024 THEN format('value of header %L is longer than 1024 bytes', header)
+        WHEN custom_count > 32 OR custom_bytes > 4096 THEN 'custom headers exceed the limit of 32 or 4096 bytes'
+        WHEN header = 'compatibleversion'
+          AND (substring(header_value FROM '^[1-9][0-9]{0,4}$')::integer < schema_version) IS NOT TRUE THEN
+          'header compatibleversion must be a version below schema_version'
+      END;
+      EXIT WHEN problem IS NOT NULL;
+    END LOOP;
+  END IF;
+  IF problem IS NOT NULL THEN
+    RAISE invalid_parameter_value USING MESSAGE = format('cannot append event %L: %s', event_type, problem);
+  END IF;
+  -- Other encodings can store text that the relay's UTF-8 connection cannot read.
+  IF getdatabaseencoding() <> 'UTF8' THEN
+    PERFORM convert_to(payload::text, 'UTF8');
+  END IF;
+
+  SELECT m.producer_id, m.lanes INTO meta FROM outbox_meta m;
+  IF NOT FOUND THEN
+    RAISE object_not_in_prerequisite_state USING
+      MESSAGE = 'cannot append event: outbox_meta is empty; finish the migration and retry the transaction';
+  END IF;
+  key_id := CASE WHEN original LIKE 'outbox.shared.%' THEN 'all'
+                 ELSE concat_ws('/', replace(replace(headers ->> 'outbox-tenant', '~', '~0'), '/', '~1'),
+                                aggregate_id) END;
+  -- This row stays locked until the transaction ends, as it does after a save.
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence, producer_id)
+  VALUES (original, key_id, 1, meta.producer_id)
+  ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1
+  RETURNING s.last_sequence, s.producer_id INTO next_sequence, key_producer;
+
+  -- Rebuilds compare event IDs by age. This is a UUIDv7 with a sub-millisecond fraction (RFC 9562, section 6.2).
+  appended_at := clock_timestamp();
+  micros := extract(epoch FROM appended_at) * 1000000;
+  new_id := encode(int8send(micros / 1000 * 65536 + 7 * 4096 + micros % 1000 * 4096 / 1000)
+                   || substr(uuid_send(gen_random_uuid()), 9), 'hex');
+  INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
+                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
+  VALUES (new_id, aggregate_type, aggregate_id, next_sequence, event_type, schema_version,
+          payload, headers, appended_at, key_producer, original, key_id);
+
+  -- Must match outbox_runtime::lane_of.
+  digest := sha256(convert_to(original, 'UTF8') || decode('00', 'hex') || convert_to(key_id, 'UTF8'));
+  INSERT INTO outbox_pending (lane, event_id)
+  VALUES ((get_byte(digest, 0) * 65536 + get_byte(digest, 1) * 256 + get_byte(digest, 2)) % meta.lanes, new_id);
+  RETURN new_id;
+END $$;
+
+-- Keeps events out of the queue. A trigger calls this function only while Debezium publishes the log.
+CREATE OR REPLACE FUNCTION outbox_skip_queue() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  IF NEW.available_at IS NOT NULL THEN
+    RAISE EXCEPTION USING ERRCODE = 'OB001', MESSAGE = 'cannot schedule an event: Debezium would publish it immediately';
+  END IF;
+  RETURN NULL;
+END $$;
+
+-- Returns the next rows of a subscription's queue, and the small envelopes of one instance's share. While the queue is
+-- almost empty, the planner may prefer a sort, and a cached plan would then read the whole backlog after a burst.
+CREATE OR REPLACE FUNCTION outbox_scan_deliveries(bigint, bigint, bigint, bigint, integer, integer)
+RETURNS TABLE ("position" bigint, queued_at timestamptz, key_hash bigint, size_bytes bigint, envelope text)
+LANGUAGE plpgsql STABLE SET enable_sort = off SET jit = off AS $$
+BEGIN
+  RETURN QUERY
+  SELECT d.position, d.queued_at, d.key_hash, d.size_bytes,
+    CASE WHEN d.size_bytes <= $5 AND d.key_hash % $3 = $4 THEN d.envelope END
+  FROM outbox_deliveries d WHERE d.subscription_id = $1 AND d.position > $2 ORDER BY d.position LIMIT $6;
+END $$;
+
+-- Binds the functions to this outbox, regardless of the caller's search path and temporary tables.
+DO $$ BEGIN
+EXECUTE format('ALTER FUNCTION outbox_declare_aggregate(text, text) SET search_path = %I, pg_temp', current_schema());
+EXECUTE format('ALTER FUNCTION outbox_append(text, text, text, integer, jsonb, jsonb) SET search_path = %I, pg_temp',
+               current_schema());
+END $$;
+
+INSERT INTO outbox_lanes (lane) VALUES (0), (1), (2), (3), (4), (5), (6), (7), (8), (9), (10), (11), (12), (13), (14), (15), (16), (17), (18), (19), (20), (21), (22), (23), (24), (25), (26), (27), (28), (29), (30), (31), (32), (33), (34), (35), (36), (37), (38), (39), (40), (41), (42), (43), (44), (45), (46), (47), (48), (49), (50), (51), (52), (53), (54), (55), (56), (57), (58), (59), (60), (61), (62), (63);
+INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) VALUES (64, right(replace(gen_random_uuid()::text, '-', ''), 16), 1, 1);
+
+-- Revision 1 of the inbox schema for PostgreSQL.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE consumer_meta (
+  only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+  inbox_id text NOT NULL,
+  revision integer NOT NULL,
+  -- The oldest revision whose builds can use these tables.
+  compatible_revision integer NOT NULL
+);
+
+-- The IDs of processed events, for deduplication.
+CREATE TABLE processed_events (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  -- The same for all events of a batch, so that processed_events_age stores their key once.
+  processed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
+  -- Whether the event was discarded or replaced by a skip marker.
+  skipped boolean NOT NULL DEFAULT false,
+  PRIMARY KEY (consumer_name, event_id)
+);
+-- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
+-- makes this index inapplicable to lookups by event ID.
+CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at) WHERE processed_at IS NOT NULL;
+
+-- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
+-- A batch updates many rows of a page at once. The free space keeps their new versions there, without index entries.
+CREATE TABLE consumer_positions (
+  consumer_name text NOT NULL,
+  ordering_key text COLLATE "C" NOT NULL,
+  last_sequence bigint NOT NULL,
+  first_sequence bigint NOT NULL DEFAULT 1,
+  PRIMARY KEY (consumer_name, ordering_key)
+) WITH (fillfactor = 70);
+
+-- Events that were received but cannot be applied yet.
+CREATE TABLE consumer_parked (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  ordering_key text COLLATE "C" NOT NULL,
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  envelope jsonb NOT NULL,
+  reason text NOT NULL CHECK (reason IN
+    ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'behind_parked', 'sequence_conflict')),
+  attempt_count integer NOT NULL DEFAULT 0,
+  retry_at timestamptz,
+  -- The same for errors that differ only in IDs.
+  error_group text,
+  -- When the reason or error was last written. Keeps later failures out of a bulk skip.
+  changed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  last_error text,
+  since timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- Copied from the envelope, so that a saga can find a parked reply before it times out.
+  event_type text,
+  reply_to text,
+  PRIMARY KEY (consumer_name, event_id)
+);
+-- Lookups by aggregate use the same collation, so they cannot choose the primary key instead, or vice versa.
+CREATE INDEX consumer_parked_order
+  ON consumer_parked (consumer_name COLLATE "C", ordering_key, aggregate_sequence);
+CREATE INDEX consumer_parked_replies ON consumer_parked (event_type, reply_to);
+CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
+-- Finds the events that block an aggregate without scanning those queued behind them.
+CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
+
+-- Leases that let one instance of each consumer at a time clean up the inbox.
+CREATE TABLE consumer_cleanup_leases (
+  task text PRIMARY KEY,
+  owner text,
+  lease_until timestamptz,
+  next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
+  fence bigint NOT NULL DEFAULT 0,
+  -- Cleanup has deleted only inbox rows that are older than this. NULL if it has deleted none.
+  expired_before timestamptz
+);
+
+-- History of repairs to parked events.
+CREATE TABLE consumer_repairs (
+  repair_id uuid PRIMARY KEY,
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key text,
+  aggregate_sequence bigint,
+  kind text NOT NULL,
+  -- The envelope before a replacement, skip or accepted gap. Otherwise the saga's key or the filter of `retry_all`.
+  original jsonb NOT NULL,
+  actor text NOT NULL,
+  reason text NOT NULL,
+  repaired_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
+  replacement jsonb
+);
+CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
+CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
+
+-- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
+CREATE TABLE consumer_instances (
+  consumer_name text NOT NULL,
+  instance_id uuid NOT NULL,
+  state text NOT NULL,
+  -- Why the instance is not ready.
+  problem text,
+  last_error text,
+  lag_events bigint,
+  started_at timestamptz NOT NULL,
+  heartbeat_at timestamptz NOT NULL,
+  -- The first heartbeat since the previous one expired.
+  steady_since timestamptz,
+  progress_at timestamptz,
+  error_at timestamptz,
+  -- When the source last found that its broker had dropped unread messages.
+  loss_at timestamptz,
+  -- The event types that the instance handles, one per line. `*` stands for all types.
+  event_types text,
+  PRIMARY KEY (consumer_name, instance_id)
+);
+
+-- Consumers that an operator has paused.
+CREATE TABLE consumer_pauses (
+  consumer_name text NOT NULL,
+  since timestamptz NOT NULL,
+  PRIMARY KEY (consumer_name)
+);
+
+-- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
+-- IDs are text here and in consumer_rebuilds so that all databases can share the same queries.
+CREATE TABLE consumer_rebuild_locks (
+  consumer_name text PRIMARY KEY NOT NULL,
+  -- The rebuild that holds the lock.
+  locked_by text,
+  -- The event types that its consumer handles, one per line.
+  event_types text,
+  -- The rebuild that last released the lock.
+  last_rebuild text
+);
+
+-- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
+CREATE TABLE consumer_rebuilds (
+  consumer_name text PRIMARY KEY NOT NULL,
+  replay_id text NOT NULL,
+  since timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+
+-- Positions before the current rebuild. Events up to them are being applied for the second time.
+CREATE TABLE consumer_former_positions (
+  consumer_name text NOT NULL,
+  ordering_key text COLLATE "C" NOT NULL,
+  last_sequence bigint NOT NULL,
+  first_sequence bigint NOT NULL DEFAULT 1,
+  PRIMARY KEY (consumer_name, ordering_key)
+);
+
+-- The settings that each consumer has ever run with, which tell a verification what its positions and inbox prove.
+CREATE TABLE consumer_policies (
+  consumer_name text NOT NULL,
+  is_ordered boolean NOT NULL,
+  joins_mid_stream boolean NOT NULL,
+  -- 0 if inbox rows do not expire.
+  retention_ms bigint NOT NULL,
+  since timestamptz NOT NULL,
+  PRIMARY KEY (consumer_name, is_ordered, joins_mid_stream, retention_ms)
+);
+
+-- Whether events that are applied as history have had their live delivery.
+CREATE TABLE consumer_history (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  -- NULL if the event has had it. Otherwise what its handlers emitted, as lines of JSON.
+  withheld text,
+  PRIMARY KEY (consumer_name, event_id)
+);
+
+-- The consumers that have subscribed with `StartFrom::Now`. A lost subscription resumes at `started_at`.
+CREATE TABLE consumer_starts (
+  consumer_name text PRIMARY KEY NOT NULL,
+  started_at timestamptz NOT NULL
+);
+
+-- Journal of external calls, with one row per step of an event.
+CREATE TABLE consumer_effects (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key text,
+  aggregate_sequence bigint,
+  -- Distinguishes events that were decoded from the same envelope.
+  part integer NOT NULL,
+  -- The number of those events. If it changes, `part` may refer to another one.
+  part_count integer NOT NULL DEFAULT 1,
+  step text NOT NULL,
+  state text NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
+  -- The latest attempt and its deadline.
+  call_id uuid NOT NULL,
+  busy_until timestamptz NOT NULL,
+  attempt_count integer NOT NULL DEFAULT 1,
+  -- JSON text, or NULL if the response was not stored.
+  response text,
+  last_error text,
+  started_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  ended_at timestamptz,
+  PRIMARY KEY (consumer_name, event_id, part, step)
+);
+CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
+
+-- Saga instances. The row with an empty key stores the saga's start point in started_at.
+CREATE TABLE consumer_sagas (
+  saga_name text COLLATE "C" NOT NULL,
+  saga_key text COLLATE "C" NOT NULL,
+  phase text NOT NULL CHECK (phase IN
+    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'start_point')),
+  step text NOT NULL,
+  -- JSON text with the planned steps, state, history, requested repair and headers.
+  record text NOT NULL,
+  revision bigint NOT NULL,
+  started_at timestamptz NOT NULL,
+  deadline timestamptz,
+  stuck_reason text,
+  stuck_since timestamptz,
+  finished_at timestamptz,
+  PRIMARY KEY (saga_name, saga_key)
+);
+CREATE INDEX consumer_sagas_due ON consumer_sagas (deadline) WHERE deadline IS NOT NULL;
+CREATE INDEX consumer_sagas_stuck ON consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
+CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- Table padding
+--
+-- See the same section in outbox_postgres.sql.
+
+ALTER TABLE consumer_parked SET (vacuum_truncate = false);
+ALTER TABLE consumer_positions SET (vacuum_truncate = false);
+ALTER TABLE consumer_former_positions SET (vacuum_truncate = false);
+ALTER TABLE consumer_history SET (vacuum_truncate = false);
+ALTER TABLE consumer_effects SET (vacuum_truncate = false);
+ALTER TABLE consumer_sagas SET (vacuum_truncate = false);
+ALTER TABLE processed_events SET (vacuum_truncate = false);
+-- Unlike a savepoint, this block also rolls back if the script runs outside a transaction.
+DO $$ BEGIN
+INSERT INTO consumer_parked
+  (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason,
+   last_error)
+SELECT '', gen_random_uuid(), '', '', '', n, '{}', 'gap', repeat(' ', 1850) FROM generate_series(1, 100) n;
+INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
+INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence)
+SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
+INSERT INTO consumer_history (consumer_name, event_id, withheld)
+SELECT '', gen_random_uuid(), repeat(' ', 1850) FROM generate_series(1, 100);
+INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until, last_error)
+SELECT '', gen_random_uuid(), 0, '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
+FROM generate_series(1, 100);
+INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
+SELECT '', n, 'running', '', repeat(' ', 1850), 0, clock_timestamp() FROM generate_series(1, 100) n;
+INSERT INTO processed_events (consumer_name, event_id)
+SELECT repeat(' ', 1850), gen_random_uuid() FROM generate_series(1, 100);
+RAISE EXCEPTION 'roll back the padding';
+EXCEPTION WHEN raise_exception THEN NULL;
+END $$;
+
+INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES (right(replace(gen_random_uuid()::text, '-', ''), 16), 1, 1);

@@ -1,0 +1,490 @@
+-- Revision 1 of the outbox schema for SQLite.
+--
+-- Timestamps are microseconds since the Unix epoch. UUIDs (lowercase) and JSON are stored as text.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE outbox_meta (
+  only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  lanes INTEGER NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
+  -- The producer ID of new sequences.
+  producer_id TEXT NOT NULL,
+  revision INTEGER NOT NULL,
+  -- The oldest revision whose builds can use these tables.
+  compatible_revision INTEGER NOT NULL
+);
+
+-- The event log. Only an erasure updates its rows.
+CREATE TABLE outbox_events (
+  event_id TEXT PRIMARY KEY NOT NULL,
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  -- The ordering key: the sequence in which the event was numbered.
+  producer_id TEXT NOT NULL,
+  sequence_name TEXT NOT NULL,
+  sequence_id TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL CHECK (aggregate_sequence > 0),
+  event_type TEXT NOT NULL,
+  schema_version INTEGER NOT NULL CHECK (schema_version > 0),
+  occurred_at INTEGER NOT NULL,
+  recorded_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- Lets readers limit their memory use without reading the payload.
+  size_bytes INTEGER GENERATED ALWAYS AS (length(CAST(payload AS BLOB)) + length(CAST(headers AS BLOB))) STORED,
+  -- These come last, because reading a column walks through the pages of all earlier ones.
+  headers TEXT NOT NULL DEFAULT '{}',
+  payload TEXT NOT NULL,
+  UNIQUE (sequence_name, sequence_id, aggregate_sequence)
+);
+CREATE INDEX outbox_events_recorded ON outbox_events (recorded_at);
+
+-- The queue of unpublished events.
+CREATE TABLE outbox_pending (
+  lane INTEGER NOT NULL,
+  position INTEGER PRIMARY KEY AUTOINCREMENT,
+  event_id TEXT NOT NULL UNIQUE,
+  available_at INTEGER,
+  held INTEGER NOT NULL DEFAULT 0
+);
+CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
+
+-- The last number assigned in each sequence.
+CREATE TABLE outbox_sequences (
+  sequence_name TEXT NOT NULL,
+  sequence_id TEXT NOT NULL,
+  last_sequence INTEGER NOT NULL,
+  -- Never changes, so a copy of this row continues the sequence in another outbox.
+  producer_id TEXT NOT NULL,
+  -- The last number at the time of a move to another outbox, which assigns all later ones.
+  moved_after INTEGER,
+  PRIMARY KEY (sequence_name, sequence_id),
+  CONSTRAINT outbox_sequences_moved CHECK (last_sequence <= moved_after)
+);
+
+-- The original name of each declared aggregate type.
+CREATE TABLE outbox_aggregates (
+  aggregate_type TEXT NOT NULL PRIMARY KEY,
+  sequence_name TEXT NOT NULL,
+  requires_tenant INTEGER NOT NULL DEFAULT 0
+);
+
+-- Lane leases. The fence increases with every claim.
+CREATE TABLE outbox_lanes (
+  lane INTEGER PRIMARY KEY,
+  claimed_by TEXT,
+  claim_until INTEGER,
+  fence INTEGER NOT NULL DEFAULT 0
+);
+
+-- Relay heartbeats.
+CREATE TABLE outbox_relays (
+  relay_id TEXT PRIMARY KEY NOT NULL,
+  heartbeat_until INTEGER NOT NULL,
+  started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
+  standby INTEGER NOT NULL DEFAULT 0,
+  unavailable_routes INTEGER NOT NULL DEFAULT 0,
+  -- Where the relay publishes: `database`, `broker` or `both`.
+  transport TEXT NOT NULL DEFAULT 'broker',
+  -- JSON with the relay's outbox name, brokers and aggregates, which reveal a relay of another service.
+  profile TEXT,
+  -- Why the relay cannot publish. NULL while it can.
+  error TEXT,
+  -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
+  retention_ms INTEGER
+);
+
+-- At most one row: the profile of the service whose relay started first. Delete it to switch brokers.
+CREATE TABLE outbox_owner (
+  only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  profile TEXT NOT NULL
+);
+
+-- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
+CREATE TABLE outbox_holds (
+  sequence_name TEXT NOT NULL,
+  sequence_id TEXT NOT NULL,
+  lane INTEGER NOT NULL,
+  event_id TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  state TEXT NOT NULL CHECK (state IN ('retrying', 'scheduled', 'quarantined', 'releasing')),
+  released_through INTEGER,
+  attempt_count INTEGER NOT NULL DEFAULT 0,
+  retry_at INTEGER,
+  -- The same for errors that differ only in IDs.
+  error_group TEXT,
+  -- When the state or error was last written. Keeps later failures out of a bulk skip.
+  changed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  last_error TEXT,
+  since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  PRIMARY KEY (sequence_name, sequence_id)
+);
+CREATE INDEX outbox_holds_due ON outbox_holds (lane, retry_at);
+
+-- Payloads and skip markers that are published instead of the logged event.
+CREATE TABLE outbox_repairs (
+  event_id TEXT PRIMARY KEY NOT NULL,
+  kind TEXT NOT NULL CHECK (kind IN ('replace', 'skip')),
+  payload TEXT,
+  schema_version INTEGER,
+  actor TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+
+-- Publication records. Not every published event has one.
+CREATE TABLE outbox_published (
+  event_id TEXT PRIMARY KEY NOT NULL,
+  published_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  relay TEXT NOT NULL
+);
+
+-- Leases that let one process at a time run each cleanup task.
+CREATE TABLE outbox_cleanup_leases (
+  task TEXT PRIMARY KEY NOT NULL,
+  owner TEXT,
+  lease_until INTEGER,
+  next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  fence INTEGER NOT NULL DEFAULT 0,
+  -- Set by a relay with an archive. Cleanup without one is then refused, also while that relay is stopped.
+  requires_archive INTEGER NOT NULL DEFAULT 0
+);
+
+-- The progress and lease of each replay.
+CREATE TABLE outbox_replays (
+  replay_id TEXT PRIMARY KEY NOT NULL,
+  selection TEXT NOT NULL,
+  bound INTEGER NOT NULL,
+  cursor_name TEXT NOT NULL,
+  cursor_id TEXT NOT NULL,
+  cursor_sequence INTEGER NOT NULL,
+  pass INTEGER NOT NULL DEFAULT 0,
+  sent INTEGER NOT NULL DEFAULT 0,
+  undecodable INTEGER NOT NULL DEFAULT 0,
+  rejected INTEGER NOT NULL DEFAULT 0,
+  state TEXT NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
+  fence INTEGER NOT NULL,
+  heartbeat_until INTEGER NOT NULL,
+  started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+
+-- Sequences that a replay must revisit in a later pass.
+CREATE TABLE outbox_replay_deferred (
+  replay_id TEXT NOT NULL,
+  sequence_name TEXT NOT NULL,
+  sequence_id TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  PRIMARY KEY (replay_id, sequence_name, sequence_id)
+);
+
+-- The consumers of the database transport.
+CREATE TABLE outbox_subscriptions (
+  consumer_name TEXT PRIMARY KEY NOT NULL,
+  -- Random, so that a subscription that is removed and created again has another ID.
+  subscription_id INTEGER NOT NULL,
+  -- Empty until the consumer has connected.
+  inbox_id TEXT NOT NULL DEFAULT '',
+  state TEXT NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
+  -- The position in the log up to which the backfill has been acknowledged.
+  cursor_name TEXT NOT NULL DEFAULT '',
+  cursor_id TEXT NOT NULL DEFAULT '',
+  cursor_sequence INTEGER NOT NULL DEFAULT 0,
+  created_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+
+-- Heartbeats of the instances that read a subscription.
+CREATE TABLE outbox_subscribers (
+  instance_id TEXT PRIMARY KEY NOT NULL,
+  subscription_id INTEGER NOT NULL,
+  heartbeat_until INTEGER NOT NULL
+);
+
+-- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
+CREATE TABLE outbox_deliveries (
+  subscription_id INTEGER NOT NULL,
+  position INTEGER PRIMARY KEY AUTOINCREMENT,
+  -- A hash of the ordering key, which selects an instance.
+  key_hash INTEGER NOT NULL,
+  -- Set only if the subscription's backfill must omit the event.
+  event_id TEXT,
+  queued_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  size_bytes INTEGER NOT NULL,
+  envelope TEXT NOT NULL
+);
+CREATE INDEX outbox_deliveries_reading ON outbox_deliveries (subscription_id, position);
+CREATE INDEX outbox_deliveries_event ON outbox_deliveries (event_id) WHERE event_id IS NOT NULL;
+
+-- Stored responses of transact_once.
+CREATE TABLE outbox_idempotency_keys (
+  idempotency_key TEXT PRIMARY KEY NOT NULL,
+  fingerprint TEXT NOT NULL,
+  -- JSON, stored as text so that it is returned unchanged. NULL only inside the inserting transaction.
+  response TEXT,
+  recorded_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+CREATE INDEX outbox_idempotency_keys_recorded ON outbox_idempotency_keys (recorded_at);
+
+-- Append-only history of repairs. Rows outlive their events and contain no payloads.
+CREATE TABLE outbox_audit (
+  audit_id TEXT PRIMARY KEY NOT NULL,
+  repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  event_id TEXT NOT NULL,
+  kind TEXT NOT NULL,
+  actor TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  -- The consumer whose subscription was removed.
+  consumer_name TEXT,
+  -- The tenant of an erased aggregate.
+  tenant TEXT,
+  -- The remaining columns are NULL if the event was missing from the log.
+  aggregate_type TEXT,
+  aggregate_id TEXT,
+  aggregate_sequence INTEGER,
+  event_type TEXT
+);
+CREATE INDEX outbox_audit_event ON outbox_audit (event_id);
+CREATE INDEX outbox_audit_aggregate ON outbox_audit (aggregate_id);
+
+-- The publication state of every logged event, for operators.
+CREATE VIEW outbox_status AS
+SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
+       e.producer_id, e.sequence_name, e.sequence_id, e.occurred_at, e.recorded_at,
+       CASE WHEN p.event_id IS NULL THEN 'published'
+            WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
+            WHEN p.held THEN 'waiting'
+            ELSE 'pending' END AS state,
+       CASE WHEN h.event_id = e.event_id THEN h.attempt_count ELSE 0 END AS attempts,
+       CASE WHEN h.event_id = e.event_id THEN h.last_error END AS last_error,
+       l.claimed_by AS relay
+FROM outbox_events e
+LEFT JOIN outbox_pending p ON p.event_id = e.event_id
+LEFT JOIN outbox_holds h ON h.sequence_name = e.sequence_name AND h.sequence_id = e.sequence_id
+LEFT JOIN outbox_lanes l ON l.lane = p.lane;
+
+INSERT INTO outbox_lanes (lane) VALUES (0), (1), (2), (3), (4), (5), (6), (7), (8), (9), (10), (11), (12), (13), (14), (15), (16), (17), (18), (19), (20), (21), (22), (23), (24), (25), (26), (27), (28), (29), (30), (31), (32), (33), (34), (35), (36), (37), (38), (39), (40), (41), (42), (43), (44), (45), (46), (47), (48), (49), (50), (51), (52), (53), (54), (55), (56), (57), (58), (59), (60), (61), (62), (63);
+INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) VALUES (64, lower(hex(randomblob(8))), 1, 1);
+
+-- Revision 1 of the inbox schema for SQLite.
+--
+-- Timestamps are microseconds since the Unix epoch. UUIDs (lowercase) and JSON are stored as text.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE consumer_meta (
+  only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  inbox_id TEXT NOT NULL,
+  revision INTEGER NOT NULL,
+  -- The oldest revision whose builds can use these tables.
+  compatible_revision INTEGER NOT NULL
+);
+
+-- The IDs of processed events, for deduplication.
+CREATE TABLE processed_events (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  processed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- Whether the event was discarded or replaced by a skip marker.
+  skipped INTEGER NOT NULL DEFAULT 0,
+  PRIMARY KEY (consumer_name, event_id)
+);
+CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at);
+
+-- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
+CREATE TABLE consumer_positions (
+  consumer_name TEXT NOT NULL,
+  ordering_key TEXT NOT NULL,
+  last_sequence INTEGER NOT NULL,
+  first_sequence INTEGER NOT NULL DEFAULT 1,
+  PRIMARY KEY (consumer_name, ordering_key)
+);
+
+-- Events that were received but cannot be applied yet.
+CREATE TABLE consumer_parked (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  ordering_key TEXT NOT NULL,
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  reason TEXT NOT NULL CHECK (reason IN
+    ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'behind_parked', 'sequence_conflict')),
+  attempt_count INTEGER NOT NULL DEFAULT 0,
+  retry_at INTEGER,
+  -- The same for errors that differ only in IDs.
+  error_group TEXT,
+  -- When the reason or error was last written. Keeps later failures out of a bulk skip.
+  changed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  last_error TEXT,
+  since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- Copied from the envelope, so that a saga can find a parked reply before it times out.
+  event_type TEXT,
+  reply_to TEXT,
+  -- Comes last, because SQLite reads through a large value to reach the columns after it.
+  envelope TEXT NOT NULL,
+  PRIMARY KEY (consumer_name, event_id)
+);
+CREATE INDEX consumer_parked_order
+  ON consumer_parked (consumer_name, ordering_key, aggregate_sequence);
+CREATE INDEX consumer_parked_replies ON consumer_parked (event_type, reply_to);
+CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
+-- Finds the events that block an aggregate without scanning those queued behind them.
+CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
+
+-- Leases that let one instance of each consumer at a time clean up the inbox.
+CREATE TABLE consumer_cleanup_leases (
+  task TEXT PRIMARY KEY NOT NULL,
+  owner TEXT,
+  lease_until INTEGER,
+  next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  fence INTEGER NOT NULL DEFAULT 0,
+  -- Cleanup has deleted only inbox rows that are older than this. NULL if it has deleted none.
+  expired_before INTEGER
+);
+
+-- History of repairs to parked events.
+CREATE TABLE consumer_repairs (
+  repair_id TEXT PRIMARY KEY,
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key TEXT,
+  aggregate_sequence INTEGER,
+  kind TEXT NOT NULL,
+  -- The envelope before a replacement, skip or accepted gap. Otherwise the saga's key or the filter of `retry_all`.
+  original TEXT NOT NULL,
+  actor TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
+  replacement TEXT
+);
+CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
+CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
+
+-- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
+CREATE TABLE consumer_instances (
+  consumer_name TEXT NOT NULL,
+  instance_id TEXT NOT NULL,
+  state TEXT NOT NULL,
+  -- Why the instance is not ready.
+  problem TEXT,
+  last_error TEXT,
+  lag_events INTEGER,
+  started_at INTEGER NOT NULL,
+  heartbeat_at INTEGER NOT NULL,
+  -- The first heartbeat since the previous one expired.
+  steady_since INTEGER,
+  progress_at INTEGER,
+  error_at INTEGER,
+  -- When the source last found that its broker had dropped unread messages.
+  loss_at INTEGER,
+  -- The event types that the instance handles, one per line. `*` stands for all types.
+  event_types TEXT,
+  PRIMARY KEY (consumer_name, instance_id)
+);
+
+-- Consumers that an operator has paused.
+CREATE TABLE consumer_pauses (
+  consumer_name TEXT NOT NULL,
+  since INTEGER NOT NULL,
+  PRIMARY KEY (consumer_name)
+);
+
+-- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
+CREATE TABLE consumer_rebuild_locks (
+  consumer_name TEXT PRIMARY KEY NOT NULL,
+  -- The rebuild that holds the lock.
+  locked_by TEXT,
+  -- The event types that its consumer handles, one per line.
+  event_types TEXT,
+  -- The rebuild that last released the lock.
+  last_rebuild TEXT
+);
+
+-- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
+CREATE TABLE consumer_rebuilds (
+  consumer_name TEXT PRIMARY KEY NOT NULL,
+  replay_id TEXT NOT NULL,
+  since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+
+-- Positions before the current rebuild. Events up to them are being applied for the second time.
+CREATE TABLE consumer_former_positions (
+  consumer_name TEXT NOT NULL,
+  ordering_key TEXT NOT NULL,
+  last_sequence INTEGER NOT NULL,
+  first_sequence INTEGER NOT NULL DEFAULT 1,
+  PRIMARY KEY (consumer_name, ordering_key)
+);
+
+-- The settings that each consumer has ever run with, which tell a verification what its positions and inbox prove.
+CREATE TABLE consumer_policies (
+  consumer_name TEXT NOT NULL,
+  is_ordered INTEGER NOT NULL,
+  joins_mid_stream INTEGER NOT NULL,
+  -- 0 if inbox rows do not expire.
+  retention_ms INTEGER NOT NULL,
+  since INTEGER NOT NULL,
+  PRIMARY KEY (consumer_name, is_ordered, joins_mid_stream, retention_ms)
+);
+
+-- Whether events that are applied as history have had their live delivery.
+CREATE TABLE consumer_history (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  -- NULL if the event has had it. Otherwise what its handlers emitted, as lines of JSON.
+  withheld TEXT,
+  PRIMARY KEY (consumer_name, event_id)
+);
+
+-- The consumers that have subscribed with `StartFrom::Now`. A lost subscription resumes at `started_at`.
+CREATE TABLE consumer_starts (
+  consumer_name TEXT PRIMARY KEY NOT NULL,
+  started_at INTEGER NOT NULL
+);
+
+-- Journal of external calls, with one row per step of an event.
+CREATE TABLE consumer_effects (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  -- The event's aggregate and number, by which an erasure finds the row.
+  aggregate_key TEXT,
+  aggregate_sequence INTEGER,
+  -- Distinguishes events that were decoded from the same envelope.
+  part INTEGER NOT NULL,
+  -- The number of those events. If it changes, `part` may refer to another one.
+  part_count INTEGER NOT NULL DEFAULT 1,
+  step TEXT NOT NULL,
+  state TEXT NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
+  -- The latest attempt and its deadline.
+  call_id TEXT NOT NULL,
+  busy_until INTEGER NOT NULL,
+  attempt_count INTEGER NOT NULL DEFAULT 1,
+  -- JSON text, or NULL if the response was not stored.
+  response TEXT,
+  last_error TEXT,
+  started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  ended_at INTEGER,
+  PRIMARY KEY (consumer_name, event_id, part, step)
+);
+CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
+
+-- Saga instances. The row with an empty key stores the saga's start point in started_at.
+CREATE TABLE consumer_sagas (
+  saga_name TEXT NOT NULL,
+  saga_key TEXT NOT NULL,
+  phase TEXT NOT NULL CHECK (phase IN
+    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'start_point')),
+  step TEXT NOT NULL,
+  -- JSON text with the planned steps, state, history, requested repair and headers.
+  record TEXT NOT NULL,
+  revision INTEGER NOT NULL,
+  started_at INTEGER NOT NULL,
+  deadline INTEGER,
+  stuck_reason TEXT,
+  stuck_since INTEGER,
+  finished_at INTEGER,
+  PRIMARY KEY (saga_name, saga_key)
+);
+CREATE INDEX consumer_sagas_due ON consumer_sagas (deadline) WHERE deadline IS NOT NULL;
+CREATE INDEX consumer_sagas_stuck ON consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
+CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;
+
+INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES (lower(hex(randomblob(8))), 1, 1);
