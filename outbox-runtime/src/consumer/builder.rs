@@ -355,9 +355,11 @@ impl ConsumerBuilder {
     ///
     /// ```
     /// # fn build(db: sea_orm::DatabaseConnection) {
-    /// let consumer = outbox_runtime::Consumer::builder(db, "billing")
+    /// use outbox_runtime::{Consumer, event::TENANT_HEADER};
+    ///
+    /// let consumer = Consumer::builder(db, "billing")
     ///     .batch_size(64)
-    ///     .batch_key(|event| event.headers.get("tenant").cloned());
+    ///     .batch_key(|event| event.headers.get(TENANT_HEADER).cloned());
     /// # drop(consumer);
     /// # }
     /// ```
