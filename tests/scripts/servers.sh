@@ -86,6 +86,14 @@ drop_statements() {
   done
 }
 
+drop_unused_postgres_databases() { postgres_sql -c 'SELECT datname FROM pg_database' | drop_statements | postgres_sql; }
+
+# Drops the databases of finished tests until the stage ends. Each takes about 9 MB of $SCRATCH, which may be memory.
+keep_postgres_small() {
+  while sleep 30 && drop_unused_postgres_databases; do :; done &>/dev/null &
+  server_pids[cleaner]=$!
+}
+
 require_databases() {
   require_packages postgresql-client:psql mariadb-client:mariadb
   launch postgres OUTBOX_TEST_POSTGRES postgres://postgres@ 'postgresql:/usr/lib/postgresql/*/bin/initdb'
@@ -93,7 +101,7 @@ require_databases() {
   await_server postgres
   await_server mysql
   # An external server still has the databases of the previous run.
-  postgres_sql -c 'SELECT datname FROM pg_database' | drop_statements | postgres_sql
+  drop_unused_postgres_databases
   mysql_sql -e 'SHOW DATABASES' | drop_statements | mysql_sql
 }
 

@@ -161,10 +161,16 @@ stage_versions() {
   select_recent_versions
   stage_build
   require_services
+  keep_postgres_small
   # These use none of the replaced servers.
   local unaffected="($BROKERS & test(/kafka|nats|redis/)) | (test(/sqlite$/) - $BROKERS)"
   unaffected+=' | test(/^(schema::git_baseline|telemetry::alerts)::/)'
-  nextest "all() - $DEBEZIUM - $CLUSTERS - $CRASH_MATRIX - $CRASH_MUTATIONS - ($unaffected)" --run-ignored only
+  local selected="all() - $DEBEZIUM - $CLUSTERS - $CRASH_MATRIX - $CRASH_MUTATIONS - ($unaffected)" status=0
+  # Each of these keeps the cores busy, so they run two at a time, as in `drills`.
+  local busy="$LOAD | test(/^end_to_end::invariants::|^relay::mariadb::c5_/)"
+  nextest "($selected) & ($busy)" --run-ignored only --no-tests warn --test-threads 2 || status=$?
+  nextest "($selected) - ($busy)" --run-ignored only --no-tests warn
+  return "$status"
 }
 
 stage_quickstart() {
