@@ -353,6 +353,9 @@ impl ConsumerBuilder {
     /// event its own transaction, as does a panic. Without a key, a batch can contain any events. This does not enable
     /// batching.
     ///
+    /// This example batches the events of each tenant. Events that were saved outside
+    /// [`with_tenant`](crate::aggregate::with_tenant) have no such header, so they are not batched.
+    ///
     /// ```
     /// # fn build(db: sea_orm::DatabaseConnection) {
     /// use outbox_runtime::{Consumer, event::TENANT_HEADER};
