@@ -6,7 +6,7 @@ use outbox_brokers::{
     async_nats::{HeaderMap, jetstream},
     lapin::{
         BasicProperties, Connection, ConnectionProperties,
-        options::{BasicPublishOptions, QueueDeclareOptions, QueueDeleteOptions},
+        options::{BasicPublishOptions, ExchangeDeleteOptions, QueueDeclareOptions, QueueDeleteOptions},
         types::{AMQPValue, FieldTable},
     },
     rdkafka::{
@@ -153,6 +153,14 @@ async fn sdk_events_are_applied_once_from_rabbitmq() {
             sent.await.unwrap().await.unwrap();
         }
         assert_consumed(rabbit.source("readings").await.unwrap().plain_queue(&queue)).await;
+
+        // Two consumers would each receive only some of the messages.
+        let db = TestDb::new(Kind::Sqlite).await;
+        let other = Consumer::builder(db.conn.clone(), "search").accept_foreign_events(true).on(record);
+        let error = within(other.run(rabbit.source("search").await.unwrap().plain_queue(&queue))).await.unwrap_err();
+        let (error, exchange) = (format!("{:#}", anyhow::Error::from(error)), format!("{queue}.reader"));
+        assert!(error.contains(&format!("delete the exchange `{exchange}`")), "{error}");
+        channel.exchange_delete(exchange.as_str().into(), ExchangeDeleteOptions::default()).await.unwrap();
         channel.queue_delete(queue.as_str().into(), QueueDeleteOptions::default()).await.unwrap();
     }
 }

@@ -87,12 +87,15 @@ pub(super) async fn with_timeout<T>(request: impl Future<Output = lapin::Result<
 
 /// Returns whether the error is `PRECONDITION_FAILED`, which also closes the channel.
 pub(super) fn is_precondition_failed(error: &lapin::Error) -> bool {
-    match error.kind() {
-        ErrorKind::ProtocolError(error) => {
-            matches!(error.kind(), AMQPErrorKind::Soft(AMQPSoftError::PRECONDITIONFAILED))
-        }
-        _ => false,
-    }
+    has_code(error, AMQPSoftError::PRECONDITIONFAILED)
+}
+
+pub(super) fn is_access_refused(error: &lapin::Error) -> bool {
+    has_code(error, AMQPSoftError::ACCESSREFUSED)
+}
+
+fn has_code(error: &lapin::Error, code: AMQPSoftError) -> bool {
+    matches!(error.kind(), ErrorKind::ProtocolError(error) if *error.kind() == AMQPErrorKind::Soft(code))
 }
 
 impl fmt::Debug for RabbitConnector {

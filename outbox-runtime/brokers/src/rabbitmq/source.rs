@@ -27,7 +27,7 @@ use outbox_runtime::{
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::connection::{RabbitConnector, is_precondition_failed, with_timeout};
+use super::connection::{RabbitConnector, is_access_refused, is_precondition_failed, with_timeout};
 use crate::{
     attribute::attribute_name, destination::DEFAULT_DESTINATION, error::BrokerError, group::Group,
     partition::PARTITIONS, resumable::ResumableFuture,
@@ -168,9 +168,11 @@ impl RabbitSource {
     /// Reads an existing queue instead of the group's partitions. Use this for
     /// foreign events (see `ConsumerBuilder::accept_foreign_events`).
     ///
-    /// Declares and binds nothing, so the group, exchange and queue type are unused. The source is unavailable while
-    /// the queue does not exist. **Each consumer needs its own queue**, because the readers of a queue divide its
-    /// messages.
+    /// The group, exchange and queue type are unused. The source is unavailable while the queue does not exist.
+    ///
+    /// **Each consumer needs its own queue**, because the readers of a queue divide its messages. The source records
+    /// its consumer by declaring the exchange `<name>.reader`, and fails if another consumer has done so. Without the
+    /// `configure` permission for that exchange, it logs a warning and cannot detect another consumer.
     pub fn plain_queue(mut self, name: impl Into<String>) -> Self {
         self.config.plain_queue = Some(name.into());
         self
@@ -210,9 +212,9 @@ impl SubscriptionConfig {
     /// Rejects names that AMQP cannot represent. Truncating them would make partitions or groups share a queue.
     fn check_names(&self) -> Result<(), BrokerError> {
         if let Some(queue) = &self.plain_queue
-            && (queue.is_empty() || ShortString::try_new(queue.as_str()).is_err())
+            && (queue.is_empty() || ShortString::try_new(self.owner_exchange()).is_err())
         {
-            let reason = "use a name of 1 to 255 bytes";
+            let reason = "use a name of 1 to 248 bytes";
             return Err(BrokerError::InvalidConfig { name: "plain_queue", value: queue.clone(), reason });
         }
         if ShortString::try_new(self.owner_exchange()).is_err() {
@@ -227,15 +229,15 @@ impl SubscriptionConfig {
     }
 
     fn owner_exchange(&self) -> String {
-        format!("{}.consumer", self.group)
+        self.plain_queue.as_ref().map_or_else(|| format!("{}.consumer", self.group), |queue| format!("{queue}.reader"))
     }
 
-    /// Assigns the group to its consumer, or fails if it has another.
+    /// Assigns the group or plain queue to its consumer, or fails if it has another.
     ///
     /// AMQP cannot read an exchange's arguments, but declaring it with another `alternate-exchange` fails. Unlike a
     /// queue, an exchange is available while any node is.
     async fn claim_group(&self, connection: &Connection) -> Result<(), SourceError> {
-        let Some(owner) = self.group.owner().filter(|_| self.plain_queue.is_none()) else { return Ok(()) };
+        let Some(owner) = self.group.owner() else { return Ok(()) };
         let (exchange, mut arguments) = (self.owner_exchange(), FieldTable::default());
         arguments.insert("alternate-exchange".into(), AMQPValue::LongString(owner.into()));
         let declaring = async {
@@ -246,12 +248,22 @@ impl SubscriptionConfig {
                 .await?;
             channel.close(200, "group claimed".into()).await
         };
-        match with_timeout(declaring).await {
-            Err(error) if is_precondition_failed(&error) => {
-                let release = format!("delete the exchange `{exchange}`");
+        let Err(error) = with_timeout(declaring).await else { return Ok(()) };
+        let (consumer, release) = (self.group.consumer(), format!("delete the exchange `{exchange}`"));
+        match &self.plain_queue {
+            None if is_precondition_failed(&error) => {
                 Err(self.group.conflict(&format!("another consumer ({error})"), &release))
             }
-            result => result.map_err(SourceError::unavailable),
+            Some(queue) if is_precondition_failed(&error) => Err(SourceError::fatal(format!(
+                "consumer `{consumer}` cannot read queue `{queue}`, which belongs to another consumer ({error}); use \
+                 another queue, or stop that consumer and {release}"
+            ))),
+            // The queue may belong to another team, which has only granted read access.
+            Some(queue) if is_access_refused(&error) => {
+                tracing::warn!(consumer, queue, %error, "cannot check that no other consumer reads the queue");
+                Ok(())
+            }
+            _ => Err(SourceError::unavailable(error)),
         }
     }
 
