@@ -265,6 +265,17 @@ async fn conflict_keeps_the_edit_and_the_overview_counts_a_consumers_quarantine(
 }
 
 #[tokio::test]
+async fn repair_is_refused_on_incompatible_tables() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let id = billing.poison("a").await;
+    let skip = site.repair("operator", "billing", &id, &SKIP).await;
+    db.run("UPDATE consumer_meta SET revision = 3, compatible_revision = 2").await;
+    Page::fetch(skip).await.assert(503, "");
+    assert_eq!(db.rows("consumer_repairs").await, 0);
+}
+
+#[tokio::test]
 async fn missing_schema_responds_with_404() {
     let db = TestDb::empty(Kind::Sqlite).await;
     let (site, id) = (Site::start(&db.conn).await, uuid::Uuid::now_v7().to_string());

@@ -90,6 +90,22 @@ each_database! {
 }
 
 each_database! {
+    async fn rebuild_and_cleanup_reject_other_outbox_versions(db: TestDb) {
+        for version in OTHER_VERSIONS {
+            set_version(&db, "outbox", version).await;
+            let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+            let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, async |_: &Tx| Ok(()));
+            let cleanup = admin::Cleanup::older_than(std::time::Duration::ZERO);
+            let errors: [anyhow::Error; 2] =
+                [within(rebuild.run()).await.unwrap_err().into(), within(cleanup.run(&db.conn)).await.unwrap_err().into()];
+            for error in errors {
+                assert_mismatch(&format!("{error:#}"), "outbox", version);
+            }
+        }
+    }
+}
+
+each_database! {
     async fn cli_commands_check_the_schemas_they_use(kind: Kind) {
         let db = TestDb::empty(kind).await;
         outbox_ok(&db, &["migrate"]).await;

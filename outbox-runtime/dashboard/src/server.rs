@@ -11,7 +11,10 @@ use axum::{
     response::{IntoResponse as _, Redirect, Response},
     routing::{get, post},
 };
-use outbox_runtime::transport::{BoxPublisher, Publisher};
+use outbox_runtime::{
+    StoreError, admin,
+    transport::{BoxPublisher, Publisher},
+};
 use sea_orm::DatabaseConnection;
 use tokio::{net::TcpListener, time::timeout};
 use tower_http::csrf::CsrfLayer;
@@ -216,13 +219,19 @@ async fn limit(
         return Err(PageError::Invalid("The request contains the character U+0000.".into()));
     }
     let name = database.name().map(str::to_owned);
-    parts.extensions.insert(Context { db: database.connection(), database: name, access, publisher });
+    let db = database.connection();
+    parts.extensions.insert(Context { db: db.clone(), database: name, access, publisher });
     let form = Request::from_parts(parts.clone(), Body::from(body.clone()));
     let input = Form::<Input>::from_request(form, &()).await.ok().filter(|_| !parts.method.is_safe());
     let handled = timeout(TIMEOUT, async {
         let permit = database.permits().acquire_owned().await;
         let task = tokio::spawn(async move {
             let _permit = permit;
+            if !parts.method.is_safe()
+                && let Err(error) = check_revisions(&db).await
+            {
+                return PageError::from(error).into_response();
+            }
             next.run(Request::from_parts(parts, Body::from(body))).await
         });
         task.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
@@ -231,4 +240,12 @@ async fn limit(
         PageError::Unavailable(format!("the request did not finish within {TIMEOUT:?}")).into_response()
     });
     Ok(input.map(|Form(input)| input).unwrap_or_default().keep(response))
+}
+
+/// Fails if this build must not write to the database's tables. A dashboard has no startup at which to check that.
+async fn check_revisions(db: &DatabaseConnection) -> Result<(), StoreError> {
+    for schema in admin::installed_schemas(db).await? {
+        admin::check_schema(db, schema).await?;
+    }
+    Ok(())
 }

@@ -162,6 +162,9 @@ where
     /// }
     /// ```
     ///
+    /// On PostgreSQL, `reset` runs with `row_security = off`, so a statement that a policy applies to fails instead of
+    /// missing rows. It can enable the setting again with `SET LOCAL`.
+    ///
     /// # Live events
     ///
     /// Other instances of the consumer can keep running. They park incoming events and apply them in order after the
@@ -346,6 +349,7 @@ impl<T: ReplayTarget> Replay<T> {
             return Err(ReplayError::InvalidConfig("the publish timeout must be greater than zero".into()));
         }
         for db in &logs {
+            Schema::Outbox.check(db).await?;
             Schema::Outbox.check_settings(db).await?;
         }
         let requested_at = Instant::now();

@@ -64,6 +64,7 @@ pub(super) async fn run(
     let mut renewed_at = Instant::now();
     let horizon = match target {
         Target::Log { .. } => {
+            quiet(Schema::Outbox.check(lease.db())).await?;
             // If the queue's rows were hidden, every event would appear to be published.
             quiet(Schema::Outbox.check_settings(lease.db())).await?;
             await_connector(lease, shutdown).await?
