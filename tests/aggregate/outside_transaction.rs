@@ -151,3 +151,20 @@ async fn save_that_waits_for_an_unrecorded_lock_fails_and_stores_nothing() {
     tally.save(&db.conn).await.unwrap();
     assert_eq!(db.rows("outbox_events").await, before + 1);
 }
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn nested_transaction_that_waits_for_an_unrecorded_lock_fails() {
+    let db = TestDb::new(Kind::Postgres).await;
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
+        tx.execute_unprepared("SELECT FROM tallies FOR UPDATE").await?;
+        let nested = transact(&db.conn, TxPolicy::default().max_attempts(1), async |inner: &Tx| {
+            Tally::load(inner, 1).await.map(drop).map_err(sea_orm::DbErr::from)
+        });
+        Ok(Box::pin(nested).await)
+    });
+    let error = timeout(Duration::from_secs(30), Box::pin(work)).await.unwrap().unwrap().unwrap_err();
+    assert!(error.to_string().contains("lock timeout"), "{error}");
+}

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use sea_orm::DatabaseConnection;
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, TransactionOptions};
 
 use super::connection::{OutboxConnection, sealed::ConnectionKind};
-use crate::{db::Locks, event::sequence_id};
+use crate::{
+    db::{Locks, Tx, TxError},
+    event::sequence_id,
+};
 
 const ENCLOSED_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -35,4 +38,18 @@ pub(super) fn would_wait_forever(
 /// taken with plain queries are not recorded, so a long wait is their only symptom.
 pub(super) fn save_timeout(db: &DatabaseConnection) -> Option<Duration> {
     Locks::new(db).is_enclosed().then_some(ENCLOSED_SAVE_TIMEOUT)
+}
+
+/// Begins a transaction whose waits for locks are limited if a transaction on the same pool is awaiting it. MySQL and
+/// SQLite always limit them.
+pub(super) async fn open_with_limit(db: &DatabaseConnection, options: TransactionOptions) -> Result<Tx, TxError> {
+    let tx = Tx::open(db, options).await?;
+    if tx.get_database_backend() == DbBackend::Postgres && tx.locks().is_enclosed() {
+        let sql = format!(
+            "SELECT set_config('lock_timeout', '{}', true) WHERE current_setting('lock_timeout') = '0'",
+            ENCLOSED_SAVE_TIMEOUT.as_millis()
+        );
+        tx.execute_unprepared(&sql).await.map_err(TxError::Begin)?;
+    }
+    Ok(tx)
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sea_orm::{AccessMode, DatabaseConnection, DbErr, IsolationLevel, TransactionOptions};
 
-use super::error::SaveError;
+use super::{error::SaveError, locks::open_with_limit};
 use crate::{
     backoff::Backoff,
     db::{Tx, TxError, default_options},
@@ -103,6 +103,9 @@ impl FromTxError for SaveError {
 /// A conflict is returned as soon as two consecutive attempts expect the same version. That version then comes from
 /// outside the transaction, typically from a client, and no retry can succeed.
 ///
+/// Inside another `transact` closure or a handler, this opens a second transaction, which can wait for a lock of the
+/// first. On PostgreSQL, its `lock_timeout` is therefore 10 seconds unless the session has one.
+///
 /// # Cancel safety
 ///
 /// Dropping this future rolls the transaction back, unless the commit has started. A running statement finishes first,
@@ -149,7 +152,7 @@ where
     let options = TransactionOptions { isolation_level, ..policy.options };
     loop {
         let is_last = attempt >= policy.max_attempts;
-        match Tx::open(db, options).await {
+        match open_with_limit(db, options).await {
             Err(error) if is_last || !error.is_transient(db) => return Err(E::from_tx_error(error)),
             Err(_) => {}
             Ok(tx) => match tx.locks().enclose(work.clone()(&tx)).await {
