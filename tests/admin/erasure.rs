@@ -15,7 +15,7 @@ use outbox_runtime::{
         verify::Verify,
     },
     aggregate::{NotCancelSafe, SaveError, ScheduleOutcome, with_tenant},
-    consumer::{OrderPolicy, UnknownTypes, effects::CallError, permanent},
+    consumer::{GapAction, OrderPolicy, UnknownTypes, effects::CallError, permanent},
     event::{Erased, REPLAY_HEADER},
     prelude::*,
     relay::QuarantinePolicy,
@@ -107,6 +107,9 @@ pub struct Resident;
 
 #[aggregate(name = "companion", key = i64, sequence = "lobby", events(Admitted), tenant)]
 pub struct Companion;
+
+#[aggregate(name = "guest", key = String, events(Admitted), tenant)]
+pub struct Guest;
 
 fn admitted(ward: i64) -> Admitted {
     Admitted {
@@ -937,56 +940,79 @@ each_database! {
     }
 }
 
+/// Runs the marker on one instance and the original's step on another. `expected` is what becomes of the original.
+async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerBuilder, expected: &[&str]) {
+    let clinic = Box::pin(Clinic::new(kind)).await;
+    let events = Box::pin(original_and_marker(kind, 1)).await;
+    let (original, marker) = events.split_at(1);
+    let (step, commit) = (Arc::new(Barrier::new(2)), Arc::new(Barrier::new(2)));
+    let consumer = || {
+        let (step, commit) = (Arc::clone(&step), Arc::clone(&commit));
+        configure(clinic.unordered())
+            .effects(move |event: Admitted, _: Delivery, effects: Effects| async move {
+                // The attempt is repeated with the erased event.
+                if event.email.is_empty() {
+                    return Ok(());
+                }
+                step.wait().await;
+                step.wait().await;
+                effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
+                step.wait().await;
+                step.wait().await;
+                Ok(())
+            })
+            .on(async move |_: Erased, _: Delivery, _: &Tx| {
+                commit.wait().await;
+                commit.wait().await;
+                Ok(())
+            })
+    };
+    let starting_the_step = async {
+        within(commit.wait()).await;
+        within(step.wait()).await;
+        tokio::select! {
+            () = wait_until_blocked(&clinic.db) => {}
+            () = clinic.db.until("SELECT count(*) FROM consumer_effects WHERE state = 'succeeded'", 1) => {}
+        }
+        within(commit.wait()).await;
+    };
+    let overtaking = async {
+        within(step.wait()).await;
+        tokio::join!(Box::pin(clinic.run(consumer(), marker, &[])), Box::pin(starting_the_step));
+        // A crash at this point would leave the row as it is.
+        within(step.wait()).await;
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        within(step.wait()).await;
+    };
+    tokio::join!(Box::pin(clinic.run(consumer(), original, expected)), Box::pin(overtaking));
+}
+
 each_database! {
     async fn step_that_starts_while_the_marker_is_uncommitted_stores_nothing(kind: Kind) {
         // SQLite allows one writer at a time.
-        if kind == Kind::Sqlite {
-            return;
+        if kind != Kind::Sqlite {
+            Box::pin(overtake_a_step(kind, |consumer| consumer, &[])).await;
         }
-        let clinic = Box::pin(Clinic::new(kind)).await;
-        let events = Box::pin(original_and_marker(kind, 1)).await;
-        let (original, marker) = events.split_at(1);
-        let (step, commit) = (Arc::new(Barrier::new(2)), Arc::new(Barrier::new(2)));
-        let consumer = || {
-            let (step, commit) = (Arc::clone(&step), Arc::clone(&commit));
-            clinic
-                .unordered()
-                .effects(move |event: Admitted, _: Delivery, effects: Effects| async move {
-                    // The attempt is repeated with the erased event.
-                    if event.email.is_empty() {
-                        return Ok(());
-                    }
-                    step.wait().await;
-                    step.wait().await;
-                    effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
-                    step.wait().await;
-                    step.wait().await;
-                    Ok(())
-                })
-                .on(async move |_: Erased, _: Delivery, _: &Tx| {
-                    commit.wait().await;
-                    commit.wait().await;
-                    Ok(())
-                })
+    }
+}
+
+each_database! {
+    async fn step_that_a_reconciled_marker_overtakes_stores_nothing(kind: Kind) {
+        let reconciling = |consumer: ConsumerBuilder| {
+            consumer.order(OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(GapAction::Apply) })))
         };
-        let starting_the_step = async {
-            within(commit.wait()).await;
-            within(step.wait()).await;
-            tokio::select! {
-                () = wait_until_blocked(&clinic.db) => {}
-                () = clinic.db.until("SELECT count(*) FROM consumer_effects WHERE state = 'succeeded'", 1) => {}
-            }
-            within(commit.wait()).await;
-        };
-        let overtaking = async {
-            within(step.wait()).await;
-            tokio::join!(Box::pin(clinic.run(consumer(), marker, &[])), Box::pin(starting_the_step));
-            // A crash at this point would leave the row as it is.
-            within(step.wait()).await;
-            assert_eq!(leaks(&clinic.db).await, NOWHERE);
-            within(step.wait()).await;
-        };
-        tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), Box::pin(overtaking));
+        if kind != Kind::Sqlite {
+            Box::pin(overtake_a_step(kind, reconciling, &["1 sequence_conflict 0"])).await;
+        }
+    }
+}
+
+each_database! {
+    async fn step_that_a_joining_marker_overtakes_stores_nothing(kind: Kind) {
+        let joining = |consumer: ConsumerBuilder| consumer.order(OrderPolicy::Ordered).join_mid_stream(true);
+        if kind != Kind::Sqlite {
+            Box::pin(overtake_a_step(kind, joining, &["1 sequence_conflict 0"])).await;
+        }
     }
 }
 
@@ -1313,6 +1339,59 @@ each_database! {
         assert_eq!(keys.lock().unwrap().len(), 1);
         let explained = "SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%number of parts%'";
         assert_eq!(clinic.db.count(explained).await, 1);
+    }
+}
+
+each_database! {
+    async fn erasure_that_removes_a_part_drops_no_unfinished_call(kind: Kind) {
+        let clinic = Box::pin(Clinic::new(kind)).await;
+        let events = Box::pin(original_and_marker(kind, 1)).await;
+        let consumer = || {
+            Consumer::builder(clinic.db.conn.clone(), "clinic").retries(fast_retries().max_attempts(1)).effects(
+                async |part: Intake, _: Delivery, effects: Effects| {
+                    if matches!(part, Intake::Contact) {
+                        effects.at_least_once("contact", async || Err::<(), _>(CallError::rejected("busy"))).await?;
+                    }
+                    Ok(())
+                },
+            )
+        };
+        let blocked = ["1 quarantined 1", "2 behind_parked 0"];
+        Box::pin(clinic.run(consumer(), &events, &blocked)).await;
+        clinic.repair(&events[0], Change::Retry).await;
+        Box::pin(clinic.run(consumer(), &[], &blocked)).await;
+        let explained = "SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%`contact`%number of parts%'";
+        assert_eq!(clinic.db.count(explained).await, 1);
+        clinic.repair(&events[0], Change::Skip).await;
+        Box::pin(clinic.run(consumer(), &[], &[])).await;
+    }
+}
+
+each_database! {
+    async fn marker_cannot_be_discarded_while_an_original_can_arrive(kind: Kind) {
+        let clinic = Box::pin(Clinic::new(kind)).await;
+        let events = Box::pin(original_and_marker(kind, 1)).await;
+        clinic.consume(&events[1..], &["2 gap 0"]).await;
+        let (target, marker) = (Target::Consumer("clinic"), events[1].context.event_id);
+        let result = repair::apply(&clinic.db.conn, target, marker, None, Change::Discard, AUDIT).await;
+        clinic.consume(&events[..1], &[]).await;
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 1, .. })), "{result:?}");
+    }
+}
+
+each_database! {
+    /// Without a tenant, the ID `acme/1` names the sequence of that tenant's ID `1`.
+    async fn erasure_without_a_tenant_keeps_a_tenants_events(db: TestDb) {
+        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            Guest::append(tx, "1".to_owned(), admitted(1)).await?;
+            Ok::<(), Failed>(())
+        });
+        Box::pin(with_tenant("acme", saved)).await.unwrap();
+        let command = ["erase", "--actor", "ada", "--reason", "requested", "--yes", "--partial", "guest", "acme/1"];
+        let output = outbox(&db, &command).await;
+        assert_eq!((leaks(&db).await, db.rows("outbox_events").await), (vec!["outbox_events".to_owned()], 1));
+        assert!(output.stderr.contains("another tenant"), "{output:?}");
     }
 }
 

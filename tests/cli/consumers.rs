@@ -94,7 +94,7 @@ each_database! {
         let retried = outbox(&db, &["quarantine", "retry", &id, "--consumer", "billing"]).await;
         assert!(retried.stderr.contains(&format!("cannot retry event {id}: sequence 2")), "{retried:?}");
         let skipped = outbox(&db, &[&["quarantine", "skip", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
-        assert!(skipped.stderr.contains(&format!("cannot skip event {id}: sequence 2")), "{skipped:?}");
+        assert!(skipped.stderr.contains(&format!("cannot remove event {id}: sequence 2")), "{skipped:?}");
         let misspelt = outbox(&db, &["quarantine", "show", &id, "--consumer", "biling"]).await;
         assert!(misspelt.stderr.contains("known consumers: billing"), "{misspelt:?}");
         let list = outbox_ok(&db, &["quarantine", "list"]).await;

@@ -83,6 +83,32 @@ async fn implicit_commit_in_a_batch_loses_no_event() {
     }
 }
 
+/// The rollback removes the quarantine that a commit would otherwise have stored.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn procedure_that_commits_after_a_rollback_is_not_repeated() {
+    for (commit, failing_attempts) in [("COMMIT", 0), ("COMMIT", 1), ("START TRANSACTION", 0), ("TRUNCATE other", 0)] {
+        let db = TestDb::new(Kind::MariaDb).await;
+        db.run("CREATE TABLE scratch (id integer)").await;
+        db.run("CREATE TABLE other (id integer)").await;
+        db.run(&format!("CREATE PROCEDURE note() BEGIN ROLLBACK; INSERT INTO scratch VALUES (1); {commit}; END")).await;
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(4)).on(
+            async move |_: Added, delivery: Delivery, tx: &Tx| {
+                anyhow::ensure!(delivery.attempt() > failing_attempts, "not yet");
+                tx.execute_unprepared("CALL note()").await?;
+                Ok(())
+            },
+        );
+        let (broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        broker.deliver(&event("a", 1)).await;
+        db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
+        assert_eq!(db.rows("scratch").await, 1, "{commit}");
+        let errors = last_errors(&db.conn, "a").await;
+        assert!(errors[0].contains("a procedure committed"), "{commit}: {errors:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn procedure_that_commits_quarantines_its_event_until_a_retry() {

@@ -269,6 +269,10 @@ async fn event_is_not_recorded_in_the_schema_that_a_reconciler_selects() {
 async fn next_event_does_not_use_the_schema_that_a_handler_left_selected() {
     let db = TestDb::new(Kind::Postgres).await;
     let tenant = db.schema("tenant", 2).await;
+    // The other schema has a consumer of the same name.
+    let other = Consumer::builder(tenant.conn.clone(), "billing").on(add::<1>);
+    let (_, closed) = Broker::new();
+    within(other.run(closed)).await.unwrap();
     let consumer = Consumer::builder(db.connect_with(1).await, "billing").on(async |_: Added, _: Delivery, tx: &Tx| {
         Ok(tx.execute_unprepared("SET search_path = tenant").await.map(drop)?)
     });

@@ -224,6 +224,31 @@ async fn row_level_security_stops_cleanup_replays_and_consumers() {
     .await;
 }
 
+/// History would be added to the rows that the reset cannot see.
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn rebuild_fails_if_row_level_security_filters_its_reset() {
+    use outbox_runtime::replay::{Replay, Selection};
+
+    with_ordinary_role(async |db, pool| {
+        db.run("CREATE TABLE bills (tenant text); INSERT INTO bills VALUES ('acme'); GRANT ALL ON bills TO PUBLIC")
+            .await;
+        db.run("CREATE POLICY own ON bills USING (tenant = current_setting('app.tenant', true))").await;
+        db.run("ALTER TABLE bills ENABLE ROW LEVEL SECURITY").await;
+        let rebuild = async |sql: &'static str| {
+            let consumer =
+                Consumer::builder(pool.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+            let reset = async move |tx: &Tx| Ok(tx.execute_unprepared(sql).await.map(drop)?);
+            Box::pin(Replay::rebuild(pool.clone(), Selection::all(), consumer, reset).run()).await
+        };
+        let error = format!("{:#}", anyhow::Error::from(rebuild("DELETE FROM bills").await.unwrap_err()));
+        assert!(error.contains("row-level security"), "{error}");
+        rebuild("TRUNCATE bills").await.unwrap();
+        assert_eq!(db.rows("bills").await, 0);
+    })
+    .await;
+}
+
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn consumer_that_cannot_record_events_does_not_start() {

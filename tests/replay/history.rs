@@ -670,3 +670,17 @@ each_database! {
         assert_eq!(*starts.0.lock().unwrap(), [StartFrom::Now, StartFrom::Beginning]);
     }
 }
+
+each_database! {
+    /// Another instance, or an earlier release, had a shorter retention.
+    async fn redelivery_is_not_applied_again_after_the_retention_was_removed(db: TestDb) {
+        let ((_, mut live), mail) = (shop(&db, 1, 1).await, Mail::default());
+        let mut broker = start(billing(&db, &mail).order(OrderPolicy::Ignore));
+        broker.settle(&live[0]).await;
+        expire_inbox(&db, Duration::from_millis(1)).await;
+        live[0].context.occurred_at -= chrono::TimeDelta::days(2);
+        live[0].context.headers.insert(REDELIVERY_HEADER.into(), "7".into());
+        broker.settle(&live[0]).await;
+        assert_eq!((mail.sent(), db.count(QUARANTINED).await), (vec![1], 1));
+    }
+}

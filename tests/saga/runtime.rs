@@ -300,6 +300,50 @@ each_database! {
     }
 }
 
+each_database! {
+    async fn removing_the_retention_does_not_restart_a_deleted_instance(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, builder().retention(HOUR).build().unwrap()).await;
+        shop.send(placed(1)).await;
+        shop.send(OutOfStock { order: 1 }).await;
+        advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+        db.until(INSTANCES, 0).await;
+        shop.stop().await;
+
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        let mut late = envelope(&placed(1));
+        late.context.occurred_at = Utc::now() - 2 * HOUR;
+        shop.broker.settle(&late).await;
+        assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, CheckoutCancelled::TYPE]);
+        assert_eq!(shop.status.borrow().quarantined, 1);
+    }
+}
+
+each_database! {
+    /// The second saga would ignore every start event whose key the first has used.
+    async fn another_consumer_can_run_a_saga_but_not_reuse_its_name(db: TestDb) {
+        Orchestrator::start(&db.conn, saga()).await.stop().await;
+        let run = async |name: &str, saga: Saga| {
+            let (_, closed) = Broker::new();
+            within(Consumer::builder(db.conn.clone(), name).saga(saga).run(closed)).await
+        };
+        let other = || {
+            Saga::builder("checkout", StartPoint::Beginning)
+                .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
+                .step("collect", HOUR, |state| Ship { order: state.order })
+                .done_on(|event: &Shipped| event.order)
+                .irreversible()
+                .build()
+                .unwrap()
+        };
+        let error = run("returns", other()).await.unwrap_err();
+        assert!(error.to_string().contains("consumer `shop`"), "{error}");
+        run("replies", saga()).await.unwrap();
+        // A deployment of either consumer can replace every step.
+        run("replies", other()).await.unwrap();
+        run("shop", saga()).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn failing_retention_does_not_stop_timeouts() {
     let db = TestDb::new(Kind::Sqlite).await;

@@ -82,8 +82,8 @@ pub enum AdminError {
     SequenceConflict(Uuid),
     /// An earlier event is missing, so skipping this event would not unblock the aggregate.
     #[error(
-        "cannot skip event {event_id}: sequence {missing} of its aggregate is missing; replay that event, accept \
-         the gap, or discard this event if its sequence is wrong"
+        "cannot remove event {event_id}: sequence {missing} of its aggregate is missing; replay that event, accept \
+         the gap, or discard this event if its sequence is wrong and it is not an erasure"
     )]
     #[non_exhaustive]
     BlockedByGap {

@@ -363,6 +363,15 @@ impl Handlers {
         catch_unwind(AssertUnwindSafe(find_mode)).unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
     }
 
+    /// Returns the event's number of parts for each effects closure whose set contains it.
+    pub(super) fn part_counts(&self, decoder: &Decoder, event: &Envelope) -> Vec<usize> {
+        let count = |prepare: &Prepare<EffectsCall>| match prepare(decoder, event) {
+            Ok((Handling::Accepted, calls)) => Some(calls.len()),
+            _ => None,
+        };
+        catch_unwind(AssertUnwindSafe(|| self.effects.iter().filter_map(count).collect())).unwrap_or_default()
+    }
+
     /// Calls each effects closure whose set contains the event, and converts a panic to a failure.
     pub(super) async fn run_effects(
         &self,
@@ -410,7 +419,7 @@ impl Handlers {
             };
             interrupted.disarm();
             if tx.has_failed_call() {
-                // Retrying is safe even if the procedure has committed, because that has quarantined the event.
+                // If the procedure has committed, the processor quarantines the event instead.
                 tx.mark_transient();
             }
             let mut handling = result?;

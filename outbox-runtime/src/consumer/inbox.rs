@@ -91,9 +91,13 @@ impl ReadyEvent {
     }
 
     /// Returns whether an erasure's marker can be applied before this event. Otherwise, applying the marker clears the
-    /// event's steps. With ordering, that takes history, which moves the position past an event before its live copy.
+    /// event's steps. With ordering, the position can pass an event through history, a reconciler or a join.
     pub(super) fn can_be_overtaken(&self, config: &Config) -> bool {
-        (!config.is_ordered() || self.mode == Mode::Completion) && !self.event.context.is_foreign()
+        let accepts_gap =
+            matches!(config.order, OrderPolicy::Reconcile(_)) || (config.join_mid_stream && self.position == 0);
+        // A parked event blocks the marker.
+        let can_be_passed = accepts_gap && !matches!(self.via, ReadyVia::Parked { .. });
+        (!config.is_ordered() || self.mode == Mode::Completion || can_be_passed) && !self.event.context.is_foreign()
     }
 
     /// With ordering, only a reconciler can admit an event that is out of order.
@@ -140,6 +144,7 @@ pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_
     Box::pin(async move {
         let Instance { db, store, .. } = instance;
         let inbox_id = with_retry(instance, || check_inbox(db)).await?;
+        store.set_id(&inbox_id);
         instance.status.set_database(with_retry(instance, || database::label(db)).await?);
         with_retry(instance, || Schema::Inbox.check_settings(db)).await?;
         with_retry(instance, || doctor::check_consumer_privileges(db)).await?;
@@ -151,7 +156,7 @@ pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_
         for saga in &instance.sagas {
             let outbox = try_with_retry(instance, || check_outbox(db)).await?;
             outbox.map_err(|error| Halt::Fatal(ConsumerError::SagaOutbox(error)))?;
-            with_retry(instance, || saga.initialize(db)).await?;
+            with_retry(instance, || saga.initialize(db)).await?.map_err(Halt::Fatal)?;
         }
         if instance.config.join_mid_stream {
             with_retry(instance, || store.parked.reschedule_initial_gaps(db)).await?;
@@ -564,23 +569,24 @@ impl<'a> InboxTx<'a> {
             || (!is_ordered && failed.is_some());
         let standing = if may_be_processed { store.history.standing(tx, event_id).await? } else { Standing::default() };
         let mode = ordering::mode(is_history(event), standing);
-        let is_from_log = matches!(origin, DeliveryOrigin::Redelivery { .. }) || self.may_have_passed(event);
-        let is_old_redelivery = self.is_old_redelivery(event);
+        let (config, headers) = (&self.instance.config, &event.context.headers);
+        let is_redelivery = headers.contains_key(REDELIVERY_HEADER);
+        // A consumer that subscribes again receives the whole log, including what it has forgotten or has joined after.
+        let is_backfill = headers.get(REPLAY_HEADER).is_some_and(|replay| replay == BACKFILL);
+        let may_be_forgotten = (is_redelivery || is_backfill) && sequence <= position && mode != Mode::Duplicate;
+        let is_old = may_be_forgotten && self.may_have_expired(event).await?;
+        let is_from_log = matches!(origin, DeliveryOrigin::Redelivery { .. })
+            || (is_backfill && (is_old || (config.is_ordered() && config.join_mid_stream)));
+        let is_old_redelivery = is_redelivery && is_old;
         Ok(Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log, is_old_redelivery })
     }
 
-    fn is_old_redelivery(self, event: &Envelope) -> bool {
-        event.context.headers.contains_key(REDELIVERY_HEADER)
-            && self.instance.config.retention.may_have_expired(event.context.occurred_at)
-    }
-
-    /// Returns whether the event comes from a backfill and may have no inbox row although the consumer is past it. A
-    /// consumer that subscribes again receives the whole log, including what it has forgotten or has joined after.
-    fn may_have_passed(self, event: &Envelope) -> bool {
-        let (config, context) = (&self.instance.config, &event.context);
-        context.headers.get(REPLAY_HEADER).is_some_and(|replay| replay == BACKFILL)
-            && (config.retention.may_have_expired(context.occurred_at)
-                || (config.is_ordered() && config.join_mid_stream))
+    /// Returns whether cleanup may have deleted the event's inbox row. Another instance, or an earlier release, may
+    /// have a shorter retention than this one.
+    async fn may_have_expired(self, event: &Envelope) -> Result<bool, DbErr> {
+        let occurred_at = event.context.occurred_at;
+        Ok(self.instance.config.retention.may_have_expired(occurred_at)
+            || Box::pin(self.store.processed.has_expired_since(self.tx, occurred_at)).await?)
     }
 
     /// Plans an event of a rebuild, which reads the log in sequence and is the only writer of positions.
@@ -756,7 +762,10 @@ impl<'a> InboxTx<'a> {
         if entry.reason == Some(ParkReason::BehindParked)
             && entry.sequence <= position
             && matches!(ordering::mode(false, standing), Mode::Live | Mode::Completion)
-            && entry.envelope.as_ref().is_ok_and(|event| !is_history(event) && self.is_old_redelivery(event))
+            && let Ok(event) = &entry.envelope
+            && !is_history(event)
+            && event.context.headers.contains_key(REDELIVERY_HEADER)
+            && self.may_have_expired(event).await?
         {
             let info = AttemptInfo::parked(&entry, entry.attempts.saturating_add(1));
             return Ok(Plan::Commit(self.quarantine(info, MAY_HAVE_EXPIRED.to_owned()).await?));

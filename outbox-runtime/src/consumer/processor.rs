@@ -18,6 +18,7 @@ use super::{
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
+    error::permanent,
     handler::{BatchCall, Decoder, EffectMode, Handlers},
     inbox::{InboxTx, PROCEDURE_COMMITTED, ParkedRetry, Plan, ReadyEvent, Recorded},
     instance::Instance,
@@ -207,7 +208,7 @@ impl Processor {
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
             Err(error) => Err(Rollback::Error(error)),
         };
-        let has_failed_call = tx.has_failed_call();
+        let (has_failed_call, has_committed_call) = (tx.has_failed_call(), tx.has_committed_call());
         if !allows_calls && has_failed_call {
             self.calls_procedures.store(true, Ordering::Relaxed);
             tx.mark_transient();
@@ -225,11 +226,16 @@ impl Processor {
                 reason
             }
         };
-        if has_failed_call
-            && let Some((event, attempt, is_new)) = attempted
-            && let Some(outcome) = Box::pin(self.committed_quarantine(AttemptInfo::new(&event, attempt), is_new)).await
-        {
-            return Ok(outcome);
+        if has_failed_call && let Some((event, attempt, is_new)) = attempted {
+            let info = || AttemptInfo::new(&event, attempt);
+            if let Some(outcome) = Box::pin(self.committed_quarantine(info(), is_new)).await {
+                return Ok(outcome);
+            }
+            // The procedure has rolled back the provisional quarantine, and committed later writes.
+            if has_committed_call {
+                let failure = Failure::from_handler(permanent(PROCEDURE_COMMITTED));
+                return Err(Aborted { reason: AttemptError::failed(info(), failure).into(), is_transient: false });
+            }
         }
         Err(Aborted { reason, is_transient })
     }
@@ -344,6 +350,15 @@ impl Processor {
                 can_be_overtaken,
             });
         }
+        if self.has_effects()
+            && let Some(step) = Box::pin(self.orphaned_step(tx, event)).await?
+        {
+            let failure = Failure::from_handler(permanent(format!(
+                "step `{step}` has not succeeded, and the event now has another number of parts; check the outcome of \
+                 its call, and then skip the event"
+            )));
+            return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
+        }
         if mode != EffectMode::None {
             delivery.set_responses(self.instance.store.effects(event.context.event_id).responses(tx).await?);
         }
@@ -354,6 +369,17 @@ impl Processor {
         inbox.after_handlers(ready, &delivery).await?;
         // The event was counted when history applied it.
         Ok(if ready.mode == Mode::Completion { Outcome::Duplicate { more_due } } else { outcome })
+    }
+
+    /// Returns an unfinished step whose part may no longer exist, for example because of an erasure or a repair.
+    async fn orphaned_step(&self, tx: &Tx, event: &Envelope) -> Result<Option<String>, DbErr> {
+        let counts = self.handlers.part_counts(&self.decoder, event);
+        if counts.is_empty() || is_history(event) || event.event_type == SKIPPED_EVENT {
+            return Ok(None);
+        }
+        let steps = self.instance.store.effects(event.context.event_id).unfinished(tx).await?;
+        let is_current = |count: i32| usize::try_from(count).is_ok_and(|count| counts.contains(&count));
+        Ok(steps.into_iter().find(|(_, count)| !is_current(*count)).map(|(step, _)| step))
     }
 
     /// Returns whether this instance has no handler, effects or saga for an event, although another one could.

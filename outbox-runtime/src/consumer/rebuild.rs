@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sea_orm::{DatabaseConnection, DbErr};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr};
 use uuid::Uuid;
 
 use super::{
@@ -396,6 +396,10 @@ impl ReplayConsumer {
                 }
             }
             lock.acquire_and_clear(&tx, rebuild, store.heartbeat.event_types()).await?;
+            if db.get_database_backend() == DbBackend::Postgres {
+                // A policy could hide rows from the callback, and history would be added to them. This makes it fail.
+                tx.execute_unprepared("SET LOCAL row_security = off").await?;
+            }
             let interrupted = tx.discard_on_interrupt();
             let result = tx.locks().enclose(reset.clone()(&tx)).await;
             interrupted.disarm();

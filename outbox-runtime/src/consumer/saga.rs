@@ -15,12 +15,12 @@ use uuid::Uuid;
 
 use super::{
     config::{Config, OlderVersions},
-    error::permanent,
+    error::{ConsumerError, permanent},
     status::{ConsumerStatus, StatusReporter},
     types::{Failure, Handling},
 };
 use crate::{
-    db::{self, PoolShare, StoreError, Tx, default_options},
+    db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
         CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters,
         MAX_AGGREGATE_ID, REPLAY_HEADER, SCHEDULED_HEADER, TENANT_HEADER, reply_to, with_tenant_prefix,
@@ -30,7 +30,7 @@ use crate::{
         Machine, Message, Progress, Reaction, Reply, Saga, StartFn, StartPoint, Transition, TransitionError, Trigger,
     },
     store::{
-        inbox::sagas::{ParkedFilter, SagaInstance, Sagas},
+        inbox::sagas::{ParkedFilter, Registration, SagaInstance, Sagas},
         outbox::append::{NewEvent, append},
         quarantine::redacted_error,
     },
@@ -84,8 +84,8 @@ impl SagaRunner {
         })
     }
 
-    /// Loads or stores the start point.
-    pub(super) async fn initialize(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+    /// Loads or stores the start point, and registers the saga. The inner error means that another saga has its name.
+    pub(super) async fn initialize(&self, db: &DatabaseConnection) -> Result<Result<(), ConsumerError>, StoreError> {
         let proposed = match self.saga.start_point() {
             StartPoint::At(time) => time.trunc_subsecs(6).max(DateTime::UNIX_EPOCH),
             StartPoint::Beginning => DateTime::UNIX_EPOCH,
@@ -96,6 +96,33 @@ impl SagaRunner {
             tracing::warn!(consumer, saga, %stored, "saga already has another start point; keeping it");
         }
         let _ = self.start_point.set(stored);
+        let tx = Tx::open(db, read_committed(db)).await?;
+        let mut registration = self.store.registration(&tx, true).await?;
+        if let Err(error) = self.update(&mut registration) {
+            tx.abort().await;
+            return Ok(Err(error));
+        }
+        self.store.register(&tx, &registration).await?;
+        tx.finish().await?;
+        Ok(Ok(()))
+    }
+
+    fn update(&self, registration: &mut Registration) -> Result<(), ConsumerError> {
+        let (start_types, steps) = (self.saga.start_types(), self.saga.step_names());
+        let overlaps = |ours: &[String], theirs: &[String]| ours.iter().any(|name| theirs.contains(name));
+        if !registration.consumers.contains(&self.consumer) {
+            let is_same = overlaps(&start_types, &registration.start_types) && overlaps(&steps, &registration.steps);
+            if !is_same && let Some(other) = registration.consumers.first() {
+                return Err(ConsumerError::InvalidConfig(format!(
+                    "consumer `{other}` has run another saga named `{}`; rename this saga, or move the saga to this \
+                     consumer before you change its steps or start events",
+                    self.saga.name()
+                )));
+            }
+            registration.consumers.push(self.consumer.clone());
+        }
+        registration.retention = registration.retention.into_iter().chain(self.saga.retention()).min();
+        (registration.start_types, registration.steps) = (start_types, steps);
         Ok(())
     }
 
@@ -147,10 +174,13 @@ impl SagaRunner {
     }
 
     /// Returns whether an instance that `event` started may have finished and been deleted since.
-    fn outlasts_retention(&self, event: &Envelope) -> bool {
-        let (retention, now) = (self.saga.retention().and_then(|period| TimeDelta::from_std(period).ok()), Utc::now());
+    async fn outlasts_retention(&self, tx: &Tx, event: &Envelope) -> Result<bool, DbErr> {
+        // Another instance, or an earlier release, may have a shorter retention than this one.
+        let retention = self.store.registration(tx, false).await?.retention;
+        let (retention, now) = (retention.and_then(|period| TimeDelta::from_std(period).ok()), Utc::now());
         // In a redelivery, a scheduled event has its original time, and may have been released long before that.
-        retention.is_some_and(|limit| now - event.context.occurred_at > limit && (now - due_at(event)).abs() > limit)
+        Ok(retention
+            .is_some_and(|limit| now - event.context.occurred_at > limit && (now - due_at(event)).abs() > limit))
     }
 
     async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Ignored>, Failure> {
@@ -172,7 +202,7 @@ impl SagaRunner {
         };
         // The sequence of the commands outlives an instance, so it records whether the key has been used.
         if sequence.is_some_and(|sequence| sequence > 1)
-            && self.outlasts_retention(event)
+            && self.outlasts_retention(tx, event).await.map_err(failed)?
             && !self.store.was_retried(tx, &self.consumer, event.context.event_id).await.map_err(failed)?
         {
             let saga = self.saga.name();

@@ -25,7 +25,8 @@ use super::{decode::parse, envelope::Envelope, error::DecodeError, payload::Payl
 ///
 /// A call that is made after this event has arrived has its outcome cleared when this event is applied. A consumer
 /// without ordering never stores that outcome: only the closure that makes the call receives it, and any error of the
-/// call's event is stored as `[erased]`. The same holds for the live delivery of an event that was applied as history.
+/// call's event is stored as `[erased]`. The same holds for the live delivery of an event that was applied as history,
+/// and for the first attempt at an event that a reconciler or `join_mid_stream` could pass over.
 ///
 /// The payload tells a consumer which fields to clear, for each type that the aggregate emits, that is retired or that
 /// was in the log. The consumer also applies its own `redact` lists. If neither side declares the type and version of a

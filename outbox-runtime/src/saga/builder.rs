@@ -41,6 +41,9 @@ impl Saga {
     /// The name identifies the saga's instances in the database and must not change. It is also the aggregate type of
     /// the saga's commands, so no aggregate may have the same name. Saga and step names have up to 64 ASCII letters,
     /// digits, `.`, `_` and `-`.
+    ///
+    /// Consumers that share a database can run the same saga. One whose saga has the name of another consumer's, but
+    /// none of its start events or none of its steps, fails to start.
     pub fn builder<S: DomainEvent, K: fmt::Display>(name: &'static str, start_point: StartPoint) -> SagaBuilder<S, K> {
         let mut definition = Definition {
             name,
@@ -85,6 +88,18 @@ impl Saga {
     pub(crate) fn event_types(&self) -> Vec<&'static str> {
         let subscriptions = self.0.subscriptions.iter();
         subscriptions.flat_map(|found| found.formerly.iter().copied().chain([found.event_type])).collect()
+    }
+
+    /// Returns the current and former types of the start events.
+    pub(crate) fn start_types(&self) -> Vec<String> {
+        let starts = self.0.subscriptions.iter().filter(|found| matches!(found.trigger, Trigger::Start(_)));
+        starts.flat_map(|found| found.formerly.iter().copied().chain([found.event_type])).map(str::to_owned).collect()
+    }
+
+    /// Returns the current and former names of the steps.
+    pub(crate) fn step_names(&self) -> Vec<String> {
+        let steps = self.0.steps.iter();
+        steps.flat_map(|step| step.formerly.iter().copied().chain([step.name])).map(str::to_owned).collect()
     }
 
     pub(crate) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {

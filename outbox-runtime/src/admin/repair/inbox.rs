@@ -7,7 +7,7 @@ use uuid::Uuid;
 use super::types::{Audit, Change, Reason, Replacement, Request};
 use crate::{
     admin::error::AdminError,
-    event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, reset_compatible_version},
+    event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, is_erasure, reset_compatible_version},
     store::{
         inbox::repair::{NotRepairable, ParkedRepair, ParkedRow},
         outbox::repair::SKIP_MARKER_VERSION,
@@ -96,7 +96,7 @@ async fn begin(
             .and_then(|()| replacement.check_type(event_id, &stored_envelope(tx.row())?.event_type)),
         Change::Skip => check_skippable(&tx).await,
         Change::AcceptGap => check_gap(&tx, consumer).await,
-        Change::Discard => Ok(()),
+        Change::Discard => check_discardable(&tx).await,
         Change::Cancel | Change::Release => Err(AdminError::NotScheduled(event_id)),
     };
     if let Err(error) = request.check_revision(tx.row().revision).and(result) {
@@ -127,6 +127,19 @@ async fn check_skippable(tx: &ParkedRepair) -> Result<(), AdminError> {
     };
     let follows_gap = is_out_of_order && row.aggregate_sequence > missing;
     if follows_gap && tx.is_head().await? && !tx.has_duplicate_sequence().await? {
+        return Err(AdminError::BlockedByGap { event_id: row.event_id, missing });
+    }
+    Ok(())
+}
+
+/// Rejects discarding an erasure ahead of earlier events. Only a parked event makes a consumer check a delivery that is
+/// next in sequence for an erasure, so those events would be applied with their data.
+async fn check_discardable(tx: &ParkedRepair) -> Result<(), AdminError> {
+    let (row, missing) = (tx.row(), tx.position().saturating_add(1));
+    if row.envelope.as_ref().is_ok_and(is_erasure)
+        && row.aggregate_sequence > missing
+        && !tx.has_duplicate_sequence().await?
+    {
         return Err(AdminError::BlockedByGap { event_id: row.event_id, missing });
     }
     Ok(())

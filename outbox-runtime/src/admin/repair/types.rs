@@ -80,7 +80,8 @@ pub enum Change {
     ///
     /// The event counts as processed, also after a rebuild. Later events still wait for one with its sequence.
     ///
-    /// Fails with [`AdminError::NotDiscardable`] for the outbox.
+    /// Fails with [`AdminError::NotDiscardable`] for the outbox, and with [`AdminError::BlockedByGap`] for an erasure
+    /// that follows an event which is not applied yet.
     Discard,
     /// Cancels a scheduled event of the outbox. A marker takes its place without delay, as with [`Skip`](Self::Skip).
     ///

@@ -77,7 +77,7 @@ impl Effects {
     /// The key is a version 5 UUID with the event ID as its namespace and `{part}/{step}/{consumer}` as its name. The
     /// part is 0, or the event's zero-based index if an upcast has split the stored event. The order of the parts must
     /// therefore not change while the event may be retried. If their number changes, a step that has already started
-    /// fails with [`EffectError::InvalidName`].
+    /// fails with [`EffectError::InvalidName`]. The event also fails if an unfinished step's part disappears.
     pub fn key(&self, step: &str) -> Uuid {
         self.context.key(self.part, step)
     }

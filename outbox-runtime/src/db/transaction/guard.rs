@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::{
-    mysql::{Effect, effect_of},
+    mysql::{Effect, count_commits, effect_of},
     spawn_on_drop::SpawnOnDrop,
     sqlite,
 };
@@ -87,6 +87,7 @@ impl TransactionGuard {
             allows_ddl: AtomicBool::new(false),
             refuses_calls: AtomicBool::new(false),
             has_failed_call: AtomicBool::new(false),
+            has_committed_call: AtomicBool::new(false),
             is_sqlite: db.get_database_backend() == DbBackend::Sqlite && !db.is_mock_connection(),
         };
         Self { tx, top_level: Arc::new(top_level) }
@@ -116,6 +117,10 @@ impl TransactionGuard {
     /// Returns whether a MySQL procedure was refused, or may have ended the transaction. It then cannot commit.
     pub(super) fn has_failed_call(&self) -> bool {
         self.top_level.has_failed_call.load(Ordering::Acquire)
+    }
+
+    pub(super) fn has_committed_call(&self) -> bool {
+        self.top_level.has_committed_call.load(Ordering::Acquire)
     }
 
     /// Returns whether `sql` runs other statements, or an error if it would end a MySQL transaction.
@@ -159,8 +164,13 @@ impl TransactionGuard {
             }
             top_level.restores_autocommit.store(true, Ordering::Release);
             tx.execute_unprepared("SET autocommit = 0; SAVEPOINT outbox_call").await?;
+            let commits = count_commits(&tx).await?;
             let result = statement(Arc::clone(&tx)).await;
-            match tx.execute_unprepared("RELEASE SAVEPOINT outbox_call").await {
+            let released = tx.execute_unprepared("RELEASE SAVEPOINT outbox_call").await;
+            if released.is_err() && count_commits(&tx).await.is_ok_and(|count| count != commits) {
+                top_level.has_committed_call.store(true, Ordering::Release);
+            }
+            match released {
                 Ok(_) => top_level.has_failed_call.store(had_failed, Ordering::Release),
                 Err(error) if result.is_ok() => {
                     let problem = "a procedure ended the transaction by committing or by swallowing a deadlock";
@@ -364,6 +374,7 @@ struct TopLevel {
     allows_ddl: AtomicBool,
     refuses_calls: AtomicBool,
     has_failed_call: AtomicBool,
+    has_committed_call: AtomicBool,
     /// The connection uses sqlx's SQLite driver, which a mock does not.
     is_sqlite: bool,
 }

@@ -2,6 +2,8 @@
 //!
 //! See <https://dev.mysql.com/doc/refman/8.4/en/implicit-commit.html>. Triggers and functions cannot commit.
 
+use sea_orm::{ConnectionTrait as _, DatabaseTransaction, DbBackend, DbErr, Statement};
+
 /// The first keywords of statements that end the transaction.
 const ENDING: [&str; 16] = [
     "ALTER", "ANALYZE", "BEGIN", "COMMIT", "CREATE", "DROP", "FLUSH", "GRANT", "LOCK", "OPTIMIZE", "RENAME", "REPAIR",
@@ -16,6 +18,19 @@ pub(super) enum Effect {
     Ends(&'static str),
     /// The statement runs other statements, which can commit or swallow a deadlock.
     Unknown,
+}
+
+/// Returns how many statements that can commit the session has run, including those in procedures.
+///
+/// Only MariaDB has separate counters for temporary tables, which do not commit.
+pub(super) async fn count_commits(tx: &DatabaseTransaction) -> Result<u64, DbErr> {
+    let keywords: Vec<_> = ENDING.into_iter().filter(|keyword| *keyword != "ROLLBACK").collect();
+    let pattern = format!("^com_({})", keywords.join("|").to_lowercase());
+    let sql = format!(
+        "SHOW SESSION STATUS WHERE LOWER(Variable_name) RLIKE '{pattern}' AND Variable_name NOT LIKE '%temporary%'"
+    );
+    let rows = tx.query_all_raw(Statement::from_string(DbBackend::MySql, sql)).await?;
+    rows.iter().map(|row| Ok(row.try_get::<String>("", "Value")?.parse::<u64>().unwrap_or_default())).sum()
 }
 
 /// Returns the effect of the first statement in `sql` that has one.

@@ -309,6 +309,11 @@ impl Tx {
         self.inner.has_failed_call()
     }
 
+    /// Returns whether a MySQL procedure that ended the transaction has run a statement that commits.
+    pub(crate) fn has_committed_call(&self) -> bool {
+        self.inner.has_committed_call()
+    }
+
     /// Records a transient failure, such as a deadlock. This alone does not prevent a commit.
     pub(crate) fn mark_transient(&self) {
         self.state.transient.store(true, Ordering::Release);

@@ -73,7 +73,7 @@ impl Batches {
         ranges: &[EventRange],
     ) -> Result<HashSet<String>, DbErr> {
         let dialect = Dialect::Postgres;
-        let rebuild_lock = share_rebuild_lock(self.scope.timeouts());
+        let rebuild_lock = share_rebuild_lock(&self.scope);
         let parked = parked_for(dialect, "r.key");
         // Subqueries with a limit do one index lookup per row. Those around the arrays hide their lengths, so that the
         // server does not replan small batches, and drives the update from `ready`, which locks rows in key order.

@@ -248,6 +248,14 @@ impl EffectJournal {
         Ok(autocommit::query_one(db, &statement).await?.is_some())
     }
 
+    /// Returns each step that has started and not succeeded, with the number of parts that the event had then.
+    pub(crate) async fn unfinished(&self, tx: &impl ConnectionTrait) -> Result<Vec<(String, i32)>, DbErr> {
+        let sql = "SELECT step, part_count FROM consumer_effects
+                   WHERE consumer_name = $1 AND event_id = $2 AND state <> 'succeeded'";
+        let rows = tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?;
+        rows.iter().map(|row| Ok((row.try_get("", "step")?, row.try_get("", "part_count")?))).collect()
+    }
+
     /// Returns whether every step that has started has succeeded.
     pub(crate) async fn is_complete(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
         let sql = "SELECT 1 FROM consumer_effects WHERE consumer_name = $1 AND event_id = $2 AND state <> 'succeeded'";

@@ -133,7 +133,7 @@ impl Positions {
             return Ok(FastPath::NotTaken);
         }
         let parked = parked_for(self.scope.dialect(), "$2");
-        let rebuild_lock = share_rebuild_lock(self.scope.timeouts());
+        let rebuild_lock = share_rebuild_lock(&self.scope);
         // All checks use the snapshot from the start of the statement, which is stale after a lock wait. So the
         // statement skips a contended rebuild lock, and it skips a position whose `xmin` has changed, because parking
         // an event writes the position first. Without a position row there is no `xmin` to compare, and only

@@ -1,5 +1,6 @@
 //! Deduplication by event ID (`processed_events`).
 
+use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DbErr};
 use uuid::Uuid;
 
@@ -15,6 +16,16 @@ pub(crate) struct ProcessedEvents {
 impl ProcessedEvents {
     pub(super) fn new(scope: ConsumerScope) -> Self {
         Self { scope }
+    }
+
+    /// Returns whether any instance's cleanup has deleted rows that were newer than `time`.
+    pub(crate) async fn has_expired_since(
+        &self,
+        tx: &impl ConnectionTrait,
+        time: DateTime<Utc>,
+    ) -> Result<bool, DbErr> {
+        let sql = "SELECT 1 FROM consumer_cleanup_leases WHERE task = $1 AND expired_before > $2";
+        Ok(tx.query_one_raw(self.scope.statement(sql, [self.scope.dialect().timestamp(time)])).await?.is_some())
     }
 
     /// Records an event as processed. Returns `false` if it already was. Requires the aggregate's position lock.

@@ -1,6 +1,7 @@
 //! Saga instances (`consumer_sagas`). The row lock serializes the replies, deadlines and repairs of an instance.
 //!
-//! Instances belong to a saga's name, not to a consumer. The row with an empty key stores the saga's start point.
+//! Instances belong to a saga's name, not to a consumer. The row with an empty key stores the saga's start point and
+//! its [`Registration`].
 
 use std::time::Duration;
 
@@ -69,6 +70,18 @@ struct Record<P, H> {
     headers: H,
 }
 
+/// What the consumers that have run a saga need to know of each other.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Registration {
+    /// The consumers that have run the saga. The latest one to start has set the start types and steps.
+    pub(crate) consumers: Vec<String>,
+    pub(crate) start_types: Vec<String>,
+    pub(crate) steps: Vec<String>,
+    /// The shortest retention that has ever applied.
+    pub(crate) retention: Option<Duration>,
+}
+
 /// Selects the instances that [`list`](crate::admin::sagas::list) returns. The default selects all.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
@@ -132,6 +145,21 @@ impl Sagas {
         let sql = "SELECT started_at FROM consumer_sagas WHERE saga_name = $1 AND saga_key = ''";
         let row = autocommit::query_one(db, &self.scope.statement(sql, [])).await?;
         Ok(dialect.get_timestamp(&row.ok_or(StoreError::NotMigrated)?, "started_at")?)
+    }
+
+    /// Returns the registration, which is empty at first. With `lock`, also locks it.
+    pub(crate) async fn registration(&self, tx: &impl ConnectionTrait, lock: bool) -> Result<Registration, DbErr> {
+        let lock = if lock { self.scope.dialect().for_update() } else { "" };
+        let sql = format!("SELECT record FROM consumer_sagas WHERE saga_name = $1 AND saga_key = '' {lock}");
+        let row = tx.query_one_raw(self.scope.statement(sql, [])).await?;
+        let record = row.map(|row| row.try_get::<String>("", "record")).transpose()?;
+        Ok(record.and_then(|record| serde_json::from_str(&record).ok()).unwrap_or_default())
+    }
+
+    pub(crate) async fn register(&self, tx: &impl ConnectionTrait, registration: &Registration) -> Result<(), DbErr> {
+        let record = serde_json::to_string(registration).map_err(|error| DbErr::Json(error.to_string()))?;
+        let sql = "UPDATE consumer_sagas SET record = $2 WHERE saga_name = $1 AND saga_key = ''";
+        tx.execute_raw(self.scope.statement(sql, [record.into()])).await.map(drop)
     }
 
     /// Inserts an instance. Returns `false` if the key exists, after waiting for any concurrent insert.

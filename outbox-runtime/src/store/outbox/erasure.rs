@@ -78,6 +78,9 @@ impl AggregateErasure<'_> {
                 if let Ok(headers) = headers
                     && self.is_other_tenant(&headers)
                 {
+                    if !is_shared_sequence(self.sequence_name) {
+                        return Err(self.collision(row)?);
+                    }
                     if !headers.contains_key(TENANT_HEADER) {
                         last_without_tenant = after;
                     }
@@ -155,9 +158,21 @@ impl AggregateErasure<'_> {
         &self.sequence_id
     }
 
-    /// Only a shared sequence has the events of several tenants.
     fn is_other_tenant(&self, headers: &Headers) -> bool {
-        is_shared_sequence(self.sequence_name) && headers.get(TENANT_HEADER) != self.tenant.as_ref()
+        headers.get(TENANT_HEADER) != self.tenant.as_ref()
+    }
+
+    /// Returns the error for another tenant's event in the aggregate's own sequence. Skipping the event would not
+    /// protect it, because consumers apply a marker to the whole sequence.
+    fn collision(&self, row: &QueryResult) -> Result<EraseFailure, DbErr> {
+        Ok(EraseFailure::Event {
+            event_id: self.dialect.get_uuid(row, "event_id")?,
+            event_type: row.try_get("", "event_type")?,
+            schema_version: u16::try_from(row.try_get::<i32>("", "schema_version")?).unwrap_or_default(),
+            problem: "it belongs to another tenant, or to none, and its aggregate has the same sequence ID; check the \
+                      ID and the tenant"
+                .into(),
+        })
     }
 
     /// Returns the next events, for which relays store no more errors until the transaction ends. See [`try_exclude`].

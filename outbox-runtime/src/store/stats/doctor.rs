@@ -274,6 +274,7 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
         "UPDATE consumer_repairs SET original = original".into(),
         "UPDATE consumer_effects SET response = response".into(),
         "SELECT revision FROM consumer_meta".into(),
+        "SELECT expired_before FROM consumer_cleanup_leases".into(),
     ];
     let operator = vec![
         insert("outbox_repairs", "event_id, kind, actor, reason"),
