@@ -263,17 +263,44 @@ async fn consumer_that_cannot_record_events_does_not_start() {
     .await;
 }
 
+/// An uncommitted write would keep its locks for as long as its connection stays in the pool.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn relay_and_consumer_report_disabled_autocommit() {
+async fn disabled_autocommit_is_refused_before_any_write() {
+    use outbox_runtime::admin::{
+        self,
+        repair::{Audit, RepairFilter, Target, retry_all},
+    };
+
     let db = TestDb::new(Kind::MariaDb).await;
     let pool = sea_orm::sqlx::mysql::MySqlPoolOptions::new().max_connections(3).after_connect(|connection, _| {
         Box::pin(async move { sea_orm::sqlx::Executor::execute(connection, "SET autocommit = 0").await.map(drop) })
     });
     let pool = sea_orm::SqlxMySqlConnector::from_sqlx_mysql_pool(pool.connect(&db.url).await.unwrap());
+    let assert_refused = |result: anyhow::Result<()>| {
+        let error = format!("{:#}", result.unwrap_err());
+        assert!(error.contains("autocommit"), "{error}");
+    };
+
+    let misconfigured = fast_relay(&pool, Recorder::new()).start().await;
+    let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
+    relay.status().wait_for(|status| status.health().ready).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_refused(misconfigured.map(drop).map_err(Into::into));
+
     let consumer = Consumer::builder(pool.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
-    let error = consumer.run(crate::consumer::fixture::Broker::new().1).await.unwrap_err();
-    assert!(format!("{:#}", anyhow::Error::from(error)).contains("autocommit"));
-    let relay = fast_relay(&pool, Recorder::new()).start().await.unwrap();
-    assert!(relay.health().reason.unwrap().contains("autocommit"));
+    assert_refused(consumer.run(crate::consumer::fixture::Broker::new().1).await.map_err(Into::into));
+    assert_refused(outbox_runtime::migrate(&pool).await.map(drop).map_err(Into::into));
+
+    let (audit, everything) = (Audit::new("operator", "test"), RepairFilter::default());
+    assert_refused(admin::Cleanup::older_than(Duration::ZERO).run(&pool).await.map(drop).map_err(Into::into));
+    assert_refused(admin::set_producer_id(&pool, "eu").await.map_err(Into::into));
+    assert_refused(admin::unsubscribe(&pool, "billing", audit).await.map(drop).map_err(Into::into));
+    assert_refused(admin::delete_expired_idempotency_keys(&pool, Duration::ZERO).await.map(drop).map_err(Into::into));
+    assert_refused(retry_all(&pool, Target::Outbox, &everything, audit).await.map(drop).map_err(Into::into));
+    // This would wait for the lock of an uncommitted cleanup lease.
+    admin::Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
+
+    let findings = admin::examine(&pool).await.unwrap();
+    assert!(findings.iter().any(|finding| finding.found.contains("autocommit")), "{findings:?}");
 }

@@ -7,7 +7,7 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use crate::{
-    db::StoreError,
+    db::{StoreError, autocommit},
     retention::{
         ArchiveSink, CleanupConfig, CleanupError, CleanupReport, CleanupRunner, DEFAULT_LEASE, SharedSink,
         policy::retention_millis,
@@ -110,6 +110,7 @@ impl Cleanup {
     /// # Errors
     /// Returns [`CleanupError::Busy`] if another pass is running. See [`CleanupError`] for the other cases.
     pub async fn run(&self, db: &DatabaseConnection) -> Result<CleanupReport, CleanupError> {
+        autocommit::check_enabled(db).await?;
         let runner = self.runner(db)?;
         let on_progress = |report: CleanupReport| {
             if let Some(callback) = &self.on_progress {

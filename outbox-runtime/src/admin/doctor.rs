@@ -231,7 +231,7 @@ async fn check_revision(db: &DatabaseConnection, schema: Schema) -> Result<Optio
         Err(StoreError::Setting { .. }) => finding(
             "tables",
             Severity::Problem,
-            format!("the {name} schema revision is not visible"),
+            format!("the {name} schema revision cannot be checked"),
             "fix the settings",
         ),
         Err(StoreError::NotMigrated) => {

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use crate::{db::StoreError, store::outbox::idempotency};
+use crate::{
+    db::{StoreError, autocommit},
+    store::outbox::idempotency,
+};
 
 /// The recommended minimum retention of idempotency keys: 24 hours.
 pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(24);
@@ -27,5 +30,6 @@ pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(24);
 /// }
 /// ```
 pub async fn delete_expired_idempotency_keys(db: &DatabaseConnection, age: Duration) -> Result<u64, StoreError> {
+    autocommit::check_enabled(db).await?;
     idempotency::delete_expired(db, age).await
 }

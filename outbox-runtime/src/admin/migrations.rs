@@ -224,8 +224,8 @@ fn undeclared_aggregates(
 /// Checks that `schema` is fully migrated and that this build can use its revision.
 ///
 /// # Errors
-/// Returns [`StoreError::NotMigrated`] or [`StoreError::SchemaVersion`] if it is not, or another variant if the query
-/// fails.
+/// Returns [`StoreError::NotMigrated`] or [`StoreError::SchemaVersion`] if it is not, [`StoreError::Setting`] if
+/// autocommit is off, or another variant if the query fails.
 pub async fn check_schema(db: &DatabaseConnection, schema: Schema) -> Result<(), StoreError> {
     schema.check(db).await
 }

@@ -5,7 +5,7 @@ use sea_orm::DatabaseConnection;
 use super::error::AdminError;
 use crate::{
     aggregate::{Append, OutboxTransaction, key},
-    db::{Dialect, StoreError},
+    db::{Dialect, StoreError, autocommit},
     event::{MAX_PRODUCER_ID, is_shared_sequence},
     store::outbox::{producer, schedule},
     telemetry::propagation,
@@ -35,6 +35,7 @@ pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), Ad
     if producer::id(db).await? == id {
         return Ok(());
     }
+    autocommit::check_enabled(db).await?;
     Ok(producer::set_id(db, id).await?)
 }
 

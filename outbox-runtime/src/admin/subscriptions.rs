@@ -4,7 +4,7 @@ use sea_orm::DatabaseConnection;
 
 use super::{error::AdminError, repair::Audit};
 use crate::{
-    db::StoreError,
+    db::{StoreError, autocommit},
     store::{
         outbox::{
             deliveries::delete_orphans,
@@ -35,6 +35,7 @@ pub async fn subscriptions(db: &DatabaseConnection) -> Result<Vec<SubscriptionIn
 /// [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 pub async fn unsubscribe(db: &DatabaseConnection, consumer: &str, audit: Audit<'_>) -> Result<u64, AdminError> {
     audit.validate()?;
+    autocommit::check_enabled(db).await?;
     let is_removed = Box::pin(remove(db, consumer, audit.actor, audit.reason)).await?;
     let discarded = Box::pin(delete_orphans(db)).await?;
     if is_removed {

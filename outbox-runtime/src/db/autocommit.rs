@@ -76,6 +76,22 @@ pub(crate) async fn execute(db: &DatabaseConnection, statement: &Statement) -> R
     run_with_retry(db.into(), || statement.clone(), &Execute).await
 }
 
+/// Fails with [`StoreError::Setting`] if autocommit is off, which only MySQL allows.
+///
+/// Call this before the first [`execute`]. The write would stay uncommitted and keep its locks in the pool.
+pub(crate) async fn check_enabled(db: &DatabaseConnection) -> Result<(), StoreError> {
+    if db.get_database_backend() != DbBackend::MySql {
+        return Ok(());
+    }
+    let show = Statement::from_string(DbBackend::MySql, "SHOW VARIABLES LIKE 'autocommit'");
+    let Some(row) = Box::pin(query_one(db, &show)).await? else { return Ok(()) };
+    if row.try_get_by_index::<String>(1)? == "OFF" {
+        let problem = "autocommit is off, so single statements are never committed".into();
+        return Err(StoreError::Setting { problem, remedy: "SET GLOBAL autocommit = ON, then reconnect" });
+    }
+    Ok(())
+}
+
 /// Runs a statement on either a pool or a transaction and collects its result.
 trait Operation: Sync {
     type Output: Send;

@@ -461,8 +461,8 @@ impl<P: Publisher> RelayBuilder<P> {
     /// # Errors
     ///
     /// Returns [`RelayError::InvalidConfig`] if the configuration is invalid, or [`RelayError::Store`] if the database
-    /// is unreachable or its schema is missing or incompatible. With CDC, returns `RelayError::Cdc` if the
-    /// server or role does not allow it. Once started, the relay retries database errors.
+    /// is unreachable, has autocommit turned off, or has a missing or incompatible schema. With CDC, returns
+    /// `RelayError::Cdc` if the server or role does not allow it. Once started, the relay retries database errors.
     ///
     /// Returns [`RelayError::OtherTransport`] if this relay would mix the database transport with a broker, and
     /// [`RelayError::OtherService`] if the outbox belongs to another service.

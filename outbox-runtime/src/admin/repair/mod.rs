@@ -35,6 +35,7 @@ pub use self::types::{
 };
 use super::error::AdminError;
 use crate::{
+    db::autocommit,
     event::{Envelope, is_shared_sequence},
     notify::signal,
     store::{
@@ -232,6 +233,7 @@ pub async fn retry_all(
     audit: Audit<'_>,
 ) -> Result<u64, AdminError> {
     audit.validate()?;
+    autocommit::check_enabled(db).await?;
     let (selection, audit) = (select_for_repair(db, target, filter).await?, [audit.actor, audit.reason]);
     if let Target::Consumer(consumer) = target {
         return Ok(store::inbox::repair::retry_all(db, consumer, &selection, audit).await?);

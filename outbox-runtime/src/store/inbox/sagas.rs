@@ -70,7 +70,7 @@ struct Record<P, H> {
     headers: H,
 }
 
-/// What the consumers that have run a saga need to know of each other.
+/// The stored definition and retention of a saga.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Registration {

@@ -154,7 +154,10 @@ impl Schema {
     }
 
     /// Returns the row of the schema's meta table after checking its revision.
+    ///
+    /// Every component starts with this, so it also refuses a pool that would not commit the component's writes.
     async fn read_meta(self, db: &DatabaseConnection) -> Result<QueryResult, StoreError> {
+        autocommit::check_enabled(db).await?;
         let dialect = Dialect::of(db)?;
         let table = self.meta_table();
         // An unrelated table of the same name may have a revision column too, but it has no `only_row`.

@@ -9,7 +9,7 @@ use chrono::{TimeDelta, Utc};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 
 use super::query::{fetch, fetch_one, get_age, millis_since};
-use crate::db::{ConnectionRef, Dialect, StoreError, is_permission_denied};
+use crate::db::{ConnectionRef, Dialect, StoreError, autocommit, is_permission_denied};
 
 /// Returns the server settings that affect durability, locking or performance.
 pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String, String>, StoreError> {
@@ -22,7 +22,7 @@ pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String,
         // MariaDB and MySQL name the isolation level differently.
         Dialect::MySql => {
             "SHOW VARIABLES WHERE Variable_name IN ('tx_isolation', 'transaction_isolation', 'log_bin',
-               'binlog_format', 'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'read_only', 'autocommit')"
+               'binlog_format', 'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'read_only')"
         }
         Dialect::Sqlite => "SELECT 'journal_mode', journal_mode FROM pragma_journal_mode",
     };
@@ -45,11 +45,10 @@ pub(crate) async fn check_settings(db: &DatabaseConnection, tables: &[&str]) -> 
             )
         }
         Dialect::MySql => {
+            autocommit::check_enabled(db).await?;
             let settings = settings(db).await?;
             let equals = |name: &str, expected: &str| settings.get(name).is_some_and(|value| value == expected);
-            if equals("autocommit", "OFF") {
-                ("autocommit is off, so single statements are never committed".into(), "SET GLOBAL autocommit = ON")
-            } else if equals("log_bin", "ON") && equals("binlog_format", "STATEMENT") {
+            if equals("log_bin", "ON") && equals("binlog_format", "STATEMENT") {
                 let problem = "binlog_format is STATEMENT, which InnoDB rejects in READ COMMITTED transactions";
                 (problem.into(), "SET GLOBAL binlog_format = 'ROW' (or MIXED)")
             } else {
