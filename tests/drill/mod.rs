@@ -107,11 +107,16 @@ pub async fn fill(db: &TestDb, spec: FillSpec) {
          FROM ({numbers}) numbers ORDER BY n"
     ))
     .await;
-    db.run(&format!(
+    let enqueue = format!(
         "INSERT INTO outbox_pending (lane, event_id, available_at) \
          SELECT {lane}, {id}, {available} FROM ({numbers}) numbers ORDER BY n"
-    ))
-    .await;
+    );
+    if db.kind == Kind::Postgres {
+        // PostgreSQL counts the rows twice if the session reports them after the `ANALYZE` below.
+        db.run_and_flush(&enqueue).await;
+    } else {
+        db.run(&enqueue).await;
+    }
     let first = match db.kind {
         Kind::Postgres => format!("SELECT n FROM generate_series(0, {}) AS n", aggregates - 1),
         _ => format!("SELECT n FROM ({numbers}) numbers WHERE n < {aggregates}"),

@@ -212,7 +212,7 @@ stage_clusters() {
   ln -s "$OUTBOX_TEST_VALKEY_PREFIX/bin/valkey-server" "$SCRATCH/valkey/redis-server"
   PATH=$SCRATCH/valkey:$PATH
   redis-server --version
-  nextest "($BROKERS & test(redis)) - $LOAD" --no-tests warn
+  nextest "($BROKERS & test(redis)) - ($LOAD)" --no-tests warn
 }
 
 stage_debezium() {

@@ -25,6 +25,7 @@ pub struct Backlog {
     pub pending: u64,
     /// Whether `pending` is an estimate, which is the case above 20,000 events except on SQLite. The estimate lags by
     /// a few seconds and is accurate within a few percent on PostgreSQL and within a factor of two on MariaDB.
+    /// PostgreSQL can count the rows inserted just before an `ANALYZE` twice, until the next one.
     pub is_estimated: bool,
     /// Pending events per non-empty lane, or `None` above 20,000 events.
     pub lanes: Option<BTreeMap<u16, u64>>,
