@@ -12,7 +12,7 @@ use syn::{Attribute, Item, Meta};
 fn mutated_inputs_do_not_panic() {
     let mut attributes = BTreeMap::new();
     for directory in ["pass", "fail"] {
-        let inputs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/ui").join(directory);
+        let inputs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/suites/ui").join(directory);
         for entry in fs::read_dir(inputs).expect("UI test directory should exist") {
             let path = entry.expect("directory entry should be readable").path();
             if path.extension().is_some_and(|extension| extension == "rs") {

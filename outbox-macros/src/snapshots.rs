@@ -1,4 +1,4 @@
-//! Expands the files in `tests/ui/pass`, and compares a representative few with snapshots.
+//! Expands the files in `tests/suites/ui/pass`, and compares a representative few with snapshots.
 //!
 //! Run `UPDATE_EXPECT=1 cargo test -p outbox-macros` to update `snapshots/`.
 
@@ -16,9 +16,9 @@ const SNAPSHOTS: [&str; 5] = ["changelog.rs", "event_set.rs", "nested.rs", "unit
 #[test]
 fn expansions_match_snapshots() {
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let inputs = manifest_dir.join("../tests/ui/pass");
+    let inputs = manifest_dir.join("../tests/suites/ui/pass");
     let mut files: Vec<_> = fs::read_dir(&inputs)
-        .expect("tests/ui/pass should exist")
+        .expect("tests/suites/ui/pass should exist")
         .map(|entry| entry.expect("directory entry should be readable").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "rs"))
         .collect();

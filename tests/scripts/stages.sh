@@ -22,7 +22,7 @@ EXTENDED+=' | test(/^end_to_end::(chain|invariants|service)::.*::mariadb$/)'
 EXTENDED+=' | test(/^relay::(backpressure|config|failure|failure_isolation|missing_topic|outage)::.*::mariadb$/)'
 EXTENDED+=' | test(/^relay::(progress|regression|routing)::.*::mariadb$/)'
 # High-volume tests that the default tier runs on SQLite only.
-EXTENDED+=' | test(/^(replay::publisher::v7_one_bad_row|relay::backpressure::scheduled_burst).*::(postgres|mariadb)$/)'
+EXTENDED+=' | test(/^(replay::publisher::one_bad_row|relay::backpressure::scheduled_burst).*::(postgres|mariadb)$/)'
 # Searches thousands of seeds, which takes two minutes.
 EXTENDED+=' | test(=relay::simulation::removing_a_rule_violates_an_invariant)'
 # Tests that wait for long timeouts or start several servers.
@@ -167,7 +167,7 @@ stage_versions() {
   unaffected+=' | test(/^(schema::git_baseline|telemetry::alerts)::/)'
   local selected="all() - $DEBEZIUM - $CLUSTERS - $CRASH_MATRIX - $CRASH_MUTATIONS - ($unaffected)" status=0
   # Each of these keeps the cores busy, so they run two at a time, as in `drills`.
-  local busy="$LOAD | test(/^end_to_end::invariants::|^relay::mariadb::c5_/)"
+  local busy="$LOAD | test(/^end_to_end::invariants::|^relay::mariadb::contending_writers/)"
   nextest "($selected) & ($busy)" --run-ignored only --no-tests warn --test-threads 2 || status=$?
   nextest "($selected) - ($busy)" --run-ignored only --no-tests warn
   return "$status"
@@ -225,7 +225,7 @@ stage_debezium() {
 stage_browser() {
   require_packages chromium:chromium chromium-driver:chromedriver python3-selenium:/usr/lib/python3/dist-packages/selenium
   stage_build
-  TMPDIR=$SCRATCH run_quietly /usr/bin/python3 tests/dashboard/browser.py "$CARGO_TARGET_DIR/debug/quickstart" target/screenshots
+  TMPDIR=$SCRATCH run_quietly /usr/bin/python3 tests/suites/integration/dashboard/browser.py "$CARGO_TARGET_DIR/debug/quickstart" target/screenshots
 }
 
 stage_crash_matrix() {
@@ -267,18 +267,18 @@ stage_simulation() {
 stage_fuzz() {
   local build=$CARGO_TARGET_DIR/fuzz artifacts=target/fuzz-artifacts host target seeds failed=()
   host=$(rustc --print host-tuple)
-  cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
+  cargo fmt --manifest-path tests/suites/fuzz/Cargo.toml --check
   # cargo-fuzz has no `--locked` option.
-  cargo fetch --quiet --locked --manifest-path tests/fuzz/Cargo.toml --target "$host"
+  cargo fetch --quiet --locked --manifest-path tests/suites/fuzz/Cargo.toml --target "$host"
   require_crate cargo-fuzz@0.13.2
-  cargo-fuzz build --fuzz-dir tests/fuzz --sanitizer none --target "$host" --target-dir "$build"
+  cargo-fuzz build --fuzz-dir tests/suites/fuzz --sanitizer none --target "$host" --target-dir "$build"
   for target in cloudevents lock_file upcast; do
-    seeds=tests/fuzz/seeds/$target
+    seeds=tests/suites/fuzz/seeds/$target
     [[ $target != lock_file ]] || seeds=examples/versioning/schemas
     mkdir -p "$artifacts" "$SCRATCH/corpus/$target"
     # libFuzzer writes new inputs only to the first directory.
     if TMPDIR=$SCRATCH "$build/$host/release/$target" -max_total_time="${OUTBOX_FUZZ_SECONDS:-20}" -timeout=10 \
-      -dict="tests/fuzz/dictionaries/$target.dict" -artifact_prefix="$artifacts/$target-" \
+      -dict="tests/suites/fuzz/dictionaries/$target.dict" -artifact_prefix="$artifacts/$target-" \
       "$SCRATCH/corpus/$target" "$seeds" &>"$SCRATCH/output"; then
       echo "$target: $(tail -n 1 "$SCRATCH/output")"
     else
@@ -367,15 +367,15 @@ stage_loco() {
 stage_asyncapi() {
   require_asyncapi_parser
   stage_build
-  local validate=(node tests/schema/validate_asyncapi.cjs) document=$SCRATCH/asyncapi.json
-  for schemas in examples/versioning/schemas examples/orders/contracts/schemas tests/ui/schemas; do
+  local validate=(node tests/suites/integration/schema/validate_asyncapi.cjs) document=$SCRATCH/asyncapi.json
+  for schemas in examples/versioning/schemas examples/orders/contracts/schemas tests/suites/ui/schemas; do
     "$CARGO_TARGET_DIR/debug/outbox" schema asyncapi --schemas "$schemas" >"$document"
     "${validate[@]}" "$document"
   done
-  "${validate[@]}" tests/schema/asyncapi.json
+  "${validate[@]}" tests/suites/integration/schema/asyncapi.json
   # Check that the validation can fail.
   for mistake in 's|/definitions/|/missing/|' 's|"boolean"|"bool"|'; do
-    sed "$mistake" tests/schema/asyncapi.json >"$document"
+    sed "$mistake" tests/suites/integration/schema/asyncapi.json >"$document"
     if "${validate[@]}" "$document" 2>/dev/null; then die "the parser accepted an invalid document: $mistake"; fi
   done
 }
