@@ -3,6 +3,7 @@
 mod offsets;
 mod publisher;
 mod source;
+mod topics;
 mod transport;
 
 pub use publisher::KafkaPublisher;

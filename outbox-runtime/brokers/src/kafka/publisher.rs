@@ -18,10 +18,13 @@ use rdkafka::{
     producer::{FutureProducer, FutureRecord, Producer as _},
 };
 
+use super::topics::Topics;
 use crate::{destination::Destination, error::BrokerError};
 
 /// Must be shorter than the relay's default publish timeout of 10 seconds.
 const DEFAULT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(8);
+/// A send that starts within this time gets the whole timeout, which librdkafka only enforces once per second.
+const TIMEOUT_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// Publishes events to Kafka with an idempotent producer and `acks=all`.
 ///
@@ -31,11 +34,15 @@ const DEFAULT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(8);
 /// The broker rejects whole batches, which combine several aggregates. A second producer then sends each of their
 /// events separately, so that only the event at fault is rejected.
 ///
+/// A topic whose `cleanup.policy` includes `compact` is refused, because Kafka would keep only the last event of each
+/// aggregate. The setting is read before the first publish to a topic, and then once per minute. Without the
+/// `DescribeConfigs` permission, the publisher logs a warning and continues.
+///
 /// | Failure | [`PublishError`] |
 /// | --- | --- |
 /// | Message exceeds the client's `message.max.bytes` | `Rejected`, permanent |
 /// | Broker reports the message itself as too large or invalid | `Rejected`, retryable |
-/// | Any other, such as no leader, unknown topic, not authorized, timeout or full queue | `Unavailable` |
+/// | Any other, such as no leader, unknown or compacted topic, not authorized, timeout or full queue | `Unavailable` |
 ///
 /// ```
 /// use outbox_brokers::{BrokerError, KafkaPublisher, rdkafka::ClientConfig};
@@ -53,6 +60,7 @@ pub struct KafkaPublisher {
     unbatched: ReplaceableProducer,
     timeout: Duration,
     topic: Destination,
+    topics: Topics,
     format: CloudEvents,
 }
 
@@ -96,9 +104,10 @@ impl KafkaPublisher {
         if linger.is_none() {
             config.set("linger.ms", "0");
         }
-        config.set("enable.idempotence", "true");
         super::init_openssl();
         let timeout = timeout.map_or(DEFAULT_MESSAGE_TIMEOUT, Duration::from_millis);
+        let topics = Topics::new(config.clone(), timeout / 2);
+        config.set("enable.idempotence", "true");
         let mut unbatched = config.clone();
         unbatched.remove("delivery.timeout.ms").set("message.timeout.ms", (timeout.as_millis() / 2).max(1).to_string());
         unbatched.remove("queue.buffering.max.ms").set("linger.ms", "0").set("batch.num.messages", "1");
@@ -110,6 +119,7 @@ impl KafkaPublisher {
             unbatched: ReplaceableProducer::new(unbatched),
             timeout,
             topic: Destination::default(),
+            topics,
             format: CloudEvents::default(),
         })
     }
@@ -133,16 +143,15 @@ impl KafkaPublisher {
         self
     }
 
-    async fn send(&self, producer: &ReplaceableProducer, event: &Envelope) -> Result<(), SendError> {
+    async fn send(&self, producer: &ReplaceableProducer, topic: &str, event: &Envelope) -> Result<(), SendError> {
         let message = self.format.encode(event);
-        let topic = self.topic.resolve(event);
         let content_type = Header { key: "content-type", value: Some(&*message.content_type) };
         let headers =
             message.attributes.iter().fold(OwnedHeaders::new().insert(content_type), |headers, (name, value)| {
                 headers.insert(Header { key: &format!("ce_{name}"), value: Some(value) })
             });
         let record =
-            FutureRecord::to(&topic).key(event.context.ordering_key().id).payload(&message.body).headers(headers);
+            FutureRecord::to(topic).key(event.context.ordering_key().id).payload(&message.body).headers(headers);
         let client = producer.get().map_err(|error| SendError::Other(PublishError::unavailable(error)))?;
         let error = match client.send_result(record) {
             Ok(report) => match report.await {
@@ -212,14 +221,17 @@ enum SendError {
 
 impl Publisher for KafkaPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        let started = Instant::now();
-        let mut result = self.send(&self.batching, event).await;
+        let (started, topic) = (Instant::now(), self.topic.resolve(event));
+        self.topics.check(&topic).await?;
+        // The check may have used half of `client_timeout`.
+        let producer = if started.elapsed() < TIMEOUT_TOLERANCE { &self.batching } else { &self.unbatched };
+        let mut result = self.send(producer, &topic, event).await;
         if let Err(SendError::BatchRejected(error)) = result {
             // A second send could end after `client_timeout`.
             if started.elapsed() > self.timeout / 2 {
                 return Err(PublishError::unavailable(error));
             }
-            result = self.send(&self.unbatched, event).await;
+            result = self.send(&self.unbatched, &topic, event).await;
         }
         result.map_err(|error| match error {
             // An operator can raise the topic's limit.

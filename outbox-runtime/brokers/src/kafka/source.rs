@@ -1,6 +1,13 @@
 //! Consumes from Kafka and compatible brokers through librdkafka.
 
-use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc, thread, time::Duration};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, Mutex, PoisonError},
+    thread,
+    time::Duration,
+};
 
 use chrono::{DateTime, Utc};
 use futures_util::FutureExt as _;
@@ -37,8 +44,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// An instance that stops reading for longer than `max.poll.interval.ms` (default: one minute, or `session.timeout.ms`
 /// if that is longer), for example during a database outage, leaves the group and rejoins when it resumes.
 ///
-/// Create the topics first, because the client is slow to discover a topic that was missing at startup. Adding
-/// partitions moves aggregates between partitions, so stop the relay and let all groups catch up before doing so.
+/// New topics and partitions are discovered within `topic.metadata.refresh.interval.ms` (default: 10 seconds). Adding
+/// partitions moves aggregates between them, so their events can arrive out of order. A consumer with default settings
+/// restores the order. For any other reader, including a consumer that joins mid-stream, stop the relays and let it
+/// catch up first.
 ///
 /// ```
 /// use outbox_brokers::{BrokerError, KafkaSource, rdkafka::ClientConfig};
@@ -69,6 +78,15 @@ enum Selection {
     Partitions(String, Vec<i32>),
 }
 
+impl Selection {
+    fn topics(&self) -> &[String] {
+        match self {
+            Self::Topics(topics) => topics,
+            Self::Partitions(topic, _) => std::slice::from_ref(topic),
+        }
+    }
+}
+
 impl KafkaSource {
     /// Creates a source that subscribes to `topics`. A new group starts at the consumer's [`StartFrom`].
     ///
@@ -86,7 +104,7 @@ impl KafkaSource {
 
     /// Creates a source that reads a fixed set of partitions. The group is used only to store offsets.
     ///
-    /// **The caller must ensure that exactly one instance reads each partition.**
+    /// **The caller must ensure that exactly one instance reads each partition**, including any that are added later.
     ///
     /// # Errors
     /// Returns the same errors as [`new`](Self::new).
@@ -129,6 +147,10 @@ impl KafkaSource {
             // Limits the prefetch buffer and the size of a fetch. A smaller buffer must be refilled sooner.
             ("queued.max.messages.kbytes", "16384"),
             ("fetch.queue.backoff.ms", "100"),
+            // Events on an added partition wait this long. librdkafka's default is five minutes.
+            ("topic.metadata.refresh.interval.ms", "10000"),
+            // Keeps librdkafka's default, which it would otherwise derive from the interval above.
+            ("metadata.max.age.ms", "900000"),
         ] {
             if config.get(name).is_none() {
                 config.set(name, value);
@@ -161,7 +183,13 @@ impl KafkaSource {
         let consumer = self.config.set("group.id", self.group.name()).create_with_context(context);
         let owner = self.group.owner().map(|owner| format!("{OWNER_PREFIX}{owner}"));
         let name = self.group.consumer().to_owned();
-        let client = Client { consumer: Some(consumer.map_err(SourceError::fatal)?), offsets, owner, name };
+        let client = Client {
+            consumer: Some(consumer.map_err(SourceError::fatal)?),
+            offsets,
+            owner,
+            name,
+            partition_counts: Mutex::default(),
+        };
         Ok(Arc::clone(self.client.insert(Arc::new(client))))
     }
 
@@ -230,6 +258,7 @@ async fn check_group(
             client.resume_at(&selection, started_at).map_err(SourceError::unavailable)?;
         }
         let offsets = client.committed_offsets(&selection).map_err(SourceError::unavailable)?;
+        client.report_added_partitions(&selection);
         let Some(ours) = &client.owner else { return Ok(offsets) };
         let mut owners: Vec<_> = offsets.elements().iter().map(|element| element.metadata().to_owned()).collect();
         owners.retain(|owner| owner.starts_with(OWNER_PREFIX));
@@ -264,6 +293,8 @@ struct Client {
     owner: Option<String>,
     /// The consumer's name, for log messages.
     name: String,
+    /// The number of partitions that each topic had at the last check.
+    partition_counts: Mutex<BTreeMap<String, usize>>,
 }
 
 impl Client {
@@ -301,6 +332,35 @@ impl Client {
         let error =
             offsets.elements().iter().filter_map(|element| element.error().err()).find(|error| !is_missing(error));
         error.map_or(Ok(offsets), Err)
+    }
+
+    /// Logs a warning for each topic that has more partitions than at the last call. Ignores patterns. Blocks.
+    fn report_added_partitions(&self, selection: &Selection) {
+        for topic in selection.topics().iter().filter(|topic| !topic.starts_with('^')) {
+            let metadata = self.consumer().and_then(|consumer| consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT));
+            let Ok(metadata) = metadata else { return };
+            let partitions = metadata.topics().iter().map(|topic| topic.partitions().len()).sum();
+            let mut counts = self.partition_counts.lock().unwrap_or_else(PoisonError::into_inner);
+            let (consumer, previous) = (self.name.as_str(), counts.entry(topic.clone()).or_default());
+            if (1..partitions).contains(previous) {
+                if let Selection::Topics(_) = selection {
+                    tracing::warn!(
+                        consumer,
+                        topic,
+                        partitions,
+                        "Kafka topic has new partitions; events may be reordered"
+                    );
+                } else {
+                    tracing::warn!(
+                        consumer,
+                        topic,
+                        partitions,
+                        "Kafka topic has new partitions; assign them to a source"
+                    );
+                }
+            }
+            *previous = partitions.max(*previous);
+        }
     }
 
     /// Compares the committed offsets with the first and last offsets of their partitions. Blocks.
@@ -348,11 +408,8 @@ impl Client {
     /// `auto.offset.reset=latest` would instead skip events at each restart, on partitions that have no commit yet.
     fn start_at_end(&self, selection: &Selection) -> Result<(), BoxError> {
         // Include the partitions that are assigned to other instances, so that the whole group starts at once.
-        let topics = match selection {
-            Selection::Topics(topics) => topics.clone(),
-            Selection::Partitions(topic, _) => vec![topic.clone()],
-        };
-        let (consumer, selection) = (self.consumer()?, Selection::Topics(topics.clone()));
+        let topics = selection.topics();
+        let (consumer, selection) = (self.consumer()?, Selection::Topics(topics.to_vec()));
         let is_new = |offsets: &TopicPartitionList| {
             !offsets.elements().iter().any(|element| matches!(element.offset(), Offset::Offset(_)))
         };
