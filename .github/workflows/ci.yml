@@ -87,38 +87,6 @@ jobs:
           --features quickstart/dashboard,quickstart/mysql,quickstart/postgres
       - run: cargo run --locked -p quickstart
 
-  kafka:
-    runs-on: ubuntu-24.04
-    container:
-      image: rust:1.95.0-bookworm
-      options: --init
-    services:
-      kafka:
-        image: apache/kafka:4.1.1
-        # The default configuration advertises localhost. Setting any variable replaces all of it.
-        env:
-          KAFKA_NODE_ID: 1
-          KAFKA_PROCESS_ROLES: broker,controller
-          KAFKA_LISTENERS: PLAINTEXT://:9092,CONTROLLER://:9093
-          KAFKA_ADVERTISED_LISTENERS: PLAINTEXT://kafka:9092
-          KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
-          KAFKA_CONTROLLER_LISTENER_NAMES: CONTROLLER
-          KAFKA_CONTROLLER_QUORUM_VOTERS: 1@localhost:9093
-          KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR: 1
-          KAFKA_GROUP_INITIAL_REBALANCE_DELAY_MS: 0
-        options: >-
-          --health-cmd "/opt/kafka/bin/kafka-topics.sh --bootstrap-server localhost:9092 --list"
-          --health-interval 10s --health-timeout 20s --health-retries 12
-    timeout-minutes: 90
-    env:
-      OUTBOX_TEST_KAFKA: kafka:9092
-      CARGO_INCREMENTAL: 0
-      CARGO_PROFILE_DEV_DEBUG: 0
-    steps:
-      - uses: actions/checkout@v5
-      # Unlike the `kafka` stage, this does not build tansu. Tests that interrupt their broker use the mock cluster.
-      - run: tests/run -E 'test(/^brokers::/) & test(kafka)'
-
   guide:
     if: github.event_name == 'push'
     needs: test

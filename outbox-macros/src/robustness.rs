@@ -8,52 +8,57 @@ use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use quote::quote;
 use syn::{Attribute, Item, Meta};
 
-#[test]
-fn mutated_inputs_do_not_panic() {
-    let mut attributes = BTreeMap::new();
-    for directory in ["pass", "fail"] {
-        let inputs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/suites/ui").join(directory);
-        for entry in fs::read_dir(inputs).expect("UI test directory should exist") {
-            let path = entry.expect("directory entry should be readable").path();
-            if path.extension().is_some_and(|extension| extension == "rs") {
-                let source = fs::read_to_string(path).expect("input should be readable");
-                collect_attributes(
-                    &syn::parse_file(&source).expect("input should be valid Rust").items,
-                    &mut attributes,
-                );
+mod stage_extended {
+    use super::*;
+
+    #[test]
+    #[ignore = "use `tests/run extended`"]
+    fn mutated_inputs_do_not_panic() {
+        let mut attributes = BTreeMap::new();
+        for directory in ["pass", "fail"] {
+            let inputs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/suites/ui").join(directory);
+            for entry in fs::read_dir(inputs).expect("UI test directory should exist") {
+                let path = entry.expect("directory entry should be readable").path();
+                if path.extension().is_some_and(|extension| extension == "rs") {
+                    let source = fs::read_to_string(path).expect("input should be readable");
+                    collect_attributes(
+                        &syn::parse_file(&source).expect("input should be valid Rust").items,
+                        &mut attributes,
+                    );
+                }
             }
         }
-    }
-    assert!(attributes.len() > 100, "found only {} attributes", attributes.len());
-    for ((name, _), args) in attributes {
-        for args in mutations(&args) {
-            if name == "aggregate" {
-                crate::aggregate::attribute(
-                    args.clone(),
-                    &quote!(
-                        #[sea_orm(table_name = "orders")]
-                        pub struct Model {}
-                    ),
-                );
-                crate::aggregate::attribute(args.clone(), &quote! { pub struct Order; });
-                crate::aggregate::attribute(quote!(root = Order), &args);
-            } else {
-                crate::event::derive(quote!(
-                    #[event(#args)]
-                    struct OrderPlaced {}
-                ));
-                crate::event::derive(quote!(
-                    #[event(type = "a", version = 1)]
-                    #[changed(#args)]
-                    struct OrderPlaced {}
-                ));
-                crate::event_set::derive(quote!(
-                    #[event(#args)]
-                    enum OrderEvent {
-                        Placed(OrderPlaced),
-                    }
-                ));
-                crate::event_set::derive(quote!(enum OrderEvent { #args }));
+        assert!(attributes.len() > 100, "found only {} attributes", attributes.len());
+        for ((name, _), args) in attributes {
+            for args in mutations(&args) {
+                if name == "aggregate" {
+                    crate::aggregate::attribute(
+                        args.clone(),
+                        &quote!(
+                            #[sea_orm(table_name = "orders")]
+                            pub struct Model {}
+                        ),
+                    );
+                    crate::aggregate::attribute(args.clone(), &quote! { pub struct Order; });
+                    crate::aggregate::attribute(quote!(root = Order), &args);
+                } else {
+                    crate::event::derive(quote!(
+                        #[event(#args)]
+                        struct OrderPlaced {}
+                    ));
+                    crate::event::derive(quote!(
+                        #[event(type = "a", version = 1)]
+                        #[changed(#args)]
+                        struct OrderPlaced {}
+                    ));
+                    crate::event_set::derive(quote!(
+                        #[event(#args)]
+                        enum OrderEvent {
+                            Placed(OrderPlaced),
+                        }
+                    ));
+                    crate::event_set::derive(quote!(enum OrderEvent { #args }));
+                }
             }
         }
     }

@@ -3,19 +3,33 @@
 
 declare -A server_pids=()
 
-# Creates the stage's data directory. Uses memory if there is enough, because disk syncs would dominate the test time.
+# Usage: create_scratch_directory [PARENT]
+# Creates the stage's data directory. Defaults to memory if there is enough, because disk syncs would dominate the time.
 create_scratch_directory() {
   local parent=${TMPDIR:-/tmp} shm_gib memory_gib
   shm_gib=$(df --output=avail -BG /dev/shm 2>/dev/null | tail -n 1 | tr -dc 0-9) || true
   memory_gib=$(awk '/^MemAvailable/ { print int($2 / 1048576) }' /proc/meminfo)
   ((shm_gib < 16 || memory_gib < 16)) || parent=/dev/shm
-  SCRATCH=$(mktemp -d -p "$parent" outbox.XXXXXX)
+  SCRATCH=$(mktemp -d -p "${1:-$parent}" outbox.XXXXXX)
   chmod 755 "$SCRATCH"
   trap stop_servers EXIT
 }
 
+# Prints the IDs of the stage's servers and their child processes, which all work in the scratch directory.
+server_processes() { { find /proc/[0-9]*/cwd -maxdepth 0 -lname "$SCRATCH/*" 2>/dev/null || true; } | cut -d / -f 3; }
+
+# The servers accept connections without a password, so no other host may reach them.
+check_loopback() {
+  require_packages iproute2:ss
+  if ss -Hlntp 'not ( src 127.0.0.0/8 or src [::1] )' | grep -E "pid=($(server_processes | paste -sd '|')),"; then
+    die "these servers listen on an external interface"
+  fi
+}
+
 stop_servers() {
   local software
+  # Some stages work in the scratch directory too.
+  cd /
   for software in "${!server_pids[@]}"; do
     # SIGKILL would leave PostgreSQL's child processes and shared memory behind.
     if [[ $software == postgres ]]; then
@@ -25,6 +39,8 @@ stop_servers() {
     fi
     wait "${server_pids[$software]}" || true
   done 2>/dev/null
+  # A test that is killed cannot stop its own servers.
+  server_processes | xargs --no-run-if-empty kill -KILL 2>/dev/null || true
   rm -rf "$SCRATCH"
 }
 
@@ -49,13 +65,17 @@ probe_rabbitmq() {
   (: <>"/dev/tcp/${OUTBOX_TEST_RABBITMQ%:*}/${OUTBOX_TEST_RABBITMQ##*:}") &&
     { grep -som 1 'RabbitMQ [0-9.]\+' "$SCRATCH/rabbitmq.log" || echo "$OUTBOX_TEST_RABBITMQ"; }
 }
+probe_kafka() {
+  [[ -z ${server_pids[kafka]:-} ]] || grep -q 'Kafka Server started' "$SCRATCH/kafka.log" || return
+  echo "$OUTBOX_TEST_KAFKA"
+}
 
-# Usage: launch SOFTWARE VARIABLE ADDRESS_PREFIX PACKAGE:PROBE
+# Usage: launch SOFTWARE VARIABLE ADDRESS_PREFIX [PACKAGE:PROBE]
 # Starts a server and exports its address as VARIABLE, unless VARIABLE already names a server.
 launch() {
   local software=$1 variable=$2 port
   [[ -z ${!variable:-} ]] || return 0
-  require_packages "$4"
+  require_packages "${@:4}"
   port=$(tests/scripts/free-port)
   tests/scripts/serve "$software" "$SCRATCH/$software" "$port" &>"$SCRATCH/$software.log" &
   server_pids[$software]=$!
@@ -73,6 +93,7 @@ await_server() {
     fi
     sleep 0.3
   done
+  check_loopback
   echo "$software: $reply"
 }
 
@@ -120,19 +141,29 @@ require_galera() {
   export OUTBOX_TEST_GALERA=${urls[*]}
 }
 
+# Starts RabbitMQ, and installs the brokers that start quickly enough for each test to have its own.
+require_brokers() {
+  require_packages nats-server:nats-server redis-server:redis-server rabbitmq-server:/usr/lib/rabbitmq/bin/rabbitmq-server
+  launch rabbitmq OUTBOX_TEST_RABBITMQ ''
+  await_server rabbitmq
+}
+
+require_kafka() {
+  require_kafka_jars
+  launch kafka OUTBOX_TEST_KAFKA ''
+  await_server kafka
+}
+
 # Starts the shared servers and installs the programs that tests start themselves.
 require_services() {
-  local rabbitmq=rabbitmq-server:/usr/lib/rabbitmq/bin/rabbitmq-server
-  require_packages 'postgresql:/usr/lib/postgresql/*/bin/initdb' mariadb-server:mariadbd "$rabbitmq" \
-    nats-server:nats-server redis-server:redis-server pgbouncer:pgbouncer faketime:faketime prometheus:promtool
+  require_packages 'postgresql:/usr/lib/postgresql/*/bin/initdb' mariadb-server:mariadbd pgbouncer:pgbouncer \
+    faketime:faketime prometheus:promtool
   require_python_packages
-  launch rabbitmq OUTBOX_TEST_RABBITMQ '' "$rabbitmq"
   require_databases
-  await_server rabbitmq
+  require_brokers
   # Each test creates a database. Avoid vacuuming hundreds of them every minute, and creating a file for each table.
   [[ -z ${server_pids[postgres]:-} ]] ||
     postgres_sql -c "ALTER SYSTEM SET autovacuum_naptime = '1h'" -c 'SELECT pg_reload_conf()' >/dev/null
   [[ -z ${server_pids[mysql]:-} ]] || mysql_sql -e 'SET GLOBAL innodb_file_per_table = OFF'
   (($(postgres_sql -c 'SHOW max_connections') >= 300)) || die "OUTBOX_TEST_POSTGRES requires max_connections >= 300"
-  echo "kafka: ${OUTBOX_TEST_KAFKA:-${OUTBOX_TEST_TANSU:-librdkafka mock cluster}}"
 }

@@ -6,36 +6,14 @@ FULL_STAGES=(extended versions quickstart kafka aws clusters debezium browser cr
   randomized simulation fuzz features entities loco asyncapi benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
 
-# nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
-CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
+# nextest filters. A test of the full tier has its stage in its name; see tests/helpers/macros.
 UI='package(outbox-ui-tests)'
-CRASH_MATRIX='test(/^crash::(matrix$|saga::money|global_order::)/)'
-CRASH_MUTATIONS='test(/^crash::(mutations::|saga::omitted)/)'
-LOAD='test(/^drill::(backlog|hot_aggregate|held_backlog|killed|outage|duplicate_work)::|^brokers::(killed|rabbitmq)::/)'
-LOAD+=' | test(/^drill::(backlog_stats::estimate|hold_release::blocked_events)/)'
-LOAD+=' | test(/^dashboard::memory::/)'
-# The MariaDB variants of modules whose subject is the same on every database. Other modules cover the SQL they use.
-EXTENDED='test(/^aggregate::(hooks|model|pending_events|retry)::.*::mariadb$/)'
-EXTENDED+=' | test(/^(cli::mistakes|dashboard::security|event::(read_back|upcasters)|notify|schema|telemetry)::.*::mariadb$/)'
-EXTENDED+=' | test(/^consumer::(foreign|handler_types|local_bus|ordering|runner|views)::.*::mariadb$/)'
-EXTENDED+=' | test(/^end_to_end::(chain|invariants|service)::.*::mariadb$/)'
-EXTENDED+=' | test(/^relay::(backpressure|config|failure|failure_isolation|missing_topic|outage)::.*::mariadb$/)'
-EXTENDED+=' | test(/^relay::(progress|regression|routing)::.*::mariadb$/)'
-# High-volume tests that the default tier runs on SQLite only.
-EXTENDED+=' | test(/^(replay::publisher::one_bad_row|relay::backpressure::scheduled_burst).*::(postgres|mariadb)$/)'
-# Searches thousands of seeds, which takes two minutes.
-EXTENDED+=' | test(=relay::simulation::removing_a_rule_violates_an_invariant)'
-# Tests that wait for long timeouts or start several servers.
-EXTENDED+=' | test(/^(drill::clock_skew|end_to_end::failover|relay::idle)::|^relay::frozen::frozen_repair/)'
-EXTENDED+=' | test(/^(notify::cdc::reader_never_releases|consumer::outage::outage_does_not_consume)/)'
-EXTENDED+=' | test(/^consumer::combinations::running_pass_stops.*::(postgres|mariadb)$/)'
-EXTENDED+=' | test(/^brokers::(sharing::nats_cluster|tls::rabbitmq)/)'
+DEFAULT_TIER="(not test(::stage_) - $UI)"
+# The tests that other stages repeat on other servers.
+ORDINARY="($DEFAULT_TIER | test(::stage_extended))"
 BROKERS='test(/^brokers::/)'
-DEBEZIUM='test(/^brokers::debezium::/)'
-CLUSTERS='test(/^(store::galera|brokers::redis_clusters)::/)'
-# The mock cluster cannot look up timestamps, so only the `kafka` stage runs this.
-REAL_KAFKA='test(=brokers::groups::lost_group_resumes_at_the_first_start_on_kafka)'
-SEPARATE="($UI | $DEBEZIUM | $CLUSTERS | $REAL_KAFKA | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD | $EXTENDED)"
+# Entry points of the processes that tests start.
+CHILD_PROGRAMS='test(/::child_process$/)'
 
 # Every build selects the same packages and features, so that Cargo compiles each dependency once.
 # This enables every feature except `aws`, whose SDK takes minutes to compile.
@@ -45,6 +23,8 @@ EVERYTHING=(--workspace --exclude outbox-aws-tests --features 'outbox-tests/brok
 AWS=(-p outbox-aws-tests -p outbox-brokers --locked)
 # For the release checks, which have a build cache of their own.
 ALL_FEATURES=(--workspace --all-features --locked)
+
+SELF_CHECKING_EXAMPLES=(axum-service bring-your-own-broker external-api readme replay)
 
 # Usage: nextest FILTER [OPTION...]
 nextest() {
@@ -65,11 +45,11 @@ run_quietly() {
 
 stage_lint() {
   cargo fmt --all --check
-  cargo clippy --quiet "${EVERYTHING[@]}" --all-targets -- -D warnings
+  cargo clippy "${EVERYTHING[@]}" --all-targets -- -D warnings
 }
 
 stage_api() {
-  RUSTDOCFLAGS=-Dwarnings cargo doc --quiet "${EVERYTHING[@]}" --lib --no-deps
+  RUSTDOCFLAGS=-Dwarnings cargo doc "${EVERYTHING[@]}" --lib --no-deps
   tests/scripts/public-api "$CARGO_TARGET_DIR/doc"
 }
 
@@ -77,7 +57,7 @@ stage_api() {
 stage_docs() {
   tests/scripts/performance check
   stage_api
-  require_crate mdbook@0.5.4 --no-default-features --features search
+  require_tool mdbook@0.5.2 --no-default-features --features search
   require_crate hyperlink@0.3.2
   rm -rf target/book
   run_quietly mdbook build book
@@ -85,27 +65,34 @@ stage_docs() {
   hyperlink target/book --check-anchors --sources book/src
 }
 
+# Usage: stage_build [PROGRAM...]
+# Builds the tests, the programs that the default tier runs, and further programs.
 stage_build() {
+  local programs=("${SELF_CHECKING_EXAMPLES[@]}" checkout outbox quickstart "$@")
   # Selecting outbox-macros would build it, and then its dependents, with other settings than the tests use.
-  cargo build --quiet "${EVERYTHING[@]}" --exclude outbox-macros --all-targets
+  cargo build "${EVERYTHING[@]}" --exclude outbox-macros --tests "${programs[@]/#/--bin=}"
 }
 
 # The tests of plain `cargo test`. No server is configured, so a test that needs one fails.
 stage_unit() {
   unset OUTBOX_TEST_POSTGRES OUTBOX_TEST_MARIADB OUTBOX_TEST_RABBITMQ
-  nextest "not $SEPARATE" --run-ignored default
+  nextest "$DEFAULT_TIER" --run-ignored default
 }
 
 stage_ui() { nextest "$UI"; }
 
 stage_integration() {
   require_services
-  nextest "not $SEPARATE" --run-ignored only
+  nextest "$DEFAULT_TIER" --run-ignored only
 }
 
 stage_extended() {
+  stage_build orders
+  require_packages curl:curl
   require_services
-  nextest "$EXTENDED"
+  keep_postgres_small
+  nextest 'test(::stage_extended)'
+  [[ $filter ]] || tests/scripts/orders
 }
 
 # Runs only the crash cases of `integration`, and prints the result of each.
@@ -137,17 +124,12 @@ run_checkout() {
 
 stage_examples() {
   stage_build
-  require_packages nats-server:nats-server curl:curl
-  require_databases
-  for example in axum-service bring-your-own-broker external-api readme replay; do
+  quickstart sqlite 1 &
+  for example in "${SELF_CHECKING_EXAMPLES[@]}"; do
     run_quietly "$CARGO_TARGET_DIR/debug/$example"
   done
-  local status=0
-  quickstart sqlite 1 &
-  tests/scripts/orders || status=$?
   run_checkout
   wait $!
-  return "$status"
 }
 
 select_recent_versions() {
@@ -165,9 +147,9 @@ stage_versions() {
   # These use none of the replaced servers.
   local unaffected="($BROKERS & test(/kafka|nats|redis/)) | (test(/sqlite$/) - $BROKERS)"
   unaffected+=' | test(/^(schema::git_baseline|telemetry::alerts)::/)'
-  local selected="all() - $DEBEZIUM - $CLUSTERS - $CRASH_MATRIX - $CRASH_MUTATIONS - ($unaffected)" status=0
+  local selected="($ORDINARY | test(::stage_drills)) - ($unaffected)" status=0
   # Each of these keeps the cores busy, so they run two at a time, as in `drills`.
-  local busy="$LOAD | test(/^end_to_end::invariants::|^relay::mariadb::contending_writers/)"
+  local busy="test(::stage_drills) | test(/^end_to_end::invariants::|^relay::mariadb::contending_writers/)"
   nextest "($selected) & ($busy)" --run-ignored only --no-tests warn --test-threads 2 || status=$?
   nextest "($selected) - ($busy)" --run-ignored only --no-tests warn
   return "$status"
@@ -175,22 +157,29 @@ stage_versions() {
 
 stage_quickstart() {
   select_recent_versions
-  stage_build
+  stage_build deployment
   require_databases
   for database in sqlite postgres mysql; do
     quickstart "$database" 1 --uninterrupted
     quickstart "$database" 64
   done
   postgres_sql -c 'CREATE DATABASE outbox_test_rolling'
-  timeout 900 "$CARGO_TARGET_DIR/debug/rolling-deployment" "$OUTBOX_TEST_POSTGRES/outbox_test_rolling"
+  timeout 900 "$CARGO_TARGET_DIR/debug/deployment" rolling "$OUTBOX_TEST_POSTGRES/outbox_test_rolling"
   require_packages nats-server:nats-server
-  timeout 1200 "$CARGO_TARGET_DIR/debug/sharded-deployment" "$OUTBOX_TEST_POSTGRES" "$SCRATCH"
+  timeout 1200 "$CARGO_TARGET_DIR/debug/deployment" sharded "$OUTBOX_TEST_POSTGRES" "$SCRATCH"
 }
 
+# Runs every Kafka test for one node on Apache Kafka, once with each consumer group protocol.
 stage_kafka() {
-  require_tansu
+  require_kafka
   require_services
-  nextest "$BROKERS & test(kafka)"
+  local protocol status=0
+  for protocol in classic consumer; do
+    echo "group.protocol=$protocol"
+    OUTBOX_TEST_KAFKA_PROTOCOL=$protocol nextest "test(::stage_kafka) | ($ORDINARY & test(kafka))" \
+      --profile full --test-threads 3 || status=$?
+  done
+  return "$status"
 }
 
 # Tests the SNS and SQS adapter and its examples. Each test starts its own emulator.
@@ -201,24 +190,43 @@ stage_aws() {
   [[ $filter ]] || stage_doctests
 }
 
-# Tests Galera, Redis Sentinel and Redis Cluster, and then repeats the Redis tests on Valkey.
+# Tests Kafka, Patroni, Galera, Redis Sentinel and Redis Cluster, and then repeats the Redis tests on Valkey.
 stage_clusters() {
   require_conda_package valkey-server=9.1.0 OUTBOX_TEST_VALKEY_PREFIX
-  stage_build
+  require_kafka_jars
+  [[ $filter ]] || stage_patroni
   require_services
   require_galera
-  nextest "$CLUSTERS" --no-tests warn
+  nextest 'test(::stage_clusters)' --no-tests warn --profile full --test-threads 2
   mkdir "$SCRATCH/valkey"
   ln -s "$OUTBOX_TEST_VALKEY_PREFIX/bin/valkey-server" "$SCRATCH/valkey/redis-server"
   PATH=$SCRATCH/valkey:$PATH
   redis-server --version
-  nextest "($BROKERS & test(redis)) - ($LOAD)" --no-tests warn
+  nextest "$BROKERS & test(redis) & ($ORDINARY | test(::stage_clusters))" --no-tests warn
+}
+
+# Runs only the Patroni deployments of `clusters`.
+stage_patroni() {
+  require_packages 'postgresql:/usr/lib/postgresql/*/bin/initdb' patroni:patroni etcd-server:etcd haproxy:haproxy \
+    python3-etcd:/usr/lib/python3/dist-packages/etcd curl:curl procps:pkill
+  require_kafka_jars
+  stage_build deployment
+  local transport
+  for transport in database kafka; do
+    # Patroni's PostgreSQL servers outlive the program, so each run has a scratch directory of its own.
+    (
+      create_scratch_directory
+      timeout --foreground 900 "$CARGO_TARGET_DIR/debug/deployment" replicated "$transport" "$SCRATCH" ||
+        { tail -n 20 "$SCRATCH"/*.log >&2; die "the deployment with the $transport transport failed"; }
+    )
+  done
 }
 
 stage_debezium() {
   require_debezium
-  require_services
-  nextest "$DEBEZIUM" --profile full
+  require_databases
+  require_kafka
+  nextest 'test(::stage_debezium)' --profile full
 }
 
 # Saves screenshots in target/screenshots.
@@ -229,22 +237,20 @@ stage_browser() {
 }
 
 stage_crash_matrix() {
-  require_tansu
+  require_kafka
   require_services
-  nextest "$CRASH_MATRIX" --profile full --no-capture
+  nextest 'test(::stage_crash_matrix)' --profile full --no-capture
 }
 
 stage_crash_mutations() {
   require_services
-  nextest "$CRASH_MUTATIONS" --profile full --no-capture
+  nextest 'test(::stage_crash_mutations)' --profile full --no-capture
 }
 
-# Uses the mock Kafka cluster, because tansu is too slow for 100,000 unbatched records.
 stage_drills() {
+  require_kafka
   require_services
-  # These ignore OUTBOX_TEST_FULL, and run in other stages.
-  local fixed_size='test(/^drill::(clock_skew|effects|frozen_relay|membership|renewal)::/)'
-  OUTBOX_TEST_FULL=1 nextest "$LOAD | (test(/^drill::/) - $fixed_size)" --profile full --test-threads 2
+  OUTBOX_TEST_FULL=1 nextest 'test(::stage_drills) | test(/^drill::/)' --profile full --test-threads 2
 }
 
 # Each repetition draws new seeds.
@@ -351,7 +357,7 @@ stage_features() {
 stage_entities() {
   require_crate sea-orm-cli@2.0.4 --bin sea-orm-cli --no-default-features --features codegen,sqlx-sqlite,runtime-tokio
   stage_build
-  TMPDIR=$SCRATCH tests/scripts/entities "${EVERYTHING[@]}" --exclude outbox-macros --all-targets
+  TMPDIR=$SCRATCH tests/scripts/entities "${EVERYTHING[@]}" --exclude outbox-macros --tests --bin axum-service
 }
 
 # The example is a separate workspace. `cargo test` also builds the binary that the script runs.
@@ -382,9 +388,9 @@ stage_asyncapi() {
 
 # Checks that the benchmarks run. Their figures are meaningless in a debug build.
 stage_benchmarks() {
-  stage_build
-  require_tansu
+  stage_build outbox-bench
   require_services
+  require_kafka
   for suite in producer verify relay latency cdc growth consumer saga stream upcast brokers database-bus dashboard sample \
     overhead memory; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
@@ -398,24 +404,23 @@ stage_plain() {
   TMPDIR=$SCRATCH cargo test --quiet --locked --no-fail-fast
 }
 
-# Used by `tests/run -E EXPR`.
+# Used by `tests/run -E EXPR`. Omits the tests that need the servers of their own stage.
 stage_filtered() {
   stage_build
   require_services
-  nextest 'all()'
+  nextest 'not (test(::stage_kafka) | test(::stage_clusters) | test(::stage_debezium))'
 }
 
 stage_coverage() {
   cargo llvm-cov --version &>/dev/null || require_crate cargo-llvm-cov@0.8.7
   require_services
   cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" --run-ignored all \
-    -E "(${filter:-all()}) - $UI - $DEBEZIUM - $CLUSTERS - $REAL_KAFKA - $CRASH_MATRIX - $CHILD_PROGRAMS"
+    -E "(${filter:-all()}) & ($ORDINARY | test(::stage_drills)) - $CHILD_PROGRAMS"
   # A killed process can leave a corrupt profile.
   cargo llvm-cov report --summary-only --failure-mode all
 }
 
 stage_soak() {
-  require_databases
   cargo run --release -p outbox-bench -- soak --minutes "${minutes:?}"
 }
 

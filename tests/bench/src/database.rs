@@ -25,15 +25,15 @@ pub(crate) enum DatabaseKind {
 impl DatabaseKind {
     /// Returns the server's base URL and the URL used to create and drop databases.
     fn server(self) -> (String, String) {
-        let address = |name, fallback: &str| env::var(name).unwrap_or_else(|_| fallback.into());
+        let address = |name| env::var(name).unwrap_or_default();
         match self {
             Self::Postgres => {
-                let server = address("OUTBOX_TEST_POSTGRES", "postgres://postgres@127.0.0.1:5432");
+                let server = address("OUTBOX_TEST_POSTGRES");
                 let admin = format!("{server}/postgres");
                 (server, admin)
             }
             Self::MariaDb => {
-                let server = address("OUTBOX_TEST_MARIADB", "mysql://root@127.0.0.1:3306");
+                let server = address("OUTBOX_TEST_MARIADB");
                 (server.clone(), server)
             }
             Self::Sqlite => (String::new(), "sqlite::memory:".into()),

@@ -32,6 +32,8 @@ mod stream;
 mod upcast;
 mod verify;
 
+use std::{env, os::unix::process::CommandExt as _, process::Command};
+
 use clap::{Parser, Subcommand};
 
 use self::database::DatabaseKind;
@@ -151,10 +153,27 @@ impl Suite {
     }
 }
 
+/// Replaces this process with a script that starts servers and runs it again, unless that script is its parent.
+fn ensure_servers(suite: &Suite) -> anyhow::Result<()> {
+    if env::var_os("OUTBOX_TEST_WITH_SERVERS").is_some() {
+        return Ok(());
+    }
+    let servers = match suite {
+        #[cfg(feature = "brokers")]
+        Suite::Brokers(_) => "brokers",
+        _ => "databases",
+    };
+    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/with-servers"));
+    Err(script.arg(servers).arg(env::current_exe()?).args(env::args_os().skip(1)).exec().into())
+}
+
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let suite = Arguments::parse().suite;
     if let Some((database, json_output)) = suite.header() {
+        if database.is_some_and(|kind| kind != DatabaseKind::Sqlite) {
+            ensure_servers(&suite)?;
+        }
         // `peers` measures other programs, which are always release builds.
         let is_debug = cfg!(debug_assertions) && !matches!(suite, Suite::Peers(_));
         // Print the parsed arguments so that defaults are included.

@@ -24,7 +24,7 @@ fn start_relay(account: &Account, db: &Db) -> Child {
 /// Starts a consumer whose handler hangs, before its commit, once `limit` events have been applied.
 fn start_consumer(account: &Account, db: &Db, limit: i64) -> Child {
     Command::new(env::current_exe().unwrap())
-        .args(["killed::program::program", "--exact", "--ignored", "--nocapture"])
+        .args(["killed::program::child_process", "--exact", "--ignored", "--nocapture"])
         .env("OUTBOX_CHILD_ARN", &account.arn)
         .env("OUTBOX_CHILD_URL", &db.url)
         .env("OUTBOX_CHILD_LIMIT", limit.to_string())
@@ -95,7 +95,7 @@ mod program {
     /// Entry point of the child process. Does nothing unless `OUTBOX_CHILD_ARN` is set.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "runs as a child process of other tests"]
-    async fn program() {
+    async fn child_process() {
         let Ok(arn) = env::var("OUTBOX_CHILD_ARN") else { return };
         let db = connect(&env::var("OUTBOX_CHILD_URL").unwrap()).await;
         let source = new_source(&Box::pin(aws_config_loader().load()).await, &arn);

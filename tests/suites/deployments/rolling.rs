@@ -1,23 +1,8 @@
-//! Usage: `rolling-deployment POSTGRES_URL`
+//! Usage: `deployment rolling POSTGRES_URL`
 //!
 //! Runs the quickstart's purchases through two replicas that share the database transport. Meanwhile, it deploys a
 //! release that adds a consumer, rolls it back, deploys it again, and kills a random replica at each step. The totals
 //! and journals of all consumers must then match the input file.
-#![allow(clippy::print_stdout, unreachable_pub, reason = "prints its results, and SeaORM entities are public")]
-
-#[allow(dead_code, reason = "the quickstart uses more of these modules")]
-#[path = "../../../examples/quickstart/src"]
-mod quickstart {
-    pub mod domain;
-    pub mod input;
-
-    pub mod harness {
-        pub mod check;
-        pub mod database;
-        pub mod journal;
-        pub mod totals;
-    }
-}
 
 use std::{env, io, process::Stdio, thread, time::Duration};
 
@@ -31,14 +16,13 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use crate::quickstart::{
-    domain::{self, customer::Customer, loyalty, revenue, tiers},
-    harness::{
-        check::{self, EventKind},
-        database, journal,
-        totals::{Table, Totals},
+use crate::{
+    purchases::{compare, count, expected_effects, save},
+    quickstart::{
+        domain::{loyalty, revenue, tiers},
+        harness::{database, journal},
+        input,
     },
-    input::{self, Purchase},
 };
 
 /// Runs the consumers `loyalty` and `tiers`.
@@ -52,10 +36,8 @@ const LEASE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_mins(3);
 
-#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<()> {
-    let arguments: Vec<String> = env::args().skip(1).collect();
-    match &arguments[..] {
+pub async fn run(arguments: &[&str]) -> Result<()> {
+    match arguments {
         [url] => Box::pin(deploy(url)).await,
         [url, index, release] => Box::pin(serve(url, index.parse()?, release)).await,
         _ => bail!("expected the URL of an empty PostgreSQL database"),
@@ -87,28 +69,15 @@ async fn deploy(url: &str) -> Result<()> {
         }
     }
 
-    let records = check::expected_events(&purchases);
-    let effects = i64::try_from(records.len() + purchases.len())?;
+    let effects = expected_effects(&purchases)?;
     // After a timeout, the comparison below reports the missing events.
     let delivered = wait_for(&db, &mut replicas, "SELECT count(*) FROM journal", effects).await;
     let drained = timeout(TIMEOUT, drain(&db)).await;
-    let journals = [
-        journal::read(&db, revenue::NAME, EventKind::Purchase).await?,
-        journal::read(&db, loyalty::NAME, EventKind::Purchase).await?,
-        journal::read(&db, tiers::NAME, EventKind::TierRaised).await?,
-    ];
-    let summary = check::check(&records, &journals);
-    let (actual, expected) = (Totals::from_database(&db).await?, Totals::from_input(&purchases));
-    ensure!(summary.is_clean() && actual == expected, "{summary}\n{}", Table { actual: &actual, expected: &expected });
+    let summary = compare(&db, &purchases).await?;
     delivered?;
     drained.context("events are still queued or parked")??;
     println!("rolling deployment: {summary} ({} s)", started.elapsed().as_secs());
     Ok(())
-}
-
-async fn count(db: &DatabaseConnection, sql: &str) -> Result<i64> {
-    let row = db.query_one_raw(Statement::from_string(DbBackend::Postgres, sql)).await?;
-    Ok(row.context("no rows")?.try_get_by_index(0)?)
 }
 
 /// Waits until `sql` returns at least `minimum`. Fails if a replica exits.
@@ -144,7 +113,7 @@ struct Replica {
 impl Replica {
     fn start(url: &str, index: i32, release: &'static str) -> Result<Self> {
         let mut command = Command::new(env::current_exe()?);
-        command.arg(url).arg(index.to_string()).arg(release).stdin(Stdio::piped()).kill_on_drop(true);
+        command.args(["rolling", url]).arg(index.to_string()).arg(release).stdin(Stdio::piped()).kill_on_drop(true);
         Ok(Self { index, release, process: command.spawn()? })
     }
 
@@ -214,17 +183,4 @@ async fn produce(db: &DatabaseConnection, index: i32) -> Result<()> {
         save(db, batch).await?;
     }
     std::future::pending().await
-}
-
-async fn save(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<()> {
-    transact(db, TxPolicy::default(), async |tx| {
-        for purchase in purchases {
-            let id = purchase.customer;
-            let mut customer = Customer::find(tx, id).await?.unwrap_or_else(|| Customer::register(id));
-            customer.buy(purchase);
-            customer.save(tx).await?;
-        }
-        Ok(())
-    })
-    .await
 }

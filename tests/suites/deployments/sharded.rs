@@ -1,23 +1,8 @@
-//! Usage: `sharded-deployment POSTGRES_SERVER_URL DIRECTORY`
+//! Usage: `deployment sharded POSTGRES_SERVER_URL DIRECTORY`
 //!
 //! Runs the quickstart's purchases through three shards and a NATS cluster of three nodes. Meanwhile, it moves
 //! customers between the shards, and kills the shop, the relays, the consumers and the NATS nodes. The totals and
 //! journals of all consumers must then match the input file, and their verification must pass.
-#![allow(clippy::print_stdout, unreachable_pub, reason = "prints its results, and SeaORM entities are public")]
-
-#[allow(dead_code, reason = "the quickstart uses more of these modules")]
-#[path = "../../../examples/quickstart/src"]
-mod quickstart {
-    pub mod domain;
-    pub mod input;
-
-    pub mod harness {
-        pub mod check;
-        pub mod database;
-        pub mod journal;
-        pub mod totals;
-    }
-}
 
 use std::{env, future::pending, net::TcpListener, time::Duration};
 
@@ -34,26 +19,21 @@ use outbox_runtime::{
     prelude::*,
 };
 use sea_orm::{
-    ConnectionTrait as _, Database, DatabaseConnection, DbBackend, EntityTrait as _, QuerySelect as _, Statement,
-    TransactionTrait as _,
+    ConnectionTrait as _, Database, DatabaseConnection, EntityTrait as _, QuerySelect as _, TransactionTrait as _,
 };
-use tokio::{
-    process::{Child, Command},
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
-use crate::quickstart::{
-    domain::{
-        self,
-        customer::{self, Customer},
-        loyalty, revenue, tiers,
+use crate::{
+    process::Process,
+    purchases::{compare, count, expected_effects, save},
+    quickstart::{
+        domain::{
+            customer::{self, Customer},
+            loyalty, revenue, tiers,
+        },
+        harness::{database, journal},
+        input::{self, Purchase},
     },
-    harness::{
-        check::{self, EventKind},
-        database, journal,
-        totals::{Table, Totals},
-    },
-    input::{self, Purchase},
 };
 
 const SHARDS: i32 = 3;
@@ -64,10 +44,8 @@ const STEPS: usize = 14;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_mins(4);
 
-#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<()> {
-    let arguments: Vec<String> = env::args().skip(1).collect();
-    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+pub async fn run(arguments: &[&str]) -> Result<()> {
+    match arguments {
         ["shop", server] => Box::pin(shop(server)).await,
         ["serve", server, name, nats] => Box::pin(serve(server, name, nats)).await,
         [server, directory] => Box::pin(deploy(server, directory)).await,
@@ -93,10 +71,10 @@ async fn deploy(server: &str, directory: &str) -> Result<()> {
     let program = env::current_exe()?.display().to_string();
     let (mut processes, nodes) = start_nats(directory)?;
     for (name, node) in names.iter().zip(nodes.iter().cycle()) {
-        processes.push(Process::start(&format!("{program}\nserve\n{server}\n{name}\n{node}"))?);
+        processes.push(Process::start(&format!("{program}\nsharded\nserve\n{server}\n{name}\n{node}"))?);
     }
     let others = processes.len();
-    processes.push(Process::start(&format!("{program}\nshop\n{server}"))?);
+    processes.push(Process::start(&format!("{program}\nsharded\nshop\n{server}"))?);
     // The stream must exist before a node fails.
     wait_for(db, &mut processes, "SELECT count(*) FROM journal", 1).await?;
     for step in 0..STEPS {
@@ -109,20 +87,12 @@ async fn deploy(server: &str, directory: &str) -> Result<()> {
         sleep(Duration::from_secs(2)).await;
     }
 
-    let records = check::expected_events(&purchases);
-    let effects = i64::try_from(records.len() + purchases.len())?;
+    let effects = expected_effects(&purchases)?;
     // After a timeout, the comparison below reports the missing events.
     let delivered = wait_for(db, &mut processes, "SELECT count(*) FROM journal", effects).await;
     let verified = Box::pin(cluster.verify()).await;
-    let journals = [
-        journal::read(db, revenue::NAME, EventKind::Purchase).await?,
-        journal::read(db, loyalty::NAME, EventKind::Purchase).await?,
-        journal::read(db, tiers::NAME, EventKind::TierRaised).await?,
-    ];
-    let summary = check::check(&records, &journals);
     cluster.collect_customers().await?;
-    let (actual, expected) = (Totals::from_database(db).await?, Totals::from_input(&purchases));
-    ensure!(summary.is_clean() && actual == expected, "{summary}\n{}", Table { actual: &actual, expected: &expected });
+    let summary = compare(db, &purchases).await?;
     delivered?;
     verified?;
     let moves = count(db, "SELECT coalesce(sum(moves), 0) FROM directory").await?;
@@ -153,11 +123,6 @@ fn start_nats(directory: &str) -> Result<(Vec<Process>, Vec<String>)> {
     Ok((nodes, urls))
 }
 
-async fn count(db: &DatabaseConnection, sql: &str) -> Result<i64> {
-    let row = db.query_one_raw(Statement::from_string(DbBackend::Postgres, sql)).await?;
-    Ok(row.context("no rows")?.try_get_by_index(0)?)
-}
-
 /// Waits until `sql` returns at least `minimum`. Fails if a process exits.
 async fn wait_for(db: &DatabaseConnection, processes: &mut [Process], sql: &str, minimum: i64) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
@@ -167,35 +132,6 @@ async fn wait_for(db: &DatabaseConnection, processes: &mut [Process], sql: &str,
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
-}
-
-struct Process {
-    command: Command,
-    child: Child,
-}
-
-impl Process {
-    /// Starts the program on the first of `lines`, with each other line as an argument.
-    fn start(lines: &str) -> Result<Self> {
-        let mut lines = lines.lines();
-        let mut command = Command::new(lines.next().context("no program")?);
-        let child = command.args(lines).kill_on_drop(true).spawn()?;
-        Ok(Self { command, child })
-    }
-
-    fn ensure_running(&mut self) -> Result<()> {
-        let status = self.child.try_wait()?;
-        ensure!(status.is_none(), "{:?} exited: {status:?}", self.command.as_std());
-        Ok(())
-    }
-
-    /// Sends SIGKILL and starts the program again.
-    async fn crash(&mut self) -> Result<()> {
-        self.ensure_running()?;
-        self.child.kill().await?;
-        self.child = self.command.spawn()?;
-        Ok(())
-    }
 }
 
 async fn open(server: &str, name: &str) -> Result<DatabaseConnection> {
@@ -245,14 +181,7 @@ impl Cluster {
     }
 
     async fn save(&self, purchase: &Purchase) -> Result<()> {
-        let id = purchase.customer;
-        transact(self.shard(self.locate(id).await?)?, TxPolicy::default(), async |tx| {
-            let mut customer = Customer::find(tx, id).await?.unwrap_or_else(|| Customer::register(id));
-            customer.buy(purchase);
-            customer.save(tx).await?;
-            Ok(())
-        })
-        .await
+        save(self.shard(self.locate(purchase.customer).await?)?, std::slice::from_ref(purchase)).await
     }
 
     /// Copies each customer from its current shard to the central database, where [`Totals`] reads it.

@@ -25,6 +25,9 @@
     reason = "tests fail by panicking and are easier to read as one linear function"
 )]
 
+#[macro_use]
+extern crate outbox_test_macros;
+
 mod fixtures;
 mod support;
 

@@ -458,24 +458,29 @@ fn a_seed_determines_the_whole_run() {
     }
 }
 
-#[test]
-fn removing_a_rule_violates_an_invariant() {
-    for mutation in [
-        Mutation::CompleteBeforePublish,
-        Mutation::NoFence,
-        Mutation::NoPolling,
-        Mutation::NoPredecessorCheck,
-        Mutation::AcceptStaleResults,
-        Mutation::ClaimWhilePublishing,
-        Mutation::DeadlineFromResponse,
-        Mutation::NoScanInvalidation,
-        Mutation::AcceptStaleScan,
-    ] {
-        THREAD_MUTATION.set(Some(mutation));
-        let Some((seed, message)) = first_failure(0..10_000) else { panic!("{mutation:?} was not detected") };
-        println!("{mutation:?}: seed {seed}: {message}");
-        assert!(message.starts_with("INV-"), "{mutation:?}: {message}");
-        THREAD_MUTATION.set(None);
-        assert_eq!(first_failure(seed..=seed), None, "the seed also fails without {mutation:?}");
+mod stage_extended {
+    use super::*;
+
+    #[test]
+    #[ignore = "use `tests/run extended`"]
+    fn removing_a_rule_violates_an_invariant() {
+        for mutation in [
+            Mutation::CompleteBeforePublish,
+            Mutation::NoFence,
+            Mutation::NoPolling,
+            Mutation::NoPredecessorCheck,
+            Mutation::AcceptStaleResults,
+            Mutation::ClaimWhilePublishing,
+            Mutation::DeadlineFromResponse,
+            Mutation::NoScanInvalidation,
+            Mutation::AcceptStaleScan,
+        ] {
+            THREAD_MUTATION.set(Some(mutation));
+            let Some((seed, message)) = first_failure(0..10_000) else { panic!("{mutation:?} was not detected") };
+            println!("{mutation:?}: seed {seed}: {message}");
+            assert!(message.starts_with("INV-"), "{mutation:?}: {message}");
+            THREAD_MUTATION.set(None);
+            assert_eq!(first_failure(seed..=seed), None, "the seed also fails without {mutation:?}");
+        }
     }
 }

@@ -14,6 +14,7 @@ use outbox_brokers::{
     partition_of,
     rdkafka::{
         ClientConfig,
+        admin::{AdminClient, AdminOptions, NewTopic, TopicReplication},
         message::{Header, OwnedHeaders},
         producer::{FutureProducer, FutureRecord},
     },
@@ -26,7 +27,7 @@ use outbox_runtime::{
 };
 use uuid::Uuid;
 
-use super::server::{Server, is_listening};
+use super::server::Server;
 
 /// An encoded event with its deduplication and partition keys.
 pub(super) struct Message {
@@ -149,9 +150,7 @@ impl BrokerHarness for Rabbit {
     type Source = RabbitSource;
 
     async fn start() -> Result<Self> {
-        let server = env::var("OUTBOX_TEST_RABBITMQ").unwrap_or_else(|_| "127.0.0.1:5672".into());
-        let port = server.rsplit_once(':').context("OUTBOX_TEST_RABBITMQ must be host:port")?.1.parse()?;
-        ensure!(is_listening(port).await, "cannot reach RabbitMQ at {server}; set OUTBOX_TEST_RABBITMQ");
+        let server = env::var("OUTBOX_TEST_RABBITMQ").context("OUTBOX_TEST_RABBITMQ is not set")?;
         let (address, exchange) = (format!("amqp://guest:guest@{server}"), format!("bench-{}", Uuid::now_v7()));
         let connection = lapin::Connection::connect(&address, lapin::ConnectionProperties::default()).await?;
         let channel = connection.create_channel().await?;
@@ -210,7 +209,9 @@ impl BrokerHarness for Rabbit {
 pub(super) struct Kafka {
     config: ClientConfig,
     producer: FutureProducer,
-    _server: Server,
+    topic: String,
+    /// Receives the messages of the baseline.
+    client_topic: String,
 }
 
 impl BrokerHarness for Kafka {
@@ -218,29 +219,33 @@ impl BrokerHarness for Kafka {
     type Source = KafkaSource;
 
     async fn start() -> Result<Self> {
-        let server = Server::kafka(&["outbox", "client"]).await?;
         let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", format!("127.0.0.1:{}", server.port));
+        config.set("bootstrap.servers", env::var("OUTBOX_TEST_KAFKA").context("OUTBOX_TEST_KAFKA is not set")?);
+        let [topic, client_topic] = [(); 2].map(|()| format!("bench-{}", Uuid::now_v7()));
+        let topics = [&topic, &client_topic].map(|name| NewTopic::new(name, 3, TopicReplication::Fixed(-1)));
+        let created = config.create::<AdminClient<_>>()?.create_topics(&topics, &AdminOptions::new()).await?;
+        ensure!(created.iter().all(Result::is_ok), "cannot create topics: {created:?}");
         // Match the settings of `KafkaPublisher`.
         let producer = config.clone().set("linger.ms", "0").set("enable.idempotence", "true").create()?;
-        Ok(Self { config, producer, _server: server })
+        Ok(Self { config, producer, topic, client_topic })
     }
 
     async fn publisher(&self) -> Result<KafkaPublisher> {
-        Ok(KafkaPublisher::new(self.config.clone())?)
+        Ok(KafkaPublisher::new(self.config.clone())?.fixed_topic(&self.topic))
     }
 
     async fn source(&self) -> Result<KafkaSource> {
-        // Assign partitions directly, because joining a group takes 30 seconds on Tansu.
-        Ok(KafkaSource::assign(self.config.clone(), "outbox", 0..3)?)
+        Ok(KafkaSource::new(self.config.clone(), &[&self.topic])?.group(&self.topic))
     }
 
     async fn send(&self, message: &Message) -> Result<()> {
         let headers = message.encoded.attributes.iter().fold(OwnedHeaders::new(), |headers, (name, value)| {
             headers.insert(Header { key: &format!("ce_{name}"), value: Some(value) })
         });
-        let record =
-            FutureRecord::to("client").key(&message.aggregate_id).payload(&message.encoded.body).headers(headers);
+        let record = FutureRecord::to(&self.client_topic)
+            .key(&message.aggregate_id)
+            .payload(&message.encoded.body)
+            .headers(headers);
         let sent = self.producer.send_result(record).map_err(|(error, _)| error)?;
         sent.await?.map_err(|(error, _)| error)?;
         Ok(())

@@ -26,7 +26,6 @@ enum Broker {
     Redis,
     #[value(name = "rabbitmq")]
     RabbitMq,
-    /// Tansu, a Kafka-compatible broker.
     Kafka,
 }
 
@@ -64,7 +63,7 @@ pub(crate) async fn run(arguments: &BrokersArguments) -> Result<()> {
                 Box::pin(hot::measure(arguments)).await?;
             }
             Broker::RabbitMq => Box::pin(measure::<Rabbit>("RabbitMQ", arguments)).await?,
-            Broker::Kafka => Box::pin(measure::<Kafka>("Kafka (Tansu)", arguments)).await?,
+            Broker::Kafka => Box::pin(measure::<Kafka>("Kafka", arguments)).await?,
         }
     }
     Ok(())

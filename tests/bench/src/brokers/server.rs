@@ -1,13 +1,12 @@
 //! Starts temporary broker processes.
 
 use std::{
-    env,
     net::{Ipv4Addr, TcpListener},
     process::Stdio,
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use tempfile::TempDir;
 use tokio::{
     net::TcpStream,
@@ -59,27 +58,8 @@ impl Server {
         })
         .await
     }
-
-    /// Starts Tansu, a Kafka-compatible broker, with in-memory storage and three partitions per topic.
-    pub(super) async fn kafka(topics: &[&str]) -> Result<Self> {
-        let tansu = env::var_os("OUTBOX_TEST_TANSU").unwrap_or_else(|| "tansu".into());
-        let broker = |port: &str, _: &TempDir| {
-            let (mut command, url) = (Command::new(&tansu), format!("tcp://127.0.0.1:{port}"));
-            command.args(["broker", "--listener-url", &url, "--advertised-listener-url", &url]);
-            command.args(["--storage-engine", "memory://tansu/"]);
-            command
-        };
-        let server = Self::start(broker).await?;
-        for topic in topics {
-            let url = format!("tcp://127.0.0.1:{}", server.port);
-            let mut create = Command::new(&tansu);
-            create.args(["topic", "create", "--broker", &url, "--partitions", "3", topic]).stdout(Stdio::null());
-            ensure!(create.status().await?.success(), "cannot create topic {topic}");
-        }
-        Ok(server)
-    }
 }
 
-pub(super) async fn is_listening(port: u16) -> bool {
+async fn is_listening(port: u16) -> bool {
     TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_ok()
 }

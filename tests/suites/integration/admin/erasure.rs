@@ -35,7 +35,7 @@ use crate::{
     fixtures::tally::{self, Paid, Tally},
     relay::long_lease_relay,
     support::{
-        Failed, Kind, TestDb, each_database,
+        Failed, Kind, TestDb,
         publisher::{Failing, Gated, Recorder},
         replace,
     },
@@ -261,183 +261,177 @@ impl Clinic {
     }
 }
 
-each_database! {
-    async fn renamed_and_removed_fields_are_cleared_and_still_decode(db: TestDb) {
-        admit(&db, 1, &[1, 2]).await;
-        admit(&db, 2, &[3]).await;
-        let mut old = json!(admitted(1));
-        old["mail"] = old.as_object_mut().unwrap().remove("email").unwrap();
-        old["phone"] = SECRET.into();
-        let first = "aggregate_id = '1' AND aggregate_sequence = 1";
-        db.run(&format!("UPDATE outbox_events SET schema_version = 1, payload = '{old}' WHERE {first}")).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn renamed_and_removed_fields_are_cleared_and_still_decode(db: TestDb) {
+    admit(&db, 1, &[1, 2]).await;
+    admit(&db, 2, &[3]).await;
+    let mut old = json!(admitted(1));
+    old["mail"] = old.as_object_mut().unwrap().remove("email").unwrap();
+    old["phone"] = SECRET.into();
+    let first = "aggregate_id = '1' AND aggregate_sequence = 1";
+    db.run(&format!("UPDATE outbox_events SET schema_version = 1, payload = '{old}' WHERE {first}")).await;
 
-        erase(&db.conn, 1).await.unwrap();
-        let log = db.log().await;
-        assert_eq!(json!([log[0].payload["mail"], log[0].payload["phone"]]), json!(["", ""]));
-        assert_eq!(json!(log[0].decode::<Admitted>()), json!([erased_payload(1)]));
-        assert_eq!(log[1].payload, erased_payload(2));
-        assert_eq!((log[2].event_type.as_str(), log[2].sequence), ("outbox.erased", 3));
-        assert_eq!(log[3].payload, json!(admitted(3)));
+    erase(&db.conn, 1).await.unwrap();
+    let log = db.log().await;
+    assert_eq!(json!([log[0].payload["mail"], log[0].payload["phone"]]), json!(["", ""]));
+    assert_eq!(json!(log[0].decode::<Admitted>()), json!([erased_payload(1)]));
+    assert_eq!(log[1].payload, erased_payload(2));
+    assert_eq!((log[2].event_type.as_str(), log[2].sequence), ("outbox.erased", 3));
+    assert_eq!(log[3].payload, json!(admitted(3)));
 
-        erase(&db.conn, 1).await.unwrap();
-        assert_eq!(db.log().await[..3], log[..3]);
-        erase(&db.conn, 2).await.unwrap();
-        assert_eq!(leaks(&db).await, NOWHERE);
-    }
+    erase(&db.conn, 1).await.unwrap();
+    assert_eq!(db.log().await[..3], log[..3]);
+    erase(&db.conn, 2).await.unwrap();
+    assert_eq!(leaks(&db).await, NOWHERE);
 }
 
-each_database! {
-    async fn keys_of_a_flattened_map_are_removed(db: TestDb) {
-        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-            let findings = BTreeMap::from([(SECRET.to_owned(), SECRET.to_owned())]);
-            Patient::append(tx, 1_i64, Examined { findings, ward: 4 }).await?;
-            Patient::erase(tx, 1_i64).await?;
+#[databases(sqlite, postgres, mariadb)]
+async fn keys_of_a_flattened_map_are_removed(db: TestDb) {
+    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let findings = BTreeMap::from([(SECRET.to_owned(), SECRET.to_owned())]);
+        Patient::append(tx, 1_i64, Examined { findings, ward: 4 }).await?;
+        Patient::erase(tx, 1_i64).await?;
+        Ok::<(), Failed>(())
+    });
+    Box::pin(saved).await.unwrap();
+    assert_eq!(db.log().await[0].payload, json!({ "ward": 4 }));
+    assert_eq!(leaks(&db).await, NOWHERE);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
+    admit(&db, 1, &[1, 1]).await;
+    let cases = [
+        ("patient.gone", 1, "type is unknown"),
+        ("patient.admitted", 4, "version is unknown"),
+        ("patient.fed", 1, "`/diet`"),
+    ];
+    for (event_type, version, cause) in cases {
+        let payload = json!(Fed { diet: Diet::Vegan });
+        db.run(&format!(
+            "UPDATE outbox_events SET event_type = '{event_type}', schema_version = {version}, \
+             payload = '{payload}' WHERE aggregate_sequence = 2"
+        ))
+        .await;
+        let log = db.log().await;
+        let Err(AdminError::Erase(error)) = erasure::erase(&db.conn, "patient", "1", AUDIT).await else {
+            panic!("{event_type} was erased");
+        };
+        assert!(matches!(*error, SaveError::NotErasable { .. }), "{error:?}");
+        let message = error.to_string();
+        for part in [event_type, cause, log[1].event_id.as_str()] {
+            assert!(message.contains(part), "{message}");
+        }
+
+        let ignored = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            Patient::erase(tx, 1_i64).await.unwrap_err();
             Ok::<(), Failed>(())
         });
-        Box::pin(saved).await.unwrap();
-        assert_eq!(db.log().await[0].payload, json!({ "ward": 4 }));
-        assert_eq!(leaks(&db).await, NOWHERE);
+        assert!(Box::pin(ignored).await.is_err());
+        assert_eq!((db.log().await, db.rows("outbox_audit").await), (log, 0));
     }
 }
 
-each_database! {
-    async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
-        admit(&db, 1, &[1, 1]).await;
-        let cases = [
-            ("patient.gone", 1, "type is unknown"),
-            ("patient.admitted", 4, "version is unknown"),
-            ("patient.fed", 1, "`/diet`"),
-        ];
-        for (event_type, version, cause) in cases {
-            let payload = json!(Fed { diet: Diet::Vegan });
-            db.run(&format!(
-                "UPDATE outbox_events SET event_type = '{event_type}', schema_version = {version}, \
-                 payload = '{payload}' WHERE aggregate_sequence = 2"
-            ))
-            .await;
-            let log = db.log().await;
-            let Err(AdminError::Erase(error)) = erasure::erase(&db.conn, "patient", "1", AUDIT).await else {
-                panic!("{event_type} was erased");
-            };
-            assert!(matches!(*error, SaveError::NotErasable { .. }), "{error:?}");
-            let message = error.to_string();
-            for part in [event_type, cause, log[1].event_id.as_str()] {
-                assert!(message.contains(part), "{message}");
-            }
+#[databases(sqlite, postgres, mariadb)]
+async fn held_repaired_skipped_and_queued_events_are_cleared(db: TestDb) {
+    let decide = |event: &Envelope| {
+        let is_rejected = event.event_type == Admitted::TYPE;
+        if is_rejected { Err(PublishError::rejected(format!("invalid: {}", event.payload))) } else { Ok(()) }
+    };
+    let rejecting = || {
+        long_lease_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
+            .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
+    };
+    admit(&db, 1, &[1]).await;
+    let relay = Box::pin(rejecting().quarantine_policy(QuarantinePolicy::Skip).start()).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
+    admit(&db, 2, &[1, 1]).await;
+    admit(&db, 3, &[1]).await;
+    let relay = Box::pin(rejecting().start()).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 2).await;
+    relay.stop().await.unwrap();
+    let (id, change) = (db.log().await[3].event_id.parse().unwrap(), replace(&admitted(2)));
+    Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, change, QUOTING_AUDIT)).await.unwrap();
+    let bus = DatabaseBus::new(db.conn.clone());
+    bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+    let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 2).await;
+    relay.stop().await.unwrap();
+    let tables = ["outbox_audit", "outbox_deliveries", "outbox_events", "outbox_holds", "outbox_repairs"];
+    assert_eq!(leaks(&db).await, tables);
 
-            let ignored = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-                Patient::erase(tx, 1_i64).await.unwrap_err();
-                Ok::<(), Failed>(())
-            });
-            assert!(Box::pin(ignored).await.is_err());
-            assert_eq!((db.log().await, db.rows("outbox_audit").await), (log, 0));
-        }
+    for id in 1..=3 {
+        erase(&db.conn, id).await.unwrap();
     }
+    assert_eq!(leaks(&db).await, NOWHERE);
+    let queued = db.texts("SELECT envelope FROM outbox_deliveries").await;
+    assert_eq!(serde_json::from_str::<Envelope>(&queued[0]).unwrap().payload, erased_payload(2));
 }
 
-each_database! {
-    async fn held_repaired_skipped_and_queued_events_are_cleared(db: TestDb) {
-        let decide = |event: &Envelope| {
-            let is_rejected = event.event_type == Admitted::TYPE;
-            if is_rejected { Err(PublishError::rejected(format!("invalid: {}", event.payload))) } else { Ok(()) }
-        };
-        let rejecting = || {
-            long_lease_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
-                .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
-        };
-        admit(&db, 1, &[1]).await;
-        let relay = Box::pin(rejecting().quarantine_policy(QuarantinePolicy::Skip).start()).await.unwrap();
-        db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        relay.stop().await.unwrap();
-        admit(&db, 2, &[1, 1]).await;
-        admit(&db, 3, &[1]).await;
-        let relay = Box::pin(rejecting().start()).await.unwrap();
-        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 2).await;
-        relay.stop().await.unwrap();
-        let (id, change) = (db.log().await[3].event_id.parse().unwrap(), replace(&admitted(2)));
-        Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, change, QUOTING_AUDIT)).await.unwrap();
-        let bus = DatabaseBus::new(db.conn.clone());
-        bus.subscribe("stopped", StartFrom::Now).await.unwrap();
-        let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
-        db.until("SELECT count(*) FROM outbox_pending", 2).await;
-        relay.stop().await.unwrap();
-        let tables = ["outbox_audit", "outbox_deliveries", "outbox_events", "outbox_holds", "outbox_repairs"];
-        assert_eq!(leaks(&db).await, tables);
-
-        for id in 1..=3 {
-            erase(&db.conn, id).await.unwrap();
-        }
-        assert_eq!(leaks(&db).await, NOWHERE);
-        let queued = db.texts("SELECT envelope FROM outbox_deliveries").await;
-        assert_eq!(serde_json::from_str::<Envelope>(&queued[0]).unwrap().payload, erased_payload(2));
-    }
-}
-
-each_database! {
-    async fn consumer_clears_its_copies_behind_a_quarantined_event_and_can_be_rebuilt(kind: Kind) {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-        admit(&db, 1, &[1, 2, 2, 1]).await;
-        let events = publish(&db, 4).await;
-        clinic.consume(&events, &["2 quarantined 1", "3 behind_parked 0", "4 behind_parked 0"]).await;
-        clinic.repair(&events[1], Change::Skip).await;
-        let blocked = ["3 quarantined 1", "4 behind_parked 0", "5 behind_parked 0"];
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn consumer_clears_its_copies_behind_a_quarantined_event_and_can_be_rebuilt(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    admit(&db, 1, &[1, 2, 2, 1]).await;
+    let events = publish(&db, 4).await;
+    clinic.consume(&events, &["2 quarantined 1", "3 behind_parked 0", "4 behind_parked 0"]).await;
+    clinic.repair(&events[1], Change::Skip).await;
+    let blocked = ["3 quarantined 1", "4 behind_parked 0", "5 behind_parked 0"];
+    clinic.consume(&[], &blocked[..2]).await;
+    for change in [Change::Retry, replace(&admitted(3))] {
+        clinic.repair(&events[2], change).await;
         clinic.consume(&[], &blocked[..2]).await;
-        for change in [Change::Retry, replace(&admitted(3))] {
-            clinic.repair(&events[2], change).await;
-            clinic.consume(&[], &blocked[..2]).await;
-        }
-        assert_eq!(leaks(&clinic.db).await, ["consumer_effects", "consumer_parked", "consumer_repairs", "contacts"]);
-
-        erase(&db.conn, 1).await.unwrap();
-        clinic.consume(&publish(&db, 1).await, &blocked).await;
-        assert_eq!(leaks(&clinic.db).await, ["contacts"]);
-        assert_eq!(clinic.parked_payloads().await[..2], [erased_payload(3), erased_payload(1)]);
-
-        clinic.repair(&events[2], Change::Skip).await;
-        clinic.consume(&[], &[]).await;
-        // The originals are now duplicates.
-        clinic.consume(&events, &[]).await;
-        assert_eq!(leaks(&db).await, NOWHERE);
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-
-        clinic.seen.lock().unwrap().clear();
-        let reset = async move |_: &Tx| -> Result<(), HandlerError> { Ok(()) };
-        Box::pin(Replay::rebuild(db.conn.clone(), Selection::all(), clinic.consumer(), reset).run()).await.unwrap();
-        assert_eq!(*clinic.seen.lock().unwrap(), ["", ""]);
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-        let verification = Verify::new(clinic.db.conn.clone(), "clinic").grace(Duration::ZERO).outbox(db.conn.clone());
-        let report = Box::pin(verification.run()).await.unwrap();
-        assert!(report.sequences == 1 && report.ranges.iter().all(|range| !range.state.is_problem()), "{report:?}");
-
-        let recorder = Recorder::new();
-        Box::pin(Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run()).await.unwrap();
-        assert_eq!(recorder.sequences("1"), [1, 2, 3, 4, 5]);
-        assert!(!json!(recorder.log()).to_string().contains(SECRET));
     }
+    assert_eq!(leaks(&clinic.db).await, ["consumer_effects", "consumer_parked", "consumer_repairs", "contacts"]);
+
+    erase(&db.conn, 1).await.unwrap();
+    clinic.consume(&publish(&db, 1).await, &blocked).await;
+    assert_eq!(leaks(&clinic.db).await, ["contacts"]);
+    assert_eq!(clinic.parked_payloads().await[..2], [erased_payload(3), erased_payload(1)]);
+
+    clinic.repair(&events[2], Change::Skip).await;
+    clinic.consume(&[], &[]).await;
+    // The originals are now duplicates.
+    clinic.consume(&events, &[]).await;
+    assert_eq!(leaks(&db).await, NOWHERE);
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+
+    clinic.seen.lock().unwrap().clear();
+    let reset = async move |_: &Tx| -> Result<(), HandlerError> { Ok(()) };
+    Box::pin(Replay::rebuild(db.conn.clone(), Selection::all(), clinic.consumer(), reset).run()).await.unwrap();
+    assert_eq!(*clinic.seen.lock().unwrap(), ["", ""]);
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    let verification = Verify::new(clinic.db.conn.clone(), "clinic").grace(Duration::ZERO).outbox(db.conn.clone());
+    let report = Box::pin(verification.run()).await.unwrap();
+    assert!(report.sequences == 1 && report.ranges.iter().all(|range| !range.state.is_problem()), "{report:?}");
+
+    let recorder = Recorder::new();
+    Box::pin(Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run()).await.unwrap();
+    assert_eq!(recorder.sequences("1"), [1, 2, 3, 4, 5]);
+    assert!(!json!(recorder.log()).to_string().contains(SECRET));
 }
 
-each_database! {
-    async fn marker_follows_an_original_that_a_relay_has_buffered(kind: Kind) {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-        admit(&db, 1, &[1]).await;
-        let publisher = Gated::new();
-        let relay = Box::pin(long_lease_relay(&db.conn, publisher.clone()).start()).await.unwrap();
-        within(publisher.wait_for_arrivals(1)).await;
-        erase(&db.conn, 1).await.unwrap();
-        publisher.let_through(2);
-        within(publisher.recorder.wait_for(2)).await;
-        relay.stop().await.unwrap();
-        let events = publisher.recorder.log();
-        assert_eq!((&events[0].payload, events[1].event_type.as_str()), (&json!(admitted(1)), Erased::TYPE));
+#[databases(sqlite, postgres, mariadb)]
+async fn marker_follows_an_original_that_a_relay_has_buffered(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    admit(&db, 1, &[1]).await;
+    let publisher = Gated::new();
+    let relay = Box::pin(long_lease_relay(&db.conn, publisher.clone()).start()).await.unwrap();
+    within(publisher.wait_for_arrivals(1)).await;
+    erase(&db.conn, 1).await.unwrap();
+    publisher.let_through(2);
+    within(publisher.recorder.wait_for(2)).await;
+    relay.stop().await.unwrap();
+    let events = publisher.recorder.log();
+    assert_eq!((&events[0].payload, events[1].event_type.as_str()), (&json!(admitted(1)), Erased::TYPE));
 
-        // This consumer has no handler for the marker.
-        let strict = Consumer::builder(clinic.db.conn.clone(), "strict")
-            .unknown_types(UnknownTypes::Park)
-            .on(async |_: Admitted, _: Delivery, _: &Tx| Ok(()));
-        Box::pin(clinic.run(strict, &events, &[])).await;
-        clinic.consume(&events, &[]).await;
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-    }
+    // This consumer has no handler for the marker.
+    let strict = Consumer::builder(clinic.db.conn.clone(), "strict")
+        .unknown_types(UnknownTypes::Park)
+        .on(async |_: Admitted, _: Delivery, _: &Tx| Ok(()));
+    Box::pin(clinic.run(strict, &events, &[])).await;
+    clinic.consume(&events, &[]).await;
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
 }
 
 /// Rejects every [`Admitted`] event that passes the gate, and quotes its payload.
@@ -451,492 +445,462 @@ impl outbox_runtime::transport::Publisher for Quoting {
     }
 }
 
-each_database! {
-    async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: Kind) {
-        let quarantined = "SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'";
-        for is_skipped in [false, true] {
-            let (db, gate) = (TestDb::new(kind).await, Gated::new());
-            admit(&db, 1, &[1]).await;
-            let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
-                .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
-                .quarantine_policy(if is_skipped { QuarantinePolicy::Skip } else { QuarantinePolicy::Quarantine });
-            let relay = Box::pin(relay.start()).await.unwrap();
-            within(gate.wait_for_arrivals(1)).await;
-            erase(&db.conn, 1).await.unwrap();
-            gate.let_through(100);
-            if is_skipped {
-                db.until("SELECT count(*) FROM outbox_pending", 0).await;
-                assert!(!json!(gate.recorder.log()[1..]).to_string().contains(SECRET));
-            } else {
-                db.until(quarantined, 1).await;
-                assert_eq!(db.texts("SELECT last_error FROM outbox_holds").await, ["[erased]"]);
-
-                // The rejection of the erased event is kept, so that an operator can find its cause.
-                let id = db.log().await[0].event_id.parse().unwrap();
-                Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, Change::Retry, AUDIT)).await.unwrap();
-                db.until(&format!("{quarantined} AND last_error LIKE '%invalid: %'"), 1).await;
-            }
-            relay.stop().await.unwrap();
-            assert_eq!(leaks(&db).await, NOWHERE);
-        }
-    }
-}
-
-each_database! {
-    async fn rejection_during_an_open_erasure_is_recorded_at_once_without_its_text(kind: Kind) {
-        // SQLite allows one writer at a time.
-        if kind == Kind::Sqlite {
-            return;
-        }
-        let cases = [(QuarantinePolicy::Quarantine, "outbox_holds"), (QuarantinePolicy::Skip, "outbox_repairs")];
-        for (policy, table) in cases {
-            let (db, gate) = (TestDb::new(kind).await, Gated::new());
-            admit(&db, 1, &[1]).await;
-            let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
-                .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
-                .quarantine_policy(policy);
-            let relay = Box::pin(relay.start()).await.unwrap();
-            within(gate.wait_for_arrivals(1)).await;
-            let (eraser, recorded) = (db.connect().await, format!("SELECT count(*) FROM {table}"));
-            let erasing = transact(&eraser, TxPolicy::default(), async |tx: &Tx| {
-                Patient::erase(tx, 1_i64).await?;
-                gate.let_through(100);
-                db.until(&recorded, 1).await;
-                Ok::<(), Failed>(())
-            });
-            Box::pin(erasing).await.unwrap();
-            relay.stop().await.unwrap();
-            assert_eq!(leaks(&db).await, NOWHERE);
-        }
-    }
-}
-
-each_database! {
-    async fn rejection_that_is_newer_than_the_snapshot_of_an_erasure_is_not_missed(kind: Kind) {
-        // SQLite allows one writer at a time.
-        if kind == Kind::Sqlite {
-            return;
-        }
-        let cases = [(QuarantinePolicy::Quarantine, "outbox_holds"), (QuarantinePolicy::Skip, "outbox_repairs")];
-        for (policy, table) in cases {
-            let db = TestDb::new(kind).await;
-            admit(&db, 1, &[1]).await;
-            let eraser = db.connect().await;
-            let tx = eraser.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
-            tx.execute_unprepared("SELECT count(*) FROM outbox_sequences").await.unwrap();
-            let gate = Gated::new();
-            gate.let_through(100);
-            let relay = long_lease_relay(&db.conn, Quoting(gate))
-                .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
-                .quarantine_policy(policy);
-            let relay = Box::pin(relay.start()).await.unwrap();
-            db.until(&format!("SELECT count(*) FROM {table}"), 1).await;
-            relay.stop().await.unwrap();
-
-            let erased = Patient::erase(&NotCancelSafe(&tx), 1_i64).await;
-            if kind == Kind::Postgres {
-                assert!(erased.unwrap_err().to_string().contains("READ COMMITTED"));
-                tx.rollback().await.unwrap();
-                erase(&db.conn, 1).await.unwrap();
-            } else {
-                erased.unwrap();
-                tx.commit().await.unwrap();
-            }
-            assert_eq!(leaks(&db).await, NOWHERE);
-        }
-    }
-}
-
-each_database! {
-    async fn scheduled_event_is_erased_and_keeps_its_schedule(db: TestDb) {
-        db.create_table(tally::Entity).await;
-        let mut root = Tally::open(1, 0);
-        root.emit_at(chrono::Utc::now() + Duration::from_hours(1), Paid { total: 0 });
-        let saved = outbox_runtime::with_headers([("user", SECRET)], Box::pin(root.save(&db.conn))).await;
-        let event_id = saved.unwrap().events[1].event_id;
-        let recorder = Recorder::new();
-        let relay = Box::pin(long_lease_relay(&db.conn, recorder.clone()).start()).await.unwrap();
-        within(recorder.wait_for(1)).await;
-        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
-
-        assert_eq!(erasure::erase(&db.conn, "tally", "1", AUDIT).await.unwrap().events, 2);
-        assert_eq!(leaks(&db).await, NOWHERE);
-        assert_eq!(recorder.sequences("1"), [1]);
-
-        let released = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-            Tally::reschedule(tx, event_id, chrono::DateTime::UNIX_EPOCH).await
-        });
-        assert_eq!(Box::pin(released).await.unwrap(), ScheduleOutcome::Changed);
-        within(recorder.wait_for(3)).await;
-        relay.stop().await.unwrap();
-        assert_eq!(recorder.sequences("1"), [1, 2, 3]);
-        assert!(!json!(recorder.log()[1..]).to_string().contains(SECRET));
-    }
-}
-
-each_database! {
-    async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+#[databases(sqlite, postgres, mariadb)]
+async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: Kind) {
+    let quarantined = "SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'";
+    for is_skipped in [false, true] {
+        let (db, gate) = (TestDb::new(kind).await, Gated::new());
         admit(&db, 1, &[1]).await;
-        let original = publish(&db, 1).await.remove(0);
-        // The consumer's own struct must suffice.
-        Box::pin(Cleanup::older_than(Duration::ZERO).run(&db.conn)).await.unwrap();
+        let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
+            .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
+            .quarantine_policy(if is_skipped { QuarantinePolicy::Skip } else { QuarantinePolicy::Quarantine });
+        let relay = Box::pin(relay.start()).await.unwrap();
+        within(gate.wait_for_arrivals(1)).await;
         erase(&db.conn, 1).await.unwrap();
-        let events = [publish(&db, 1).await.remove(0), original];
-        clinic.consume(&events, &[]).await;
-        assert_eq!(*clinic.seen.lock().unwrap(), [""]);
+        gate.let_through(100);
+        if is_skipped {
+            db.until("SELECT count(*) FROM outbox_pending", 0).await;
+            assert!(!json!(gate.recorder.log()[1..]).to_string().contains(SECRET));
+        } else {
+            db.until(quarantined, 1).await;
+            assert_eq!(db.texts("SELECT last_error FROM outbox_holds").await, ["[erased]"]);
 
-        // Without its inbox row, a duplicate is a conflict.
-        clinic.db.run("DELETE FROM processed_events").await;
-        clinic.consume(&events[1..], &["1 sequence_conflict 0"]).await;
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-
-        let unordered = Box::pin(Clinic::new(kind)).await;
-        Box::pin(unordered.run(unordered.consumer().order(OrderPolicy::Ignore), &events, &[])).await;
-        assert_eq!(*unordered.seen.lock().unwrap(), [""]);
-        assert_eq!(leaks(&unordered.db).await, NOWHERE);
+            // The rejection of the erased event is kept, so that an operator can find its cause.
+            let id = db.log().await[0].event_id.parse().unwrap();
+            Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, Change::Retry, AUDIT)).await.unwrap();
+            db.until(&format!("{quarantined} AND last_error LIKE '%invalid: %'"), 1).await;
+        }
+        relay.stop().await.unwrap();
+        assert_eq!(leaks(&db).await, NOWHERE);
     }
 }
 
-each_database! {
-    async fn shared_sequence_is_erased_per_aggregate_without_the_struct(kind: Kind) {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-            Outpatient::append_all(tx, [(2_i64, admitted(1)), (1, admitted(2)), (2, admitted(3))]).await?;
+/// SQLite allows one writer at a time.
+#[databases(postgres, mariadb)]
+async fn rejection_during_an_open_erasure_is_recorded_at_once_without_its_text(kind: Kind) {
+    let cases = [(QuarantinePolicy::Quarantine, "outbox_holds"), (QuarantinePolicy::Skip, "outbox_repairs")];
+    for (policy, table) in cases {
+        let (db, gate) = (TestDb::new(kind).await, Gated::new());
+        admit(&db, 1, &[1]).await;
+        let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
+            .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
+            .quarantine_policy(policy);
+        let relay = Box::pin(relay.start()).await.unwrap();
+        within(gate.wait_for_arrivals(1)).await;
+        let (eraser, recorded) = (db.connect().await, format!("SELECT count(*) FROM {table}"));
+        let erasing = transact(&eraser, TxPolicy::default(), async |tx: &Tx| {
+            Patient::erase(tx, 1_i64).await?;
+            gate.let_through(100);
+            db.until(&recorded, 1).await;
             Ok::<(), Failed>(())
         });
-        Box::pin(saved).await.unwrap();
-        let mut events = publish(&db, 3).await;
-        assert_eq!(erasure::erase(&db.conn, "outpatient", "1", AUDIT).await.unwrap().events, 1);
-        assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'").await, 2);
-
-        events.extend(publish(&db, 1).await);
-        let text = json!(events[1..]).to_string().replace("patient.admitted", "patient.unlinked");
-        let events: Vec<Envelope> = serde_json::from_str(&text).unwrap();
-        clinic.consume(&events, &["2 gap 0", "4 behind_parked 0"]).await;
-        assert_eq!(clinic.parked_payloads().await[..2], [erased_payload(2), json!(admitted(3))]);
-    }
-}
-
-each_database! {
-    async fn exported_erasures_are_repeated_after_a_restore(kind: Kind) {
-        let (db, restored) = (TestDb::new(kind).await, TestDb::new(kind).await);
-        for id in [1, 2] {
-            admit(&db, id, &[1, 2]).await;
-            admit(&restored, id, &[1]).await;
-        }
-        let command = |target: [&'static str; 2], flag: &'static str| {
-            ["erase", target[0], target[1], "--actor", "ada", "--reason", "requested", "--json", flag]
-        };
-        let planned = outbox_ok(&db, &command(["patient", "1"], "--dry-run")).await.json();
-        assert_eq!(planned, json!({ "aggregates": 1, "events": 2, "dry_run": true }));
-        assert_eq!(outbox(&db, &command(["patient", "1"], "")[..8]).await.code, ExitCode::from(4));
-        let unknown = outbox(&db, &command(["patent", "1"], "--yes")).await;
-        assert!(unknown.stderr.contains("unknown aggregate type"), "{unknown:?}");
-        assert_eq!((db.rows("outbox_events").await, db.rows("outbox_audit").await), (4, 0));
-        assert_eq!(db.log().await[0].payload, json!(admitted(1)));
-
-        outbox_ok(&db, &command(["patient", "1"], "--yes")).await;
-        let entry = admin::audit_log(&db.conn, None, 10).await.unwrap().remove(0);
-        assert_eq!([entry.kind, entry.actor, entry.reason], ["erase", "ada", "requested"]);
-        erase(&db.conn, 2).await.unwrap();
-
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let exported = outbox_ok(&db, &["erasures", "--json"]).await.stdout;
-        std::fs::write(file.path(), exported).unwrap();
-        let path = file.path().to_str().unwrap();
-        outbox_ok(&restored, &["erase", "--from", path, "--actor", "ada", "--reason", "restored", "--yes"]).await;
-        assert_eq!(leaks(&restored).await, NOWHERE);
-        assert_eq!(erasure::list(&restored.conn).await.unwrap().len(), 2);
-    }
-}
-
-each_database! {
-    async fn undeclared_keys_are_cleared_even_if_the_payload_does_not_decode(db: TestDb) {
-        admit(&db, 1, &[1, 1]).await;
-        let (mut extra, mut misspelt) = (json!(admitted(1)), json!(admitted(1)));
-        extra["emial"] = SECRET.into();
-        misspelt["emial"] = misspelt.as_object_mut().unwrap().remove("email").unwrap();
-        for (sequence, payload) in [(1, extra), (2, misspelt)] {
-            let sql = format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence = {sequence}");
-            db.run(&sql).await;
-        }
-        erase(&db.conn, 1).await.unwrap();
+        Box::pin(erasing).await.unwrap();
+        relay.stop().await.unwrap();
         assert_eq!(leaks(&db).await, NOWHERE);
-        let log = db.log().await;
-        assert_eq!(json!(log[0].decode::<Admitted>()), json!([erased_payload(1)]));
-        assert_eq!(log[1].payload["ward"], Value::Null);
     }
 }
 
-each_database! {
-    async fn secret_in_another_field_of_an_undecodable_payload_is_cleared(kind: Kind) {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-        admit(&db, 1, &[1, 1]).await;
-        let mut mistyped = json!(admitted(1));
-        mistyped["ward"] = SECRET.into();
-        let mut events = publish(&db, 2).await;
-        db.run(&format!("UPDATE outbox_events SET payload = '{mistyped}' WHERE aggregate_sequence = 1")).await;
-        events[0].payload = mistyped;
+/// SQLite allows one writer at a time.
+#[databases(postgres, mariadb)]
+async fn rejection_that_is_newer_than_the_snapshot_of_an_erasure_is_not_missed(kind: Kind) {
+    let cases = [(QuarantinePolicy::Quarantine, "outbox_holds"), (QuarantinePolicy::Skip, "outbox_repairs")];
+    for (policy, table) in cases {
+        let db = TestDb::new(kind).await;
+        admit(&db, 1, &[1]).await;
+        let eraser = db.connect().await;
+        let tx = eraser.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
+        tx.execute_unprepared("SELECT count(*) FROM outbox_sequences").await.unwrap();
+        let gate = Gated::new();
+        gate.let_through(100);
+        let relay = long_lease_relay(&db.conn, Quoting(gate))
+            .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
+            .quarantine_policy(policy);
+        let relay = Box::pin(relay.start()).await.unwrap();
+        db.until(&format!("SELECT count(*) FROM {table}"), 1).await;
+        relay.stop().await.unwrap();
 
-        erase(&db.conn, 1).await.unwrap();
-        events.extend(publish(&db, 1).await);
-        clinic.consume(&events, &["1 quarantined 1", "2 behind_parked 0", "3 behind_parked 0"]).await;
-        assert_eq!(leaks(&db).await, NOWHERE);
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-        assert_eq!(db.log().await[1].payload, erased_payload(1));
-        assert_eq!(clinic.parked_payloads().await[1], erased_payload(1));
-    }
-}
-
-each_database! {
-    async fn older_program_does_not_erase_a_field_of_a_compatible_version(db: TestDb) {
-        admit(&db, 1, &[1, 1]).await;
-        let (mut newer, headers) = (json!(admitted(1)), json!({ "compatibleversion": "3" }));
-        newer["bed"] = 12.into();
-        db.run(&format!(
-            "UPDATE outbox_events SET schema_version = 4, payload = '{newer}', headers = '{headers}' \
-             WHERE aggregate_sequence = 2"
-        ))
-        .await;
-        let log = db.log().await;
-        assert!(erase(&db.conn, 1).await.is_err());
-        assert_eq!(db.log().await, log);
-    }
-}
-
-each_database! {
-    async fn shared_sequence_is_erased_under_every_former_name(kind: Kind) {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-            let events: Vec<(i64, Admitted)> = (1..=4).map(|ward| (1, admitted(ward))).collect();
-            Inmate::append_all(tx, events).await?;
-            Ok::<(), Failed>(())
-        });
-        Box::pin(saved).await.unwrap();
-        for (number, name) in [(1, "carer"), (2, "lodger"), (3, "boarder")] {
-            let sql = format!("UPDATE outbox_events SET aggregate_type = '{name}' WHERE aggregate_sequence = {number}");
-            db.run(&sql).await;
-        }
-        let mut events = publish(&db, 4).await;
-        assert_eq!(erasure::erase(&db.conn, "inmate", "1", AUDIT).await.unwrap().events, 3);
-        let intact = "SELECT aggregate_type FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
-        assert_eq!(db.texts(intact).await, ["carer"]);
-        assert_eq!(erasure::list(&db.conn).await.unwrap().len(), 1);
-
-        events.extend(publish(&db, 3).await);
-        let mut blocked = vec!["2 gap 0".to_owned()];
-        blocked.extend((3..=7).map(|sequence| format!("{sequence} behind_parked 0")));
-        clinic.consume(&events[1..], &blocked.iter().map(String::as_str).collect::<Vec<_>>()).await;
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-    }
-}
-
-each_database! {
-    async fn copy_keeps_its_other_fields_without_the_struct_and_the_logged_event(kind: Kind) {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-        admit(&db, 1, &[1, 2]).await;
-        let mut events = publish(&db, 2).await;
-        db.run("DELETE FROM outbox_events").await;
-        erase(&db.conn, 1).await.unwrap();
-        events.extend(publish(&db, 1).await);
-        let text = json!(events[1..]).to_string().replace("patient.admitted", "patient.unlinked");
-        let events: Vec<Envelope> = serde_json::from_str(&text).unwrap();
-        clinic.consume(&events, &["2 gap 0", "3 behind_parked 0"]).await;
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-        assert_eq!(clinic.parked_payloads().await[0]["ward"], 2);
-    }
-}
-
-each_database! {
-    async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(kind: Kind) {
-        for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1", "2 behind_parked 0"][..])] {
-            let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-            let consumer = || {
-                Consumer::builder(clinic.db.conn.clone(), "clinic")
-                    .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
-                    .effects(async |event: Admitted, _: Delivery, effects: Effects| {
-                        let ward = event.ward;
-                        effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
-                        let bill = async move || if ward == 1 { Ok(()) } else { Err(CallError::rejected("declined")) };
-                        effects.at_least_once("bill", bill).await?;
-                        Ok(())
-                    })
-                    .on(async |event: Admitted, _: Delivery, _: &Tx| {
-                        anyhow::ensure!(event.email.is_empty(), "unknown address");
-                        Ok(())
-                    })
-            };
-            admit(&db, 1, &[ward]).await;
-            let mut events = publish(&db, 1).await;
+        let erased = Patient::erase(&NotCancelSafe(&tx), 1_i64).await;
+        if kind == Kind::Postgres {
+            assert!(erased.unwrap_err().to_string().contains("READ COMMITTED"));
+            tx.rollback().await.unwrap();
             erase(&db.conn, 1).await.unwrap();
-            events.extend(publish(&db, 1).await);
-            Box::pin(clinic.run(consumer(), &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
-
-            clinic.repair(&events[0], Change::Retry).await;
-            Box::pin(clinic.run(consumer(), &[], expected)).await;
-            assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE attempt_count = 1").await, 2);
+        } else {
+            erased.unwrap();
+            tx.commit().await.unwrap();
         }
+        assert_eq!(leaks(&db).await, NOWHERE);
     }
 }
 
-each_database! {
-    async fn attempt_that_an_erasure_overtakes_stores_nothing(kind: Kind) {
-        for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1"][..])] {
-            let clinic = Box::pin(Clinic::new(kind)).await;
-            let events = Box::pin(original_and_marker(kind, ward)).await;
-            let (original, marker) = events.split_at(1);
-            let barrier = Arc::new(Barrier::new(2));
-            let consumer = || {
-                let barrier = Arc::clone(&barrier);
-                clinic.unordered().effects(
-                    move |event: Admitted, _: Delivery, effects: Effects| async move {
-                        let (first, second) = (event.email.clone(), event.email.clone());
-                        let slow = async move || {
-                            barrier.wait().await;
-                            barrier.wait().await;
-                            Ok::<String, CallError>(first)
-                        };
-                        effects.at_least_once("running", slow).await?;
-                        effects.at_least_once("later", async move || Ok::<String, CallError>(second)).await?;
-                        if event.ward == 1 { Ok(()) } else { Err(permanent(event.email)) }
-                    },
-                )
-            };
-            let overtaking = async {
-                within(barrier.wait()).await;
-                Box::pin(clinic.run(consumer(), marker, &[])).await;
-                within(barrier.wait()).await;
-            };
-            tokio::join!(Box::pin(clinic.run(consumer(), original, expected)), overtaking);
-            assert_eq!(leaks(&clinic.db).await, NOWHERE);
-            assert_eq!(clinic.db.rows("consumer_effects").await, 2);
-        }
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn scheduled_event_is_erased_and_keeps_its_schedule(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    let mut root = Tally::open(1, 0);
+    root.emit_at(chrono::Utc::now() + Duration::from_hours(1), Paid { total: 0 });
+    let saved = outbox_runtime::with_headers([("user", SECRET)], Box::pin(root.save(&db.conn))).await;
+    let event_id = saved.unwrap().events[1].event_id;
+    let recorder = Recorder::new();
+    let relay = Box::pin(long_lease_relay(&db.conn, recorder.clone()).start()).await.unwrap();
+    within(recorder.wait_for(1)).await;
+    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
+
+    assert_eq!(erasure::erase(&db.conn, "tally", "1", AUDIT).await.unwrap().events, 2);
+    assert_eq!(leaks(&db).await, NOWHERE);
+    assert_eq!(recorder.sequences("1"), [1]);
+
+    let released = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        Tally::reschedule(tx, event_id, chrono::DateTime::UNIX_EPOCH).await
+    });
+    assert_eq!(Box::pin(released).await.unwrap(), ScheduleOutcome::Changed);
+    within(recorder.wait_for(3)).await;
+    relay.stop().await.unwrap();
+    assert_eq!(recorder.sequences("1"), [1, 2, 3]);
+    assert!(!json!(recorder.log()[1..]).to_string().contains(SECRET));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    admit(&db, 1, &[1]).await;
+    let original = publish(&db, 1).await.remove(0);
+    // The consumer's own struct must suffice.
+    Box::pin(Cleanup::older_than(Duration::ZERO).run(&db.conn)).await.unwrap();
+    erase(&db.conn, 1).await.unwrap();
+    let events = [publish(&db, 1).await.remove(0), original];
+    clinic.consume(&events, &[]).await;
+    assert_eq!(*clinic.seen.lock().unwrap(), [""]);
+
+    // Without its inbox row, a duplicate is a conflict.
+    clinic.db.run("DELETE FROM processed_events").await;
+    clinic.consume(&events[1..], &["1 sequence_conflict 0"]).await;
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+
+    let unordered = Box::pin(Clinic::new(kind)).await;
+    Box::pin(unordered.run(unordered.consumer().order(OrderPolicy::Ignore), &events, &[])).await;
+    assert_eq!(*unordered.seen.lock().unwrap(), [""]);
+    assert_eq!(leaks(&unordered.db).await, NOWHERE);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn shared_sequence_is_erased_per_aggregate_without_the_struct(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        Outpatient::append_all(tx, [(2_i64, admitted(1)), (1, admitted(2)), (2, admitted(3))]).await?;
+        Ok::<(), Failed>(())
+    });
+    Box::pin(saved).await.unwrap();
+    let mut events = publish(&db, 3).await;
+    assert_eq!(erasure::erase(&db.conn, "outpatient", "1", AUDIT).await.unwrap().events, 1);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'").await, 2);
+
+    events.extend(publish(&db, 1).await);
+    let text = json!(events[1..]).to_string().replace("patient.admitted", "patient.unlinked");
+    let events: Vec<Envelope> = serde_json::from_str(&text).unwrap();
+    clinic.consume(&events, &["2 gap 0", "4 behind_parked 0"]).await;
+    assert_eq!(clinic.parked_payloads().await[..2], [erased_payload(2), json!(admitted(3))]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn exported_erasures_are_repeated_after_a_restore(kind: Kind) {
+    let (db, restored) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    for id in [1, 2] {
+        admit(&db, id, &[1, 2]).await;
+        admit(&restored, id, &[1]).await;
+    }
+    let command = |target: [&'static str; 2], flag: &'static str| {
+        ["erase", target[0], target[1], "--actor", "ada", "--reason", "requested", "--json", flag]
+    };
+    let planned = outbox_ok(&db, &command(["patient", "1"], "--dry-run")).await.json();
+    assert_eq!(planned, json!({ "aggregates": 1, "events": 2, "dry_run": true }));
+    assert_eq!(outbox(&db, &command(["patient", "1"], "")[..8]).await.code, ExitCode::from(4));
+    let unknown = outbox(&db, &command(["patent", "1"], "--yes")).await;
+    assert!(unknown.stderr.contains("unknown aggregate type"), "{unknown:?}");
+    assert_eq!((db.rows("outbox_events").await, db.rows("outbox_audit").await), (4, 0));
+    assert_eq!(db.log().await[0].payload, json!(admitted(1)));
+
+    outbox_ok(&db, &command(["patient", "1"], "--yes")).await;
+    let entry = admin::audit_log(&db.conn, None, 10).await.unwrap().remove(0);
+    assert_eq!([entry.kind, entry.actor, entry.reason], ["erase", "ada", "requested"]);
+    erase(&db.conn, 2).await.unwrap();
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let exported = outbox_ok(&db, &["erasures", "--json"]).await.stdout;
+    std::fs::write(file.path(), exported).unwrap();
+    let path = file.path().to_str().unwrap();
+    outbox_ok(&restored, &["erase", "--from", path, "--actor", "ada", "--reason", "restored", "--yes"]).await;
+    assert_eq!(leaks(&restored).await, NOWHERE);
+    assert_eq!(erasure::list(&restored.conn).await.unwrap().len(), 2);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn undeclared_keys_are_cleared_even_if_the_payload_does_not_decode(db: TestDb) {
+    admit(&db, 1, &[1, 1]).await;
+    let (mut extra, mut misspelt) = (json!(admitted(1)), json!(admitted(1)));
+    extra["emial"] = SECRET.into();
+    misspelt["emial"] = misspelt.as_object_mut().unwrap().remove("email").unwrap();
+    for (sequence, payload) in [(1, extra), (2, misspelt)] {
+        let sql = format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence = {sequence}");
+        db.run(&sql).await;
+    }
+    erase(&db.conn, 1).await.unwrap();
+    assert_eq!(leaks(&db).await, NOWHERE);
+    let log = db.log().await;
+    assert_eq!(json!(log[0].decode::<Admitted>()), json!([erased_payload(1)]));
+    assert_eq!(log[1].payload["ward"], Value::Null);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn secret_in_another_field_of_an_undecodable_payload_is_cleared(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    admit(&db, 1, &[1, 1]).await;
+    let mut mistyped = json!(admitted(1));
+    mistyped["ward"] = SECRET.into();
+    let mut events = publish(&db, 2).await;
+    db.run(&format!("UPDATE outbox_events SET payload = '{mistyped}' WHERE aggregate_sequence = 1")).await;
+    events[0].payload = mistyped;
+
+    erase(&db.conn, 1).await.unwrap();
+    events.extend(publish(&db, 1).await);
+    clinic.consume(&events, &["1 quarantined 1", "2 behind_parked 0", "3 behind_parked 0"]).await;
+    assert_eq!(leaks(&db).await, NOWHERE);
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    assert_eq!(db.log().await[1].payload, erased_payload(1));
+    assert_eq!(clinic.parked_payloads().await[1], erased_payload(1));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn older_program_does_not_erase_a_field_of_a_compatible_version(db: TestDb) {
+    admit(&db, 1, &[1, 1]).await;
+    let (mut newer, headers) = (json!(admitted(1)), json!({ "compatibleversion": "3" }));
+    newer["bed"] = 12.into();
+    db.run(&format!(
+        "UPDATE outbox_events SET schema_version = 4, payload = '{newer}', headers = '{headers}' \
+         WHERE aggregate_sequence = 2"
+    ))
+    .await;
+    let log = db.log().await;
+    assert!(erase(&db.conn, 1).await.is_err());
+    assert_eq!(db.log().await, log);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn shared_sequence_is_erased_under_every_former_name(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        let events: Vec<(i64, Admitted)> = (1..=4).map(|ward| (1, admitted(ward))).collect();
+        Inmate::append_all(tx, events).await?;
+        Ok::<(), Failed>(())
+    });
+    Box::pin(saved).await.unwrap();
+    for (number, name) in [(1, "carer"), (2, "lodger"), (3, "boarder")] {
+        let sql = format!("UPDATE outbox_events SET aggregate_type = '{name}' WHERE aggregate_sequence = {number}");
+        db.run(&sql).await;
+    }
+    let mut events = publish(&db, 4).await;
+    assert_eq!(erasure::erase(&db.conn, "inmate", "1", AUDIT).await.unwrap().events, 3);
+    let intact = "SELECT aggregate_type FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
+    assert_eq!(db.texts(intact).await, ["carer"]);
+    assert_eq!(erasure::list(&db.conn).await.unwrap().len(), 1);
+
+    events.extend(publish(&db, 3).await);
+    let mut blocked = vec!["2 gap 0".to_owned()];
+    blocked.extend((3..=7).map(|sequence| format!("{sequence} behind_parked 0")));
+    clinic.consume(&events[1..], &blocked.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn copy_keeps_its_other_fields_without_the_struct_and_the_logged_event(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    admit(&db, 1, &[1, 2]).await;
+    let mut events = publish(&db, 2).await;
+    db.run("DELETE FROM outbox_events").await;
+    erase(&db.conn, 1).await.unwrap();
+    events.extend(publish(&db, 1).await);
+    let text = json!(events[1..]).to_string().replace("patient.admitted", "patient.unlinked");
+    let events: Vec<Envelope> = serde_json::from_str(&text).unwrap();
+    clinic.consume(&events, &["2 gap 0", "3 behind_parked 0"]).await;
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    assert_eq!(clinic.parked_payloads().await[0]["ward"], 2);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(kind: Kind) {
+    for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1", "2 behind_parked 0"][..])] {
+        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+        let consumer = || {
+            Consumer::builder(clinic.db.conn.clone(), "clinic")
+                .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
+                .effects(async |event: Admitted, _: Delivery, effects: Effects| {
+                    let ward = event.ward;
+                    effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
+                    let bill = async move || if ward == 1 { Ok(()) } else { Err(CallError::rejected("declined")) };
+                    effects.at_least_once("bill", bill).await?;
+                    Ok(())
+                })
+                .on(async |event: Admitted, _: Delivery, _: &Tx| {
+                    anyhow::ensure!(event.email.is_empty(), "unknown address");
+                    Ok(())
+                })
+        };
+        admit(&db, 1, &[ward]).await;
+        let mut events = publish(&db, 1).await;
+        erase(&db.conn, 1).await.unwrap();
+        events.extend(publish(&db, 1).await);
+        Box::pin(clinic.run(consumer(), &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
+
+        clinic.repair(&events[0], Change::Retry).await;
+        Box::pin(clinic.run(consumer(), &[], expected)).await;
+        assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE attempt_count = 1").await, 2);
     }
 }
 
-each_database! {
-    async fn step_that_starts_after_an_erasure_stores_nothing_even_briefly(kind: Kind) {
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn attempt_that_an_erasure_overtakes_stores_nothing(kind: Kind) {
+    for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1"][..])] {
         let clinic = Box::pin(Clinic::new(kind)).await;
-        let events = Box::pin(original_and_marker(kind, 1)).await;
+        let events = Box::pin(original_and_marker(kind, ward)).await;
         let (original, marker) = events.split_at(1);
         let barrier = Arc::new(Barrier::new(2));
         let consumer = || {
             let barrier = Arc::clone(&barrier);
-            clinic.unordered().effects(
-                move |event: Admitted, _: Delivery, effects: Effects| async move {
-                    // The attempt is repeated with the erased event.
-                    if event.email.is_empty() {
-                        return Ok(());
-                    }
-                    let (first, second) = (event.email.clone(), event.email);
+            clinic.unordered().effects(move |event: Admitted, _: Delivery, effects: Effects| async move {
+                let (first, second) = (event.email.clone(), event.email.clone());
+                let slow = async move || {
                     barrier.wait().await;
                     barrier.wait().await;
-                    effects.at_least_once("mail", async move || Ok::<String, CallError>(first)).await?;
-                    let rejected = async move || Err::<(), CallError>(CallError::rejected(second));
-                    effects.at_least_once("bill", rejected).await.unwrap_err();
-                    barrier.wait().await;
-                    barrier.wait().await;
-                    Ok(())
-                },
-            )
+                    Ok::<String, CallError>(first)
+                };
+                effects.at_least_once("running", slow).await?;
+                effects.at_least_once("later", async move || Ok::<String, CallError>(second)).await?;
+                if event.ward == 1 { Ok(()) } else { Err(permanent(event.email)) }
+            })
         };
         let overtaking = async {
             within(barrier.wait()).await;
             Box::pin(clinic.run(consumer(), marker, &[])).await;
             within(barrier.wait()).await;
-            // A crash at this point would leave the rows as they are.
-            within(barrier.wait()).await;
-            assert_eq!(clinic.db.rows("consumer_effects").await, 2);
-            assert_eq!(leaks(&clinic.db).await, NOWHERE);
-            within(barrier.wait()).await;
         };
-        tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), Box::pin(overtaking));
+        tokio::join!(Box::pin(clinic.run(consumer(), original, expected)), overtaking);
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        assert_eq!(clinic.db.rows("consumer_effects").await, 2);
     }
 }
 
-each_database! {
-    /// The stalled instance repeats the step `bill`, and is the first to reach `mail`.
-    async fn stalled_ordered_instance_stores_nothing_after_the_marker_is_applied(kind: Kind) {
-        for step in ["bill", "mail"] {
-            let clinic = Box::pin(Clinic::new(kind)).await;
-            let events = Box::pin(original_and_marker(kind, 1)).await;
-            let barrier = Arc::new(Barrier::new(2));
-            let stall = Arc::clone(&barrier);
-            let stalled = Consumer::builder(clinic.db.conn.clone(), "clinic").effects(
-                move |event: Admitted, _: Delivery, effects: Effects| async move {
-                    stall.wait().await;
-                    stall.wait().await;
-                    effects.at_least_once(step, async move || Ok::<String, CallError>(event.email)).await?;
-                    stall.wait().await;
-                    stall.wait().await;
-                    Ok(())
-                },
-            );
-            let other = Consumer::builder(clinic.db.conn.clone(), "clinic").effects(
-                async |_: Admitted, _: Delivery, effects: Effects| {
-                    let rejected = async move || Err::<(), CallError>(CallError::rejected("declined"));
-                    effects.at_least_once("bill", rejected).await.unwrap_err();
-                    Ok(())
-                },
-            );
-            let overtaking = async {
-                within(barrier.wait()).await;
-                Box::pin(clinic.run(other, &events, &[])).await;
-                within(barrier.wait()).await;
-                // A crash at this point would leave the row as it is.
-                within(barrier.wait()).await;
-                assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE state = 'succeeded'").await, 1);
-                assert_eq!(leaks(&clinic.db).await, NOWHERE);
-                within(barrier.wait()).await;
-            };
-            tokio::join!(Box::pin(clinic.run(stalled, &events[..1], &[])), Box::pin(overtaking));
-        }
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn step_that_starts_after_an_erasure_stores_nothing_even_briefly(kind: Kind) {
+    let clinic = Box::pin(Clinic::new(kind)).await;
+    let events = Box::pin(original_and_marker(kind, 1)).await;
+    let (original, marker) = events.split_at(1);
+    let barrier = Arc::new(Barrier::new(2));
+    let consumer = || {
+        let barrier = Arc::clone(&barrier);
+        clinic.unordered().effects(move |event: Admitted, _: Delivery, effects: Effects| async move {
+            // The attempt is repeated with the erased event.
+            if event.email.is_empty() {
+                return Ok(());
+            }
+            let (first, second) = (event.email.clone(), event.email);
+            barrier.wait().await;
+            barrier.wait().await;
+            effects.at_least_once("mail", async move || Ok::<String, CallError>(first)).await?;
+            let rejected = async move || Err::<(), CallError>(CallError::rejected(second));
+            effects.at_least_once("bill", rejected).await.unwrap_err();
+            barrier.wait().await;
+            barrier.wait().await;
+            Ok(())
+        })
+    };
+    let overtaking = async {
+        within(barrier.wait()).await;
+        Box::pin(clinic.run(consumer(), marker, &[])).await;
+        within(barrier.wait()).await;
+        // A crash at this point would leave the rows as they are.
+        within(barrier.wait()).await;
+        assert_eq!(clinic.db.rows("consumer_effects").await, 2);
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        within(barrier.wait()).await;
+    };
+    tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), Box::pin(overtaking));
 }
 
-each_database! {
-    async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_marker(kind: Kind) {
+/// The stalled instance repeats the step `bill`, and is the first to reach `mail`.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn stalled_ordered_instance_stores_nothing_after_the_marker_is_applied(kind: Kind) {
+    for step in ["bill", "mail"] {
         let clinic = Box::pin(Clinic::new(kind)).await;
-        let [original, marker] = Box::pin(original_and_marker(kind, 1)).await;
-        let consumer = clinic.unordered().effects(
-            async |_: Admitted, _: Delivery, effects: Effects| {
-                effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
+        let events = Box::pin(original_and_marker(kind, 1)).await;
+        let barrier = Arc::new(Barrier::new(2));
+        let stall = Arc::clone(&barrier);
+        let stalled = Consumer::builder(clinic.db.conn.clone(), "clinic").effects(
+            move |event: Admitted, _: Delivery, effects: Effects| async move {
+                stall.wait().await;
+                stall.wait().await;
+                effects.at_least_once(step, async move || Ok::<String, CallError>(event.email)).await?;
+                stall.wait().await;
+                stall.wait().await;
                 Ok(())
             },
         );
-        Box::pin(clinic.run(consumer, &[marker, original], &[])).await;
-        assert_eq!(clinic.db.rows("consumer_effects").await, 1);
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        let other = Consumer::builder(clinic.db.conn.clone(), "clinic").effects(
+            async |_: Admitted, _: Delivery, effects: Effects| {
+                let rejected = async move || Err::<(), CallError>(CallError::rejected("declined"));
+                effects.at_least_once("bill", rejected).await.unwrap_err();
+                Ok(())
+            },
+        );
+        let overtaking = async {
+            within(barrier.wait()).await;
+            Box::pin(clinic.run(other, &events, &[])).await;
+            within(barrier.wait()).await;
+            // A crash at this point would leave the row as it is.
+            within(barrier.wait()).await;
+            assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE state = 'succeeded'").await, 1);
+            assert_eq!(leaks(&clinic.db).await, NOWHERE);
+            within(barrier.wait()).await;
+        };
+        tokio::join!(Box::pin(clinic.run(stalled, &events[..1], &[])), Box::pin(overtaking));
     }
 }
 
-each_database! {
-    /// In ward 1, a step fails. In ward 2, the handler does.
-    async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_after_its_marker(kind: Kind) {
-        for (ward, attempts) in [(1, 1), (1, 3), (2, 3)] {
-            let clinic = Box::pin(Clinic::new(kind)).await;
-            let [original, marker] = Box::pin(original_and_marker(kind, ward)).await;
-            let consumer = clinic
-                .unordered()
-                .retries(fast_retries().max_attempts(attempts))
-                .effects(async |event: Admitted, _: Delivery, effects: Effects| {
-                    let lookup = async move || Ok::<Option<String>, CallError>(Some(SECRET.to_owned()));
-                    effects.at_least_once("lookup", lookup).await?;
-                    let ward = event.ward;
-                    let bill = async move || if ward == 1 { Err(CallError::rejected(SECRET)) } else { Ok(()) };
-                    effects.at_least_once("bill", bill).await?;
-                    Ok(())
-                })
-                .on(async |event: Admitted, _: Delivery, _: &Tx| {
-                    anyhow::ensure!(event.ward == 1, "{SECRET} is unknown");
-                    Ok(())
-                });
-            let quarantined = format!("1 quarantined {attempts}");
-            Box::pin(clinic.run(consumer, &[marker, original], &[quarantined.as_str()])).await;
-            assert_eq!(clinic.db.rows("consumer_effects").await, 2);
-            assert_eq!(leaks(&clinic.db).await, NOWHERE);
-        }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_marker(kind: Kind) {
+    let clinic = Box::pin(Clinic::new(kind)).await;
+    let [original, marker] = Box::pin(original_and_marker(kind, 1)).await;
+    let consumer = clinic.unordered().effects(async |_: Admitted, _: Delivery, effects: Effects| {
+        effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
+        Ok(())
+    });
+    Box::pin(clinic.run(consumer, &[marker, original], &[])).await;
+    assert_eq!(clinic.db.rows("consumer_effects").await, 1);
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+}
+
+/// In ward 1, a step fails. In ward 2, the handler does.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_after_its_marker(kind: Kind) {
+    for (ward, attempts) in [(1, 1), (1, 3), (2, 3)] {
+        let clinic = Box::pin(Clinic::new(kind)).await;
+        let [original, marker] = Box::pin(original_and_marker(kind, ward)).await;
+        let consumer = clinic
+            .unordered()
+            .retries(fast_retries().max_attempts(attempts))
+            .effects(async |event: Admitted, _: Delivery, effects: Effects| {
+                let lookup = async move || Ok::<Option<String>, CallError>(Some(SECRET.to_owned()));
+                effects.at_least_once("lookup", lookup).await?;
+                let ward = event.ward;
+                let bill = async move || if ward == 1 { Err(CallError::rejected(SECRET)) } else { Ok(()) };
+                effects.at_least_once("bill", bill).await?;
+                Ok(())
+            })
+            .on(async |event: Admitted, _: Delivery, _: &Tx| {
+                anyhow::ensure!(event.ward == 1, "{SECRET} is unknown");
+                Ok(())
+            });
+        let quarantined = format!("1 quarantined {attempts}");
+        Box::pin(clinic.run(consumer, &[marker, original], &[quarantined.as_str()])).await;
+        assert_eq!(clinic.db.rows("consumer_effects").await, 2);
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
     }
 }
 
@@ -987,77 +951,66 @@ async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerB
     tokio::join!(Box::pin(clinic.run(consumer(), original, expected)), Box::pin(overtaking));
 }
 
-each_database! {
-    async fn step_that_starts_while_the_marker_is_uncommitted_stores_nothing(kind: Kind) {
-        // SQLite allows one writer at a time.
-        if kind != Kind::Sqlite {
-            Box::pin(overtake_a_step(kind, |consumer| consumer, &[])).await;
-        }
-    }
+#[databases(postgres, mariadb)]
+async fn step_that_starts_while_the_marker_is_uncommitted_stores_nothing(kind: Kind) {
+    // SQLite allows one writer at a time.
+    Box::pin(overtake_a_step(kind, |consumer| consumer, &[])).await;
 }
 
-each_database! {
-    async fn step_that_a_reconciled_marker_overtakes_stores_nothing(kind: Kind) {
-        let reconciling = |consumer: ConsumerBuilder| {
-            consumer.order(OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(GapAction::Apply) })))
-        };
-        if kind != Kind::Sqlite {
-            Box::pin(overtake_a_step(kind, reconciling, &["1 sequence_conflict 0"])).await;
-        }
-    }
+#[databases(postgres, mariadb)]
+async fn step_that_a_reconciled_marker_overtakes_stores_nothing(kind: Kind) {
+    let reconciling = |consumer: ConsumerBuilder| {
+        consumer.order(OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(GapAction::Apply) })))
+    };
+    Box::pin(overtake_a_step(kind, reconciling, &["1 sequence_conflict 0"])).await;
 }
 
-each_database! {
-    async fn step_that_a_joining_marker_overtakes_stores_nothing(kind: Kind) {
-        let joining = |consumer: ConsumerBuilder| consumer.order(OrderPolicy::Ordered).join_mid_stream(true);
-        if kind != Kind::Sqlite {
-            Box::pin(overtake_a_step(kind, joining, &["1 sequence_conflict 0"])).await;
-        }
-    }
+#[databases(postgres, mariadb)]
+async fn step_that_a_joining_marker_overtakes_stores_nothing(kind: Kind) {
+    let joining = |consumer: ConsumerBuilder| consumer.order(OrderPolicy::Ordered).join_mid_stream(true);
+    Box::pin(overtake_a_step(kind, joining, &["1 sequence_conflict 0"])).await;
 }
 
-each_database! {
-    /// In ward 2, a step fails.
-    async fn live_copy_that_follows_history_and_the_marker_keeps_no_outcome(kind: Kind) {
-        for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1"][..])] {
-            let clinic = Box::pin(Clinic::new(kind)).await;
-            let [original, marker] = Box::pin(original_and_marker(kind, ward)).await;
-            let mut history = original.clone();
-            history.context.headers.insert(REPLAY_HEADER.to_owned(), uuid::Uuid::nil().to_string());
-            let consumer = Consumer::builder(clinic.db.conn.clone(), "clinic")
-                .retries(fast_retries().max_attempts(1))
-                .effects(async |event: Admitted, _: Delivery, effects: Effects| {
-                    effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
-                    let ward = event.ward;
-                    let bill = async move || if ward == 2 { Err(CallError::rejected(SECRET)) } else { Ok(()) };
-                    effects.at_least_once("bill", bill).await?;
-                    Ok(())
-                });
-            Box::pin(clinic.run(consumer, &[history, marker, original], expected)).await;
-            assert_eq!(clinic.db.rows("consumer_effects").await, 2);
-            assert_eq!(leaks(&clinic.db).await, NOWHERE);
-        }
-    }
-}
-
-each_database! {
-    /// A buffered stream of steps is not polled while the body of its loop runs another step.
-    async fn step_that_is_not_polled_does_not_block_other_steps(kind: Kind) {
+/// In ward 2, a step fails.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn live_copy_that_follows_history_and_the_marker_keeps_no_outcome(kind: Kind) {
+    for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1"][..])] {
         let clinic = Box::pin(Clinic::new(kind)).await;
-        let [original, _] = Box::pin(original_and_marker(kind, 1)).await;
-        let consumer = clinic.unordered().effects(async |_: Admitted, _: Delivery, effects: Effects| {
-            let mut paused = Box::pin(effects.at_least_once("paused", async move || Ok::<(), CallError>(())));
-            let mut index = 0_u32;
-            while paused.as_mut().now_or_never().transpose()?.is_none() {
-                index += 1;
-                let name = format!("step-{index}");
-                effects.at_least_once(&name, async move || Ok::<(), CallError>(())).await?;
-            }
-            Ok(())
-        });
-        Box::pin(clinic.run(consumer, &[original], &[])).await;
-        assert_eq!(clinic.db.rows("processed_events").await, 1);
+        let [original, marker] = Box::pin(original_and_marker(kind, ward)).await;
+        let mut history = original.clone();
+        history.context.headers.insert(REPLAY_HEADER.to_owned(), uuid::Uuid::nil().to_string());
+        let consumer = Consumer::builder(clinic.db.conn.clone(), "clinic")
+            .retries(fast_retries().max_attempts(1))
+            .effects(async |event: Admitted, _: Delivery, effects: Effects| {
+                effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
+                let ward = event.ward;
+                let bill = async move || if ward == 2 { Err(CallError::rejected(SECRET)) } else { Ok(()) };
+                effects.at_least_once("bill", bill).await?;
+                Ok(())
+            });
+        Box::pin(clinic.run(consumer, &[history, marker, original], expected)).await;
+        assert_eq!(clinic.db.rows("consumer_effects").await, 2);
+        assert_eq!(leaks(&clinic.db).await, NOWHERE);
     }
+}
+
+/// A buffered stream of steps is not polled while the body of its loop runs another step.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn step_that_is_not_polled_does_not_block_other_steps(kind: Kind) {
+    let clinic = Box::pin(Clinic::new(kind)).await;
+    let [original, _] = Box::pin(original_and_marker(kind, 1)).await;
+    let consumer = clinic.unordered().effects(async |_: Admitted, _: Delivery, effects: Effects| {
+        let mut paused = Box::pin(effects.at_least_once("paused", async move || Ok::<(), CallError>(())));
+        let mut index = 0_u32;
+        while paused.as_mut().now_or_never().transpose()?.is_none() {
+            index += 1;
+            let name = format!("step-{index}");
+            effects.at_least_once(&name, async move || Ok::<(), CallError>(())).await?;
+        }
+        Ok(())
+    });
+    Box::pin(clinic.run(consumer, &[original], &[])).await;
+    assert_eq!(clinic.db.rows("processed_events").await, 1);
 }
 
 #[tokio::test]
@@ -1070,175 +1023,165 @@ async fn installed_binary_refuses_to_erase_and_names_the_alternative() {
     assert_eq!(db.rows("outbox_audit").await, 0);
 }
 
-each_database! {
-    async fn erasure_affects_only_its_tenant_and_can_be_exported(db: TestDb) {
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_affects_only_its_tenant_and_can_be_exported(db: TestDb) {
+    Box::pin(with_tenant("acme", admit(&db, 1, &[1]))).await;
+    admit(&db, 1, &[2]).await;
+    let intact = "SELECT sequence_id FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
+    assert!(Box::pin(with_tenant("a\0b", erase(&db.conn, 1))).await.is_err());
+    Box::pin(with_tenant("acme", erase(&db.conn, 1))).await.unwrap();
+    assert_eq!(db.texts(intact).await, ["1"]);
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), outbox_ok(&db, &["erasures", "--json"]).await.stdout).unwrap();
+    for target in [&["--from", file.path().to_str().unwrap()][..], &["patient", "1", "--tenant", "acme"]] {
         Box::pin(with_tenant("acme", admit(&db, 1, &[1]))).await;
-        admit(&db, 1, &[2]).await;
-        let intact = "SELECT sequence_id FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
-        assert!(Box::pin(with_tenant("a\0b", erase(&db.conn, 1))).await.is_err());
-        Box::pin(with_tenant("acme", erase(&db.conn, 1))).await.unwrap();
+        let args = [&["erase", "--actor", "ada", "--reason", "requested", "--yes"][..], target].concat();
+        outbox_ok(&db, &args).await;
         assert_eq!(db.texts(intact).await, ["1"]);
-
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), outbox_ok(&db, &["erasures", "--json"]).await.stdout).unwrap();
-        for target in [&["--from", file.path().to_str().unwrap()][..], &["patient", "1", "--tenant", "acme"]] {
-            Box::pin(with_tenant("acme", admit(&db, 1, &[1]))).await;
-            let args = [&["erase", "--actor", "ada", "--reason", "requested", "--yes"][..], target].concat();
-            outbox_ok(&db, &args).await;
-            assert_eq!(db.texts(intact).await, ["1"]);
-        }
     }
 }
 
-each_database! {
-    async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants(db: TestDb) {
-        for tenant in ["none", "acme", "zeta"] {
-            let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-                Resident::append(tx, 1_i64, admitted(1)).await?;
-                Companion::append(tx, 1_i64, admitted(1)).await?;
-                Ok::<(), Failed>(())
-            });
-            Box::pin(with_tenant(tenant, saved)).await.unwrap();
-            if tenant == "none" {
-                db.run("UPDATE outbox_events SET headers = '{}'").await;
-                for table in ["outbox_events", "outbox_sequences"] {
-                    db.run(&format!("UPDATE {table} SET sequence_id = '1' WHERE sequence_id = 'none/1'")).await;
-                }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants(db: TestDb) {
+    for tenant in ["none", "acme", "zeta"] {
+        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            Resident::append(tx, 1_i64, admitted(1)).await?;
+            Companion::append(tx, 1_i64, admitted(1)).await?;
+            Ok::<(), Failed>(())
+        });
+        Box::pin(with_tenant(tenant, saved)).await.unwrap();
+        if tenant == "none" {
+            db.run("UPDATE outbox_events SET headers = '{}'").await;
+            for table in ["outbox_events", "outbox_sequences"] {
+                db.run(&format!("UPDATE {table} SET sequence_id = '1' WHERE sequence_id = 'none/1'")).await;
             }
         }
-        let refused = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| Resident::erase(tx, 1_i64).await);
-        Box::pin(with_tenant("acme", refused)).await.unwrap_err();
-
-        // The flags, the remedy if the erasure is refused, and the number of events that are intact afterwards.
-        let steps: [(&[&str], Option<&str>, i64); 6] = [
-            (&[], Some("--tenant"), 3),
-            (&["--tenant", "acme"], Some("--partial"), 3),
-            (&["--tenant", "zeta", "--partial"], None, 2),
-            (&["--tenant", "acme"], Some("--partial"), 2),
-            (&["--partial"], None, 1),
-            (&["--tenant", "acme"], None, 0),
-        ];
-        let command = ["erase", "--actor", "ada", "--reason", "requested", "--yes"];
-        for aggregate in ["resident", "companion"] {
-            let intact = format!(
-                "SELECT count(*) FROM outbox_events WHERE aggregate_type = '{aggregate}' \
-                 AND CAST(payload AS text) LIKE '%{SECRET}%'"
-            );
-            for (flags, remedy, expected) in steps {
-                let output = outbox(&db, &[&command[..], &[aggregate, "1"][..], flags].concat()).await;
-                assert_eq!(output.code == ExitCode::SUCCESS, remedy.is_none(), "{flags:?}: {output:?}");
-                assert!(remedy.is_none_or(|flag| output.stderr.contains(flag)), "{output:?}");
-                assert_eq!(db.count(&intact).await, expected, "{aggregate} {flags:?}");
-            }
-        }
-
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), outbox_ok(&db, &["erasures", "--json"]).await.stdout).unwrap();
-        db.run("DELETE FROM outbox_audit").await;
-        outbox_ok(&db, &[&command[..], &["--from", file.path().to_str().unwrap()][..]].concat()).await;
-        assert_eq!(db.rows("outbox_audit").await, 6);
     }
+    let refused = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| Resident::erase(tx, 1_i64).await);
+    Box::pin(with_tenant("acme", refused)).await.unwrap_err();
+
+    // The flags, the remedy if the erasure is refused, and the number of events that are intact afterwards.
+    let steps: [(&[&str], Option<&str>, i64); 6] = [
+        (&[], Some("--tenant"), 3),
+        (&["--tenant", "acme"], Some("--partial"), 3),
+        (&["--tenant", "zeta", "--partial"], None, 2),
+        (&["--tenant", "acme"], Some("--partial"), 2),
+        (&["--partial"], None, 1),
+        (&["--tenant", "acme"], None, 0),
+    ];
+    let command = ["erase", "--actor", "ada", "--reason", "requested", "--yes"];
+    for aggregate in ["resident", "companion"] {
+        let intact = format!(
+            "SELECT count(*) FROM outbox_events WHERE aggregate_type = '{aggregate}' \
+             AND CAST(payload AS text) LIKE '%{SECRET}%'"
+        );
+        for (flags, remedy, expected) in steps {
+            let output = outbox(&db, &[&command[..], &[aggregate, "1"][..], flags].concat()).await;
+            assert_eq!(output.code == ExitCode::SUCCESS, remedy.is_none(), "{flags:?}: {output:?}");
+            assert!(remedy.is_none_or(|flag| output.stderr.contains(flag)), "{output:?}");
+            assert_eq!(db.count(&intact).await, expected, "{aggregate} {flags:?}");
+        }
+    }
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), outbox_ok(&db, &["erasures", "--json"]).await.stdout).unwrap();
+    db.run("DELETE FROM outbox_audit").await;
+    outbox_ok(&db, &[&command[..], &["--from", file.path().to_str().unwrap()][..]].concat()).await;
+    assert_eq!(db.rows("outbox_audit").await, 6);
 }
 
-each_database! {
-    async fn erasure_in_a_shared_sequence_spares_other_tenants(kind: Kind) {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-        for (tenant, ward) in [("acme", 1), ("acme", 2), ("zeta", 3), ("zeta", 4)] {
-            let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-                Outpatient::append(tx, 1_i64, admitted(ward)).await?;
-                Ok::<(), Failed>(())
-            });
-            Box::pin(with_tenant(tenant, saved)).await.unwrap();
-        }
-        let mut events = publish(&db, 4).await;
-        let erased = Box::pin(with_tenant("acme", erasure::erase(&db.conn, "outpatient", "1", AUDIT))).await;
-        assert_eq!(erased.unwrap().events, 2);
-
-        // One event of the other tenant arrives before the marker, and one after it.
-        events.insert(3, publish(&db, 1).await.remove(0));
-        let blocked = ["2 gap 0", "3 behind_parked 0", "4 behind_parked 0", "5 behind_parked 0"];
-        clinic.consume(&events[1..], &blocked).await;
-        assert_eq!(clinic.parked_payloads().await[..3], [erased_payload(2), json!(admitted(3)), json!(admitted(4))]);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_in_a_shared_sequence_spares_other_tenants(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    for (tenant, ward) in [("acme", 1), ("acme", 2), ("zeta", 3), ("zeta", 4)] {
+        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            Outpatient::append(tx, 1_i64, admitted(ward)).await?;
+            Ok::<(), Failed>(())
+        });
+        Box::pin(with_tenant(tenant, saved)).await.unwrap();
     }
+    let mut events = publish(&db, 4).await;
+    let erased = Box::pin(with_tenant("acme", erasure::erase(&db.conn, "outpatient", "1", AUDIT))).await;
+    assert_eq!(erased.unwrap().events, 2);
+
+    // One event of the other tenant arrives before the marker, and one after it.
+    events.insert(3, publish(&db, 1).await.remove(0));
+    let blocked = ["2 gap 0", "3 behind_parked 0", "4 behind_parked 0", "5 behind_parked 0"];
+    clinic.consume(&events[1..], &blocked).await;
+    assert_eq!(clinic.parked_payloads().await[..3], [erased_payload(2), json!(admitted(3)), json!(admitted(4))]);
 }
 
-each_database! {
-    async fn only_the_current_shard_appends_the_marker(kind: Kind) {
-        let (old, new) = (TestDb::new(kind).await, TestDb::new(kind).await);
-        admit(&old, 1, &[1]).await;
-        erase(&new.conn, 1).await.unwrap();
-        for (source, target) in [(&old, &new), (&new, &old), (&old, &new)] {
-            let (from, to) = (source.begin().await, target.begin().await);
-            admin::copy_sequence::<Patient>(&from, &to, 1).await.unwrap();
-            to.commit().await.unwrap();
-            from.commit().await.unwrap();
-        }
-        let markers = "SELECT count(*) FROM outbox_events WHERE event_type = 'outbox.erased'";
-        for (db, expected) in [(&old, 0), (&new, 1)] {
-            erase(&db.conn, 1).await.unwrap();
-            assert_eq!(db.count(markers).await, expected);
-            assert_eq!(leaks(db).await, NOWHERE);
-        }
-        assert_eq!(erasure::list(&old.conn).await.unwrap()[0].aggregate_id, "1");
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn only_the_current_shard_appends_the_marker(kind: Kind) {
+    let (old, new) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    admit(&old, 1, &[1]).await;
+    erase(&new.conn, 1).await.unwrap();
+    for (source, target) in [(&old, &new), (&new, &old), (&old, &new)] {
+        let (from, to) = (source.begin().await, target.begin().await);
+        admin::copy_sequence::<Patient>(&from, &to, 1).await.unwrap();
+        to.commit().await.unwrap();
+        from.commit().await.unwrap();
     }
-}
-
-each_database! {
-    async fn queue_is_cleared_after_the_producer_id_has_changed(db: TestDb) {
-        admit(&db, 1, &[1]).await;
-        let bus = DatabaseBus::new(db.conn.clone());
-        bus.subscribe("stopped", StartFrom::Now).await.unwrap();
-        let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
-        db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        relay.stop().await.unwrap();
-        admin::set_producer_id(&db.conn, "renamed").await.unwrap();
+    let markers = "SELECT count(*) FROM outbox_events WHERE event_type = 'outbox.erased'";
+    for (db, expected) in [(&old, 0), (&new, 1)] {
         erase(&db.conn, 1).await.unwrap();
-        assert_eq!(leaks(&db).await, NOWHERE);
+        assert_eq!(db.count(markers).await, expected);
+        assert_eq!(leaks(db).await, NOWHERE);
     }
+    assert_eq!(erasure::list(&old.conn).await.unwrap()[0].aggregate_id, "1");
 }
 
-each_database! {
-    async fn delivery_that_is_newer_than_the_snapshot_of_an_erasure_is_cleared(kind: Kind) {
-        // SQLite allows one writer at a time, and on PostgreSQL such an erasure is refused.
-        if matches!(kind, Kind::Sqlite | Kind::Postgres) {
-            return;
-        }
-        let db = TestDb::new(kind).await;
-        admit(&db, 1, &[1]).await;
-        let bus = DatabaseBus::new(db.conn.clone());
-        bus.subscribe("stopped", StartFrom::Now).await.unwrap();
-        let eraser = db.connect().await;
-        let tx = eraser.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
-        tx.execute_unprepared("SELECT count(*) FROM outbox_sequences").await.unwrap();
-        let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
-        db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        relay.stop().await.unwrap();
-
-        Patient::erase(&NotCancelSafe(&tx), 1_i64).await.unwrap();
-        tx.commit().await.unwrap();
-        assert_eq!(db.rows("outbox_deliveries").await, 1);
-        assert_eq!(leaks(&db).await, NOWHERE);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn queue_is_cleared_after_the_producer_id_has_changed(db: TestDb) {
+    admit(&db, 1, &[1]).await;
+    let bus = DatabaseBus::new(db.conn.clone());
+    bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+    let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
+    admin::set_producer_id(&db.conn, "renamed").await.unwrap();
+    erase(&db.conn, 1).await.unwrap();
+    assert_eq!(leaks(&db).await, NOWHERE);
 }
 
-each_database! {
-    async fn event_that_a_rebuild_has_discarded_is_cleared(kind: Kind) {
-        let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-        admit(&db, 1, &[1, 1, 1]).await;
-        let mut events = publish(&db, 3).await;
-        events.remove(1);
-        clinic.consume(&events, &["3 gap 0"]).await;
-        db.run("DELETE FROM outbox_events WHERE aggregate_sequence > 1").await;
-        db.run("UPDATE outbox_sequences SET last_sequence = 1").await;
-        let reset = async move |_: &Tx| -> Result<(), HandlerError> { Ok(()) };
-        let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), clinic.consumer(), reset);
-        Box::pin(rebuild.accept_lost_events(true).run()).await.unwrap();
-        assert_eq!(clinic.db.texts("SELECT kind FROM consumer_repairs").await, ["discard"]);
+/// SQLite allows one writer at a time, and on PostgreSQL such an erasure is refused.
+#[databases(mariadb)]
+async fn delivery_that_is_newer_than_the_snapshot_of_an_erasure_is_cleared(kind: Kind) {
+    let db = TestDb::new(kind).await;
+    admit(&db, 1, &[1]).await;
+    let bus = DatabaseBus::new(db.conn.clone());
+    bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+    let eraser = db.connect().await;
+    let tx = eraser.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
+    tx.execute_unprepared("SELECT count(*) FROM outbox_sequences").await.unwrap();
+    let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
 
-        erase(&db.conn, 1).await.unwrap();
-        clinic.consume(&publish(&db, 1).await, &[]).await;
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-    }
+    Patient::erase(&NotCancelSafe(&tx), 1_i64).await.unwrap();
+    tx.commit().await.unwrap();
+    assert_eq!(db.rows("outbox_deliveries").await, 1);
+    assert_eq!(leaks(&db).await, NOWHERE);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn event_that_a_rebuild_has_discarded_is_cleared(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    admit(&db, 1, &[1, 1, 1]).await;
+    let mut events = publish(&db, 3).await;
+    events.remove(1);
+    clinic.consume(&events, &["3 gap 0"]).await;
+    db.run("DELETE FROM outbox_events WHERE aggregate_sequence > 1").await;
+    db.run("UPDATE outbox_sequences SET last_sequence = 1").await;
+    let reset = async move |_: &Tx| -> Result<(), HandlerError> { Ok(()) };
+    let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), clinic.consumer(), reset);
+    Box::pin(rebuild.accept_lost_events(true).run()).await.unwrap();
+    assert_eq!(clinic.db.texts("SELECT kind FROM consumer_repairs").await, ["discard"]);
+
+    erase(&db.conn, 1).await.unwrap();
+    clinic.consume(&publish(&db, 1).await, &[]).await;
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
 }
 
 #[tokio::test]
@@ -1311,111 +1254,106 @@ impl outbox_runtime::EventSet for Intake {
     }
 }
 
-each_database! {
-    async fn erasure_that_removes_a_part_repeats_no_call(kind: Kind) {
-        let clinic = Box::pin(Clinic::new(kind)).await;
-        let events = Box::pin(original_and_marker(kind, 1)).await;
-        let keys = Arc::new(Mutex::new(Vec::new()));
-        let consumer = || {
-            let keys = Arc::clone(&keys);
-            Consumer::builder(clinic.db.conn.clone(), "clinic")
-                .retries(fast_retries().max_attempts(1))
-                .effects(async move |part: Intake, _: Delivery, effects: Effects| {
-                    if matches!(part, Intake::Bill) {
-                        let bill = async move |key: uuid::Uuid| {
-                            keys.lock().unwrap().push(key);
-                            Ok::<(), CallError>(())
-                        };
-                        effects.idempotent("bill", bill).await?;
-                    }
-                    Ok(())
-                })
-                .on(async |_: Admitted, _: Delivery, _: &Tx| Err(permanent("no good")))
-        };
-        let blocked = ["1 quarantined 1", "2 behind_parked 0"];
-        Box::pin(clinic.run(consumer(), &events, &blocked)).await;
-        clinic.repair(&events[0], Change::Retry).await;
-        Box::pin(clinic.run(consumer(), &[], &blocked)).await;
-        assert_eq!(keys.lock().unwrap().len(), 1);
-        let explained = "SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%number of parts%'";
-        assert_eq!(clinic.db.count(explained).await, 1);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_that_removes_a_part_repeats_no_call(kind: Kind) {
+    let clinic = Box::pin(Clinic::new(kind)).await;
+    let events = Box::pin(original_and_marker(kind, 1)).await;
+    let keys = Arc::new(Mutex::new(Vec::new()));
+    let consumer = || {
+        let keys = Arc::clone(&keys);
+        Consumer::builder(clinic.db.conn.clone(), "clinic")
+            .retries(fast_retries().max_attempts(1))
+            .effects(async move |part: Intake, _: Delivery, effects: Effects| {
+                if matches!(part, Intake::Bill) {
+                    let bill = async move |key: uuid::Uuid| {
+                        keys.lock().unwrap().push(key);
+                        Ok::<(), CallError>(())
+                    };
+                    effects.idempotent("bill", bill).await?;
+                }
+                Ok(())
+            })
+            .on(async |_: Admitted, _: Delivery, _: &Tx| Err(permanent("no good")))
+    };
+    let blocked = ["1 quarantined 1", "2 behind_parked 0"];
+    Box::pin(clinic.run(consumer(), &events, &blocked)).await;
+    clinic.repair(&events[0], Change::Retry).await;
+    Box::pin(clinic.run(consumer(), &[], &blocked)).await;
+    assert_eq!(keys.lock().unwrap().len(), 1);
+    let explained = "SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%number of parts%'";
+    assert_eq!(clinic.db.count(explained).await, 1);
 }
 
-each_database! {
-    async fn erasure_that_removes_a_part_drops_no_unfinished_call(kind: Kind) {
-        let clinic = Box::pin(Clinic::new(kind)).await;
-        let events = Box::pin(original_and_marker(kind, 1)).await;
-        let consumer = || {
-            Consumer::builder(clinic.db.conn.clone(), "clinic").retries(fast_retries().max_attempts(1)).effects(
-                async |part: Intake, _: Delivery, effects: Effects| {
-                    if matches!(part, Intake::Contact) {
-                        effects.at_least_once("contact", async || Err::<(), _>(CallError::rejected("busy"))).await?;
-                    }
-                    Ok(())
-                },
-            )
-        };
-        let blocked = ["1 quarantined 1", "2 behind_parked 0"];
-        Box::pin(clinic.run(consumer(), &events, &blocked)).await;
-        clinic.repair(&events[0], Change::Retry).await;
-        Box::pin(clinic.run(consumer(), &[], &blocked)).await;
-        let explained = "SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%`contact`%number of parts%'";
-        assert_eq!(clinic.db.count(explained).await, 1);
-        clinic.repair(&events[0], Change::Skip).await;
-        Box::pin(clinic.run(consumer(), &[], &[])).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_that_removes_a_part_drops_no_unfinished_call(kind: Kind) {
+    let clinic = Box::pin(Clinic::new(kind)).await;
+    let events = Box::pin(original_and_marker(kind, 1)).await;
+    let consumer = || {
+        Consumer::builder(clinic.db.conn.clone(), "clinic").retries(fast_retries().max_attempts(1)).effects(
+            async |part: Intake, _: Delivery, effects: Effects| {
+                if matches!(part, Intake::Contact) {
+                    effects.at_least_once("contact", async || Err::<(), _>(CallError::rejected("busy"))).await?;
+                }
+                Ok(())
+            },
+        )
+    };
+    let blocked = ["1 quarantined 1", "2 behind_parked 0"];
+    Box::pin(clinic.run(consumer(), &events, &blocked)).await;
+    clinic.repair(&events[0], Change::Retry).await;
+    Box::pin(clinic.run(consumer(), &[], &blocked)).await;
+    let explained = "SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%`contact`%number of parts%'";
+    assert_eq!(clinic.db.count(explained).await, 1);
+    clinic.repair(&events[0], Change::Skip).await;
+    Box::pin(clinic.run(consumer(), &[], &[])).await;
 }
 
-each_database! {
-    async fn marker_cannot_be_discarded_while_an_original_can_arrive(kind: Kind) {
-        let clinic = Box::pin(Clinic::new(kind)).await;
-        let events = Box::pin(original_and_marker(kind, 1)).await;
-        clinic.consume(&events[1..], &["2 gap 0"]).await;
-        let (target, marker) = (Target::Consumer("clinic"), events[1].context.event_id);
-        let result = repair::apply(&clinic.db.conn, target, marker, None, Change::Discard, AUDIT).await;
-        clinic.consume(&events[..1], &[]).await;
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-        assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 1, .. })), "{result:?}");
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn marker_cannot_be_discarded_while_an_original_can_arrive(kind: Kind) {
+    let clinic = Box::pin(Clinic::new(kind)).await;
+    let events = Box::pin(original_and_marker(kind, 1)).await;
+    clinic.consume(&events[1..], &["2 gap 0"]).await;
+    let (target, marker) = (Target::Consumer("clinic"), events[1].context.event_id);
+    let result = repair::apply(&clinic.db.conn, target, marker, None, Change::Discard, AUDIT).await;
+    clinic.consume(&events[..1], &[]).await;
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 1, .. })), "{result:?}");
 }
 
-each_database! {
-    /// Without a tenant, the ID `acme/1` names the sequence of that tenant's ID `1`.
-    async fn erasure_without_a_tenant_keeps_a_tenants_events(db: TestDb) {
-        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-            Guest::append(tx, "1".to_owned(), admitted(1)).await?;
-            Ok::<(), Failed>(())
-        });
-        Box::pin(with_tenant("acme", saved)).await.unwrap();
-        let command = ["erase", "--actor", "ada", "--reason", "requested", "--yes", "--partial", "guest", "acme/1"];
-        let output = outbox(&db, &command).await;
-        assert_eq!((leaks(&db).await, db.rows("outbox_events").await), (vec!["outbox_events".to_owned()], 1));
-        assert!(output.stderr.contains("another tenant"), "{output:?}");
-    }
+/// Without a tenant, the ID `acme/1` names the sequence of that tenant's ID `1`.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_without_a_tenant_keeps_a_tenants_events(db: TestDb) {
+    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        Guest::append(tx, "1".to_owned(), admitted(1)).await?;
+        Ok::<(), Failed>(())
+    });
+    Box::pin(with_tenant("acme", saved)).await.unwrap();
+    let command = ["erase", "--actor", "ada", "--reason", "requested", "--yes", "--partial", "guest", "acme/1"];
+    let output = outbox(&db, &command).await;
+    assert_eq!((leaks(&db).await, db.rows("outbox_events").await), (vec!["outbox_events".to_owned()], 1));
+    assert!(output.stderr.contains("another tenant"), "{output:?}");
 }
 
-each_database! {
-    async fn skipped_marker_leaves_no_response(kind: Kind) {
-        let clinic = Box::pin(Clinic::new(kind)).await;
-        let events = Box::pin(original_and_marker(kind, 1)).await;
-        let consumer = || {
-            Consumer::builder(clinic.db.conn.clone(), "clinic")
-                .retries(fast_retries().max_attempts(1))
-                .effects(async |event: Admitted, _: Delivery, effects: Effects| {
-                    anyhow::ensure!(event.email.is_empty(), "not yet");
-                    effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
-                    Ok(())
-                })
-                .on(async |_: Erased, _: Delivery, _: &Tx| Err(permanent("no good")))
-        };
-        Box::pin(clinic.run(consumer(), &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
-        clinic.repair(&events[0], Change::Retry).await;
-        Box::pin(clinic.run(consumer(), &[], &["2 quarantined 1"])).await;
-        let (target, marker) = (Target::Consumer("clinic"), events[1].context.event_id);
-        repair::apply(&clinic.db.conn, target, marker, None, Change::Skip, crate::support::RETRY).await.unwrap();
-        Box::pin(clinic.run(consumer(), &[], &[])).await;
-        assert_eq!(clinic.db.rows("consumer_effects").await, 1);
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn skipped_marker_leaves_no_response(kind: Kind) {
+    let clinic = Box::pin(Clinic::new(kind)).await;
+    let events = Box::pin(original_and_marker(kind, 1)).await;
+    let consumer = || {
+        Consumer::builder(clinic.db.conn.clone(), "clinic")
+            .retries(fast_retries().max_attempts(1))
+            .effects(async |event: Admitted, _: Delivery, effects: Effects| {
+                anyhow::ensure!(event.email.is_empty(), "not yet");
+                effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
+                Ok(())
+            })
+            .on(async |_: Erased, _: Delivery, _: &Tx| Err(permanent("no good")))
+    };
+    Box::pin(clinic.run(consumer(), &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
+    clinic.repair(&events[0], Change::Retry).await;
+    Box::pin(clinic.run(consumer(), &[], &["2 quarantined 1"])).await;
+    let (target, marker) = (Target::Consumer("clinic"), events[1].context.event_id);
+    repair::apply(&clinic.db.conn, target, marker, None, Change::Skip, crate::support::RETRY).await.unwrap();
+    Box::pin(clinic.run(consumer(), &[], &[])).await;
+    assert_eq!(clinic.db.rows("consumer_effects").await, 1);
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
 }

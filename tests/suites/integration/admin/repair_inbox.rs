@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use crate::{
     consumer::fixture::*,
-    support::{ConsumerBuilderExt as _, Kind, TestDb, database_server::DatabaseServer, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, database_server::DatabaseServer},
 };
 
 /// Has the same event type as the ledger fixture's events.
@@ -83,206 +83,219 @@ async fn count_repairs(db: &TestDb, kind: &str) -> i64 {
     .await
 }
 
-each_database! {
-    async fn quarantined_event_is_listed_and_retried(db: TestDb) {
-        let Fixture { first, second, is_fixed, mut status, broker: _broker } = setup_quarantine(&db.conn).await;
-        let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
-        let [event] = &listed[..] else { panic!("{listed:?}") };
-        assert_eq!((event.event_id, &event.reason, event.attempts), (first, &Reason::Quarantined, 1));
-        let stored = repair::envelope(&db.conn, BILLING, first).await.unwrap().unwrap();
-        assert_eq!((event.event_type.as_str(), &stored.payload), ("ledger.added", &json!({ "amount": 1 })));
-        assert_eq!(event.error.as_deref(), Some("no good"));
-        assert!(repair::list(&db.conn, BILLING, Some(first), 10).await.unwrap().is_empty());
-        assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
-        // An event that is only blocked by an earlier one cannot be repaired.
-        let result = repair::apply(&db.conn, BILLING, second, None, Change::Retry, crate::support::RETRY).await;
-        assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
+#[databases(sqlite, postgres, mariadb)]
+async fn quarantined_event_is_listed_and_retried(db: TestDb) {
+    let Fixture { first, second, is_fixed, mut status, broker: _broker } = setup_quarantine(&db.conn).await;
+    let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
+    let [event] = &listed[..] else { panic!("{listed:?}") };
+    assert_eq!((event.event_id, &event.reason, event.attempts), (first, &Reason::Quarantined, 1));
+    let stored = repair::envelope(&db.conn, BILLING, first).await.unwrap().unwrap();
+    assert_eq!((event.event_type.as_str(), &stored.payload), ("ledger.added", &json!({ "amount": 1 })));
+    assert_eq!(event.error.as_deref(), Some("no good"));
+    assert!(repair::list(&db.conn, BILLING, Some(first), 10).await.unwrap().is_empty());
+    assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
+    // An event that is only blocked by an earlier one cannot be repaired.
+    let result = repair::apply(&db.conn, BILLING, second, None, Change::Retry, crate::support::RETRY).await;
+    assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
 
-        is_fixed.store(true, Ordering::SeqCst);
-        repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
-        until(&mut status, |status| status.applied == 2).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        let result = repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await;
-        assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
-    }
+    is_fixed.store(true, Ordering::SeqCst);
+    repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    until(&mut status, |status| status.applied == 2).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
+    let result = repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await;
+    assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
 }
 
-each_database! {
-    async fn retry_all_retries_matching_quarantined_events(db: TestDb) {
-        let Fixture { is_fixed, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
-        is_fixed.store(true, Ordering::SeqCst);
-        let mut by_event_type = RepairFilter::default();
-        by_event_type.event_type = Some("ledger.removed");
-        assert_eq!(repair::retry_all(&db.conn, BILLING, &by_event_type, crate::support::RETRY).await.unwrap(), 0);
-        let of_type = |name| { let mut filter = RepairFilter::default(); filter.aggregate_type = Some(name); filter };
-        assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order"), crate::support::RETRY).await.unwrap(), 0);
-        let all = RepairFilter::default();
-        assert_eq!(repair::retry_all(&db.conn, Target::Consumer("shipping"), &all, crate::support::RETRY).await.unwrap(), 0);
-        assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("ledger"), crate::support::RETRY).await.unwrap(), 1);
-        until(&mut status, |status| status.applied == 2).await;
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn retry_all_retries_matching_quarantined_events(db: TestDb) {
+    let Fixture { is_fixed, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
+    is_fixed.store(true, Ordering::SeqCst);
+    let mut by_event_type = RepairFilter::default();
+    by_event_type.event_type = Some("ledger.removed");
+    assert_eq!(repair::retry_all(&db.conn, BILLING, &by_event_type, crate::support::RETRY).await.unwrap(), 0);
+    let of_type = |name| {
+        let mut filter = RepairFilter::default();
+        filter.aggregate_type = Some(name);
+        filter
+    };
+    assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order"), crate::support::RETRY).await.unwrap(), 0);
+    let all = RepairFilter::default();
+    assert_eq!(
+        repair::retry_all(&db.conn, Target::Consumer("shipping"), &all, crate::support::RETRY).await.unwrap(),
+        0
+    );
+    assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("ledger"), crate::support::RETRY).await.unwrap(), 1);
+    until(&mut status, |status| status.applied == 2).await;
 }
 
-each_database! {
-    async fn replace_keeps_event_id_and_records_original(db: TestDb) {
-        let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
-        let result = Replacement::from_json("ledger.added", 1, &json!({ "amount": "x" }));
-        assert!(matches!(result, Err(AdminError::Undecodable(_))), "{result:?}");
-        let blank = Audit::new(AUDIT.actor, " ");
-        let result = repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), blank).await;
-        assert!(matches!(result, Err(AdminError::InvalidAudit)), "{result:?}");
-        assert_eq!(db.rows("consumer_repairs").await, 0);
-        assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1", "2 behind_parked 0"]);
+#[databases(sqlite, postgres, mariadb)]
+async fn replace_keeps_event_id_and_records_original(db: TestDb) {
+    let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
+    let result = Replacement::from_json("ledger.added", 1, &json!({ "amount": "x" }));
+    assert!(matches!(result, Err(AdminError::Undecodable(_))), "{result:?}");
+    let blank = Audit::new(AUDIT.actor, " ");
+    let result =
+        repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), blank).await;
+    assert!(matches!(result, Err(AdminError::InvalidAudit)), "{result:?}");
+    assert_eq!(db.rows("consumer_repairs").await, 0);
+    assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1", "2 behind_parked 0"]);
 
-        repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await.unwrap();
-        until(&mut status, |status| status.applied == 2).await;
-        assert_eq!(db.count("SELECT amount FROM ledger WHERE seq = 1").await, 7);
-        assert_eq!(count_repairs(&db, "replace").await, 1);
-        let original =
-            db.count("SELECT count(*) FROM consumer_repairs WHERE CAST(original AS text) LIKE '%amount%1%'").await;
-        assert_eq!(original, 1);
-        // A redelivery of the original is a duplicate.
-        let mut duplicate = event("a", 1);
-        duplicate.context.event_id = first;
-        broker.settle(&duplicate).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    }
+    repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT)
+        .await
+        .unwrap();
+    until(&mut status, |status| status.applied == 2).await;
+    assert_eq!(db.count("SELECT amount FROM ledger WHERE seq = 1").await, 7);
+    assert_eq!(count_repairs(&db, "replace").await, 1);
+    let original =
+        db.count("SELECT count(*) FROM consumer_repairs WHERE CAST(original AS text) LIKE '%amount%1%'").await;
+    assert_eq!(original, 1);
+    // A redelivery of the original is a duplicate.
+    let mut duplicate = event("a", 1);
+    duplicate.context.event_id = first;
+    broker.settle(&duplicate).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
 }
 
-each_database! {
-    async fn skip_bypasses_handler_and_unblocks_later_events(db: TestDb) {
-        let Fixture { first, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
-        repair::apply(&db.conn, BILLING, first, None, Change::Skip, AUDIT).await.unwrap();
-        until(&mut status, |status| status.applied == 1).await;
-        assert_eq!(effects(&db.conn, "a").await, [2]);
-        assert_eq!(last_sequence(&db.conn, "a").await, Some(2));
-        assert!(parked(&db.conn, "a").await.is_empty());
-        assert_eq!(count_repairs(&db, "skip").await, 1);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn skip_bypasses_handler_and_unblocks_later_events(db: TestDb) {
+    let Fixture { first, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
+    repair::apply(&db.conn, BILLING, first, None, Change::Skip, AUDIT).await.unwrap();
+    until(&mut status, |status| status.applied == 1).await;
+    assert_eq!(effects(&db.conn, "a").await, [2]);
+    assert_eq!(last_sequence(&db.conn, "a").await, Some(2));
+    assert!(parked(&db.conn, "a").await.is_empty());
+    assert_eq!(count_repairs(&db, "skip").await, 1);
 }
 
-each_database! {
-    async fn accept_gap_unblocks_later_events(db: TestDb) {
-        let Fixture { first, is_fixed, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
-        let result = repair::apply(&db.conn, Target::Consumer("billing"), first, None, Change::AcceptGap, AUDIT).await;
-        assert!(matches!(result, Err(AdminError::NoGap(_))), "{result:?}");
-        is_fixed.store(true, Ordering::SeqCst);
-        repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
-        until(&mut status, |status| status.applied == 2).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn accept_gap_unblocks_later_events(db: TestDb) {
+    let Fixture { first, is_fixed, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
+    let result = repair::apply(&db.conn, Target::Consumer("billing"), first, None, Change::AcceptGap, AUDIT).await;
+    assert!(matches!(result, Err(AdminError::NoGap(_))), "{result:?}");
+    is_fixed.store(true, Ordering::SeqCst);
+    repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    until(&mut status, |status| status.applied == 2).await;
 
-        let late = event("a", 5);
-        broker.settle(&late).await;
-        broker.settle(&event("a", 6)).await;
-        // Skipping would not help: the skip marker would also wait for sequence 3.
-        let result = repair::apply(&db.conn, BILLING, late.context.event_id, None, Change::Skip, AUDIT).await;
-        assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 3, .. })), "{result:?}");
-        assert_eq!(parked(&db.conn, "a").await, ["5 gap 0", "6 behind_parked 0"]);
-        repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, AUDIT).await.unwrap();
-        until(&mut status, |status| status.applied == 4).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2, 5, 6]);
-        assert_eq!(count_repairs(&db, "accept_gap").await, 1);
+    let late = event("a", 5);
+    broker.settle(&late).await;
+    broker.settle(&event("a", 6)).await;
+    // Skipping would not help: the skip marker would also wait for sequence 3.
+    let result = repair::apply(&db.conn, BILLING, late.context.event_id, None, Change::Skip, AUDIT).await;
+    assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 3, .. })), "{result:?}");
+    assert_eq!(parked(&db.conn, "a").await, ["5 gap 0", "6 behind_parked 0"]);
+    repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, AUDIT)
+        .await
+        .unwrap();
+    until(&mut status, |status| status.applied == 4).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2, 5, 6]);
+    assert_eq!(count_repairs(&db, "accept_gap").await, 1);
 
-        // A missing event arrives after the gap was accepted.
-        let missing = event("a", 3);
-        broker.settle(&missing).await;
-        assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
-        let id = missing.context.event_id;
-        let result = repair::apply(&db.conn, BILLING, id, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
-        assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
-        let result = repair::apply(&db.conn, BILLING, id, None, Change::Retry, crate::support::RETRY).await;
-        assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
-        repair::apply(&db.conn, BILLING, id, None, Change::Skip, AUDIT).await.unwrap();
-        assert!(parked(&db.conn, "a").await.is_empty());
-        broker.settle(&missing).await;
-        assert!(parked(&db.conn, "a").await.is_empty());
-        assert_eq!(effects(&db.conn, "a").await, [1, 2, 5, 6]);
-    }
+    // A missing event arrives after the gap was accepted.
+    let missing = event("a", 3);
+    broker.settle(&missing).await;
+    assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
+    let id = missing.context.event_id;
+    let result =
+        repair::apply(&db.conn, BILLING, id, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
+    assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
+    let result = repair::apply(&db.conn, BILLING, id, None, Change::Retry, crate::support::RETRY).await;
+    assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
+    repair::apply(&db.conn, BILLING, id, None, Change::Skip, AUDIT).await.unwrap();
+    assert!(parked(&db.conn, "a").await.is_empty());
+    broker.settle(&missing).await;
+    assert!(parked(&db.conn, "a").await.is_empty());
+    assert_eq!(effects(&db.conn, "a").await, [1, 2, 5, 6]);
 }
 
-each_database! {
-    async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
-        let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
-        db.run(&format!("UPDATE consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
-        let result = repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
-        assert!(matches!(result, Err(AdminError::Corrupt(_))), "{result:?}");
-        let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
-        assert_eq!(listed[0].event_id, first);
-        assert!(repair::envelope(&db.conn, BILLING, first).await.unwrap().is_none());
-        repair::apply(&db.conn, BILLING, first, None, Change::Skip, AUDIT).await.unwrap();
-        until(&mut status, |status| status.applied == 1).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
+    let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
+    db.run(&format!("UPDATE consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
+    let result =
+        repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
+    assert!(matches!(result, Err(AdminError::Corrupt(_))), "{result:?}");
+    let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
+    assert_eq!(listed[0].event_id, first);
+    assert!(repair::envelope(&db.conn, BILLING, first).await.unwrap().is_none());
+    repair::apply(&db.conn, BILLING, first, None, Change::Skip, AUDIT).await.unwrap();
+    until(&mut status, |status| status.applied == 1).await;
 
-        broker.settle(&event_of("ledger.unknown_to_all", 1, "b", 1)).await;
-        broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 1)).await;
-        broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 5)).await;
-        let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
-        let [event] = &listed[..] else { panic!("{listed:?}") };
-        let result = Replacement::from_json(&event.event_type, 1, &json!({}));
-        assert!(matches!(result, Err(AdminError::UnknownType(_))), "{result:?}");
-        let change = crate::support::replace(&LedgerAdded { amount: 7 });
-        let checked = repair::check(&db.conn, BILLING, event.event_id, &change).await;
-        assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
-        let result = repair::apply(&db.conn, BILLING, event.event_id, None, change, AUDIT).await;
-        assert!(matches!(result, Err(AdminError::TypeMismatch { .. })), "{result:?}");
-    }
+    broker.settle(&event_of("ledger.unknown_to_all", 1, "b", 1)).await;
+    broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 1)).await;
+    broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 5)).await;
+    let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
+    let [event] = &listed[..] else { panic!("{listed:?}") };
+    let result = Replacement::from_json(&event.event_type, 1, &json!({}));
+    assert!(matches!(result, Err(AdminError::UnknownType(_))), "{result:?}");
+    let change = crate::support::replace(&LedgerAdded { amount: 7 });
+    let checked = repair::check(&db.conn, BILLING, event.event_id, &change).await;
+    assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
+    let result = repair::apply(&db.conn, BILLING, event.event_id, None, change, AUDIT).await;
+    assert!(matches!(result, Err(AdminError::TypeMismatch { .. })), "{result:?}");
 }
 
-each_database! {
-    async fn accept_gap_requires_earliest_parked_event(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let (nine, ten) = (event("a", 9), event("a", 10));
-        for delivery in [&event("a", 7), &ten, &nine] {
+#[databases(sqlite, postgres, mariadb)]
+async fn accept_gap_requires_earliest_parked_event(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let (nine, ten) = (event("a", 9), event("a", 10));
+    for delivery in [&event("a", 7), &ten, &nine] {
+        broker.settle(delivery).await;
+    }
+    // Accepting a gap before sequence 10 would lose the parked sequence 9.
+    let result =
+        repair::apply(&db.conn, Target::Consumer("billing"), ten.context.event_id, None, Change::AcceptGap, AUDIT)
+            .await;
+    assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
+    assert_eq!((last_sequence(&db.conn, "a").await, db.rows("consumer_repairs").await), (Some(7), 0));
+    repair::apply(&db.conn, Target::Consumer("billing"), nine.context.event_id, None, Change::AcceptGap, AUDIT)
+        .await
+        .unwrap();
+    until(&mut status, |status| status.applied == 3).await;
+    assert_eq!(effects(&db.conn, "a").await, [7, 9, 10]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn either_event_of_a_sequence_conflict_can_be_skipped(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    for (nth, skips_first) in [(1, true), (2, false)] {
+        let aggregate = format!("a{nth}");
+        let (mut first, second) = (event(&aggregate, 5), event(&aggregate, 5));
+        first.payload = json!({ "amount": "x" });
+        for delivery in [&event(&aggregate, 4), &first, &second, &event(&aggregate, 6)] {
             broker.settle(delivery).await;
         }
-        // Accepting a gap before sequence 10 would lose the parked sequence 9.
-        let result = repair::apply(&db.conn, Target::Consumer("billing"), ten.context.event_id, None, Change::AcceptGap, AUDIT).await;
-        assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
-        assert_eq!((last_sequence(&db.conn, "a").await, db.rows("consumer_repairs").await), (Some(7), 0));
-        repair::apply(&db.conn, Target::Consumer("billing"), nine.context.event_id, None, Change::AcceptGap, AUDIT).await.unwrap();
-        until(&mut status, |status| status.applied == 3).await;
-        assert_eq!(effects(&db.conn, "a").await, [7, 9, 10]);
-    }
-}
-
-each_database! {
-    async fn either_event_of_a_sequence_conflict_can_be_skipped(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        for (nth, skips_first) in [(1, true), (2, false)] {
-            let aggregate = format!("a{nth}");
-            let (mut first, second) = (event(&aggregate, 5), event(&aggregate, 5));
-            first.payload = json!({ "amount": "x" });
-            for delivery in [&event(&aggregate, 4), &first, &second, &event(&aggregate, 6)] {
-                broker.settle(delivery).await;
-            }
-            assert_eq!(parked(&db.conn, &aggregate).await.len(), 3);
-            let [skipped, kept] = if skips_first { [&first, &second] } else { [&second, &first] };
-            repair::apply(&db.conn, BILLING, skipped.context.event_id, None, Change::Skip, AUDIT).await.unwrap();
-            // A redelivery of the skipped event is not parked again.
-            broker.settle(skipped).await;
-            assert_eq!(parked(&db.conn, &aggregate).await.len(), 2);
-            assert_eq!(effects(&db.conn, &aggregate).await, [4]);
-            let kept = kept.context.event_id;
-            if skips_first {
-                repair::apply(&db.conn, BILLING, kept, None, Change::Retry, crate::support::RETRY).await.unwrap();
-            } else {
-                repair::apply(&db.conn, BILLING, kept, None, crate::support::replace(&LedgerAdded { amount: 5 }), AUDIT).await.unwrap();
-            }
-            until(&mut status, |status| status.applied == 3 * nth).await;
-            assert_eq!(effects(&db.conn, &aggregate).await, [4, 5, 6]);
-            broker.settle(skipped).await;
-            assert_eq!(parked(&db.conn, &aggregate).await, [""; 0]);
+        assert_eq!(parked(&db.conn, &aggregate).await.len(), 3);
+        let [skipped, kept] = if skips_first { [&first, &second] } else { [&second, &first] };
+        repair::apply(&db.conn, BILLING, skipped.context.event_id, None, Change::Skip, AUDIT).await.unwrap();
+        // A redelivery of the skipped event is not parked again.
+        broker.settle(skipped).await;
+        assert_eq!(parked(&db.conn, &aggregate).await.len(), 2);
+        assert_eq!(effects(&db.conn, &aggregate).await, [4]);
+        let kept = kept.context.event_id;
+        if skips_first {
+            repair::apply(&db.conn, BILLING, kept, None, Change::Retry, crate::support::RETRY).await.unwrap();
+        } else {
+            repair::apply(&db.conn, BILLING, kept, None, crate::support::replace(&LedgerAdded { amount: 5 }), AUDIT)
+                .await
+                .unwrap();
         }
+        until(&mut status, |status| status.applied == 3 * nth).await;
+        assert_eq!(effects(&db.conn, &aggregate).await, [4, 5, 6]);
+        broker.settle(skipped).await;
+        assert_eq!(parked(&db.conn, &aggregate).await, [""; 0]);
     }
 }
 
 /// MariaDB receives event IDs as one value and closes the connection if it exceeds `max_allowed_packet`.
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn retry_all_stays_within_max_allowed_packet() {

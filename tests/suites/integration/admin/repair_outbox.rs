@@ -17,7 +17,7 @@ use crate::{
     fixtures::order::{OrderPlaced, OrderRaised},
     relay::{fast_relay, long_lease_relay, pending, save_orders},
     support::{
-        TestDb, each_database,
+        TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -35,213 +35,263 @@ fn rejecting_publisher() -> Failing<impl Fn(&Envelope) -> Result<(), PublishErro
     }
 }
 
-each_database! {
-    async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let id = save_orders(&db, 1, 20).await[0].to_string();
-        let publisher = rejecting_publisher();
-        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        let held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
-        let [event] = &*held else { panic!("{held:?}") };
-        assert_eq!((event.event_type.as_str(), event.aggregate_sequence, event.attempts), ("order.raised", 14, 1));
-        let stored = repair::envelope(&db.conn, Target::Outbox, event.event_id).await.unwrap().unwrap();
-        assert_eq!(stored.payload, json!({ "by_cents": 13 }));
-        assert!(event.error.as_deref().unwrap().contains("unlucky"));
+#[databases(sqlite, postgres, mariadb)]
+async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let id = save_orders(&db, 1, 20).await[0].to_string();
+    let publisher = rejecting_publisher();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    let held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
+    let [event] = &*held else { panic!("{held:?}") };
+    assert_eq!((event.event_type.as_str(), event.aggregate_sequence, event.attempts), ("order.raised", 14, 1));
+    let stored = repair::envelope(&db.conn, Target::Outbox, event.event_id).await.unwrap().unwrap();
+    assert_eq!(stored.payload, json!({ "by_cents": 13 }));
+    assert!(event.error.as_deref().unwrap().contains("unlucky"));
 
-        let event_id = event.event_id;
-        let placed = crate::support::replace(&OrderPlaced { total_cents: 1 });
-        let checked = repair::check(&db.conn, Target::Outbox, event_id, &placed).await;
-        assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
-        let raised = crate::support::replace(&OrderRaised { by_cents: 1 });
-        let stale = repair::apply(&db.conn, Target::Outbox, event_id, Some(event.revision + 1), raised, AUDIT).await;
-        assert!(matches!(stale, Err(AdminError::Changed(_))), "{stale:?}");
-        let other = repair::apply(&db.conn, Target::Outbox, event_id, None, placed, AUDIT).await;
-        assert!(matches!(other, Err(AdminError::TypeMismatch { .. })), "{other:?}");
-        let invalid = json!({ "by_cents": "x" });
-        let undecodable = Replacement::from_json("order.raised", 1, &invalid);
-        assert!(matches!(undecodable, Err(AdminError::Undecodable(_))), "{undecodable:?}");
-        let no_actor = repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, Audit::new("", "x")).await;
-        assert!(matches!(no_actor, Err(AdminError::InvalidAudit)), "{no_actor:?}");
-        let unknown = repair::apply(&db.conn, Target::Outbox, Uuid::now_v7(), None, repair::Change::Retry, crate::support::RETRY).await;
-        assert!(matches!(unknown, Err(AdminError::NotHeld(_))), "{unknown:?}");
-        let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
-        assert_eq!(still_held, held, "a failed repair must change nothing");
-        assert_eq!(db.rows("outbox_repairs").await, 0);
+    let event_id = event.event_id;
+    let placed = crate::support::replace(&OrderPlaced { total_cents: 1 });
+    let checked = repair::check(&db.conn, Target::Outbox, event_id, &placed).await;
+    assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
+    let raised = crate::support::replace(&OrderRaised { by_cents: 1 });
+    let stale = repair::apply(&db.conn, Target::Outbox, event_id, Some(event.revision + 1), raised, AUDIT).await;
+    assert!(matches!(stale, Err(AdminError::Changed(_))), "{stale:?}");
+    let other = repair::apply(&db.conn, Target::Outbox, event_id, None, placed, AUDIT).await;
+    assert!(matches!(other, Err(AdminError::TypeMismatch { .. })), "{other:?}");
+    let invalid = json!({ "by_cents": "x" });
+    let undecodable = Replacement::from_json("order.raised", 1, &invalid);
+    assert!(matches!(undecodable, Err(AdminError::Undecodable(_))), "{undecodable:?}");
+    let no_actor =
+        repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, Audit::new("", "x")).await;
+    assert!(matches!(no_actor, Err(AdminError::InvalidAudit)), "{no_actor:?}");
+    let unknown =
+        repair::apply(&db.conn, Target::Outbox, Uuid::now_v7(), None, repair::Change::Retry, crate::support::RETRY)
+            .await;
+    assert!(matches!(unknown, Err(AdminError::NotHeld(_))), "{unknown:?}");
+    let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
+    assert_eq!(still_held, held, "a failed repair must change nothing");
+    assert_eq!(db.rows("outbox_repairs").await, 0);
 
-        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
-        publisher.recorder.wait_for(20).await;
-        let log = publisher.recorder.log();
-        assert_eq!(publisher.recorder.sequences(&id), (1..=20).collect::<Vec<i64>>());
-        assert_eq!((log[13].context.event_id, &log[13].payload), (event_id, &json!({ "by_cents": 14 })));
-        relay.stop().await.unwrap();
-        let original = db.texts("SELECT CAST(payload AS text) FROM outbox_events WHERE aggregate_sequence = 14").await;
-        assert_eq!(serde_json::from_str::<serde_json::Value>(&original[0]).unwrap(), json!({ "by_cents": 13 }));
-        assert_eq!(db.texts("SELECT actor FROM outbox_repairs").await, ["ada"]);
-        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
+    repair::apply(
+        &db.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    publisher.recorder.wait_for(20).await;
+    let log = publisher.recorder.log();
+    assert_eq!(publisher.recorder.sequences(&id), (1..=20).collect::<Vec<i64>>());
+    assert_eq!((log[13].context.event_id, &log[13].payload), (event_id, &json!({ "by_cents": 14 })));
+    relay.stop().await.unwrap();
+    let original = db.texts("SELECT CAST(payload AS text) FROM outbox_events WHERE aggregate_sequence = 14").await;
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&original[0]).unwrap(), json!({ "by_cents": 13 }));
+    assert_eq!(db.texts("SELECT actor FROM outbox_repairs").await, ["ada"]);
+    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn audit_rows_outlive_the_event(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let id = save_orders(&db, 1, 16).await[0].to_string();
+    let publisher = rejecting_publisher();
+    let relay = fast_relay(&db.conn, publisher.clone()).retention(Retention::None).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+    repair::apply(
+        &db.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace(&OrderRaised { by_cents: 13 }),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    relay.status().wait_for(|status| status.quarantined == 2).await.unwrap();
+    let second_audit = Audit::new("bob", "twice unlucky");
+    repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, second_audit).await.unwrap();
+    publisher.recorder.wait_for(16).await;
+    db.until("SELECT count(*) FROM outbox_events", 0).await;
+    relay.stop().await.unwrap();
+    assert_eq!((db.rows("outbox_repairs").await, db.rows("outbox_audit").await), (0, 2));
+    for (actor, kind, reason) in [("ada", "replace", AUDIT.reason), ("bob", "skip", "twice unlucky")] {
+        let audit_sql = format!(
+            "SELECT count(*) FROM outbox_audit WHERE actor = '{actor}' AND kind = '{kind}' AND reason = '{reason}' \
+               AND event_id = '{event_id}' AND event_type = 'order.raised' AND aggregate_type = 'order' \
+               AND aggregate_id = '{id}' AND aggregate_sequence = 14"
+        );
+        assert_eq!(db.count(&audit_sql).await, 1, "{actor}");
     }
 }
 
-each_database! {
-    async fn audit_rows_outlive_the_event(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let id = save_orders(&db, 1, 16).await[0].to_string();
-        let publisher = rejecting_publisher();
-        let relay = fast_relay(&db.conn, publisher.clone()).retention(Retention::None).start().await.unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 13 }), AUDIT).await.unwrap();
-        relay.status().wait_for(|status| status.quarantined == 2).await.unwrap();
-        let second_audit = Audit::new("bob", "twice unlucky");
-        repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, second_audit).await.unwrap();
-        publisher.recorder.wait_for(16).await;
-        db.until("SELECT count(*) FROM outbox_events", 0).await;
-        relay.stop().await.unwrap();
-        assert_eq!((db.rows("outbox_repairs").await, db.rows("outbox_audit").await), (0, 2));
-        for (actor, kind, reason) in [("ada", "replace", AUDIT.reason), ("bob", "skip", "twice unlucky")] {
-            let audit_sql = format!(
-                "SELECT count(*) FROM outbox_audit WHERE actor = '{actor}' AND kind = '{kind}' AND reason = '{reason}' \
-                   AND event_id = '{event_id}' AND event_type = 'order.raised' AND aggregate_type = 'order' \
-                   AND aggregate_id = '{id}' AND aggregate_sequence = 14"
-            );
-            assert_eq!(db.count(&audit_sql).await, 1, "{actor}");
-        }
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn unknown_event_type_can_be_skipped_but_not_replaced(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 1, 16).await;
+    db.run("UPDATE outbox_events SET event_type = 'order.forgotten' WHERE aggregate_sequence = 14").await;
+    let publisher = rejecting_publisher();
+    let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+    let unlinked = Replacement::from_json("order.forgotten", 1, &json!({}));
+    assert!(matches!(unlinked, Err(AdminError::UnknownType(_))), "{unlinked:?}");
+    let typed = repair::apply(
+        &db.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace(&OrderRaised { by_cents: 1 }),
+        AUDIT,
+    )
+    .await;
+    assert!(matches!(typed, Err(AdminError::TypeMismatch { .. })), "{typed:?}");
+    repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
+    publisher.recorder.wait_for(16).await;
+    let log = publisher.recorder.log();
+    assert_eq!(
+        (log[13].context.event_id, log[13].event_type.as_str()),
+        (event_id, outbox_runtime::event::SKIPPED_EVENT)
+    );
+    assert_eq!(
+        log[13].payload,
+        json!({ "event_type": "order.forgotten", "schema_version": 1, "reason": AUDIT.reason })
+    );
+    relay.stop().await.unwrap();
 }
 
-each_database! {
-    async fn unknown_event_type_can_be_skipped_but_not_replaced(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 1, 16).await;
-        db.run("UPDATE outbox_events SET event_type = 'order.forgotten' WHERE aggregate_sequence = 14").await;
-        let publisher = rejecting_publisher();
+#[databases(sqlite, postgres, mariadb)]
+async fn event_missing_from_log_can_be_skipped(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let id = save_orders(&db, 1, 16).await[0].to_string();
+    let publisher = rejecting_publisher();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 14").await;
+    let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+    let replaced = repair::apply(
+        &db.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace(&OrderRaised { by_cents: 1 }),
+        AUDIT,
+    )
+    .await;
+    assert!(matches!(replaced, Err(AdminError::NotInLog(_))), "{replaced:?}");
+    repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
+    publisher.recorder.wait_for(16).await;
+    assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
+    let marker = publisher.recorder.log().remove(13);
+    assert_eq!((marker.context.event_id, &*marker.event_type), (event_id, outbox_runtime::event::SKIPPED_EVENT));
+    assert_eq!((&*marker.context.aggregate_type, &marker.payload["reason"]), ("order", &json!(AUDIT.reason)));
+    relay.stop().await.unwrap();
+    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn corrupt_event_without_a_hold_can_be_skipped(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut order = fixtures::order::Order::place(0);
+    order.raise(2);
+    order.raise(3);
+    let saved = order.save(&db.conn).await.unwrap();
+    let (corrupt, intact) = (saved.events[1].event_id, saved.events[2].event_id);
+    db.run("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_sequence = 2").await;
+
+    let refused = repair::apply(&db.conn, Target::Outbox, intact, None, repair::Change::Skip, AUDIT).await;
+    assert!(matches!(refused, Err(AdminError::NotHeld(_))), "{refused:?}");
+    let found = repair::find(&db.conn, Target::Outbox, corrupt).await.unwrap().unwrap();
+    repair::check(&db.conn, Target::Outbox, corrupt, &repair::Change::Skip).await.unwrap();
+    let revision = Some(found.revision);
+    repair::apply(&db.conn, Target::Outbox, corrupt, revision, repair::Change::Skip, AUDIT).await.unwrap();
+
+    let recorder = Recorder::new();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
+    recorder.wait_for(3).await;
+    relay.stop().await.unwrap();
+    assert_eq!(recorder.sequences(&saved.id.to_string()), [1, 2, 3]);
+    assert_eq!(recorder.log()[1].event_type, outbox_runtime::event::SKIPPED_EVENT);
+    assert_eq!(db.texts("SELECT kind FROM outbox_audit").await, ["skip"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn retry_all_publishes_quarantined_events_in_order(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 40, 15).await;
+    let publisher = rejecting_publisher();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 40).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!(repair::list(&db.conn, Target::Outbox, None, 100).await.unwrap().len(), 40);
+    let page = repair::list(&db.conn, Target::Outbox, None, 15).await.unwrap();
+    let next = repair::list(&db.conn, Target::Outbox, page.last().map(|event| event.event_id), 100).await.unwrap();
+    assert_eq!((page.len(), next.len()), (15, 25));
+    let groups = repair::groups(&db.conn, Target::Outbox, &RepairFilter::default(), 10).await.unwrap();
+    let [group] = &groups[..] else { panic!("{groups:?}") };
+    assert_eq!((group.count.events, &*group.event_type, group.error_group.len()), (40, "order.raised", 16));
+    let filter = group.narrow(&RepairFilter::default());
+    assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap(), group.count);
+    let mut none = RepairFilter::default();
+    none.event_type = Some("order.placed");
+    assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none, crate::support::RETRY).await.unwrap(), 0);
+    let mut all = RepairFilter::default();
+    all.event_type = Some("order.raised");
+    all.aggregate_type = Some("order");
+    assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all, crate::support::RETRY).await.unwrap(), 40);
+    // The broker now accepts every event.
+    let healthy = publisher.recorder.clone();
+    let relay = long_lease_relay(&db.conn, healthy.clone()).start().await.unwrap();
+    healthy.wait_for(600).await;
+    for id in ids {
+        assert_eq!(healthy.sequences(&id.to_string()), (1..=15).collect::<Vec<i64>>());
+    }
+    relay.stop().await.unwrap();
+    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn repair_does_not_affect_another_database(db_a: TestDb) {
+    let db_b = TestDb::new(db_a.kind).await;
+    let (publisher, other_publisher) = (rejecting_publisher(), rejecting_publisher());
+    let mut relays = Vec::new();
+    for (db, publisher) in [(&db_a, &publisher), (&db_b, &other_publisher)] {
+        fixtures::create_tables(db).await;
+        save_orders(db, 1, 16).await;
         let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        let unlinked = Replacement::from_json("order.forgotten", 1, &json!({}));
-        assert!(matches!(unlinked, Err(AdminError::UnknownType(_))), "{unlinked:?}");
-        let typed = repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await;
-        assert!(matches!(typed, Err(AdminError::TypeMismatch { .. })), "{typed:?}");
-        repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
-        publisher.recorder.wait_for(16).await;
-        let log = publisher.recorder.log();
-        assert_eq!((log[13].context.event_id, log[13].event_type.as_str()), (event_id, outbox_runtime::event::SKIPPED_EVENT));
-        assert_eq!(
-            log[13].payload,
-            json!({ "event_type": "order.forgotten", "schema_version": 1, "reason": AUDIT.reason })
-        );
-        relay.stop().await.unwrap();
+        relays.push(relay);
     }
-}
-
-each_database! {
-    async fn event_missing_from_log_can_be_skipped(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let id = save_orders(&db, 1, 16).await[0].to_string();
-        let publisher = rejecting_publisher();
-        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 14").await;
-        let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        let replaced = repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await;
-        assert!(matches!(replaced, Err(AdminError::NotInLog(_))), "{replaced:?}");
-        repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
-        publisher.recorder.wait_for(16).await;
-        assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
-        let marker = publisher.recorder.log().remove(13);
-        assert_eq!((marker.context.event_id, &*marker.event_type), (event_id, outbox_runtime::event::SKIPPED_EVENT));
-        assert_eq!((&*marker.context.aggregate_type, &marker.payload["reason"]), ("order", &json!(AUDIT.reason)));
+    let before = repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap();
+    let event_id = repair::list(&db_a.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+    let result = repair::apply(
+        &db_b.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace(&OrderRaised { by_cents: 1 }),
+        AUDIT,
+    )
+    .await;
+    assert!(matches!(result, Err(AdminError::NotHeld(_))), "{result:?}");
+    repair::apply(
+        &db_a.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace(&OrderRaised { by_cents: 1 }),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    publisher.recorder.wait_for(16).await;
+    assert_eq!(publisher.recorder.ids().iter().filter(|id| **id == event_id).count(), 1);
+    assert_eq!(repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap(), before);
+    assert_eq!((db_b.rows("outbox_repairs").await, other_publisher.recorder.ids().len()), (0, 13));
+    for relay in relays {
         relay.stop().await.unwrap();
-        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-    }
-}
-
-each_database! {
-    async fn corrupt_event_without_a_hold_can_be_skipped(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut order = fixtures::order::Order::place(0);
-        order.raise(2);
-        order.raise(3);
-        let saved = order.save(&db.conn).await.unwrap();
-        let (corrupt, intact) = (saved.events[1].event_id, saved.events[2].event_id);
-        db.run("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_sequence = 2").await;
-
-        let refused = repair::apply(&db.conn, Target::Outbox, intact, None, repair::Change::Skip, AUDIT).await;
-        assert!(matches!(refused, Err(AdminError::NotHeld(_))), "{refused:?}");
-        let found = repair::find(&db.conn, Target::Outbox, corrupt).await.unwrap().unwrap();
-        repair::check(&db.conn, Target::Outbox, corrupt, &repair::Change::Skip).await.unwrap();
-        let revision = Some(found.revision);
-        repair::apply(&db.conn, Target::Outbox, corrupt, revision, repair::Change::Skip, AUDIT).await.unwrap();
-
-        let recorder = Recorder::new();
-        let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
-        recorder.wait_for(3).await;
-        relay.stop().await.unwrap();
-        assert_eq!(recorder.sequences(&saved.id.to_string()), [1, 2, 3]);
-        assert_eq!(recorder.log()[1].event_type, outbox_runtime::event::SKIPPED_EVENT);
-        assert_eq!(db.texts("SELECT kind FROM outbox_audit").await, ["skip"]);
-    }
-}
-
-each_database! {
-    async fn retry_all_publishes_quarantined_events_in_order(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 40, 15).await;
-        let publisher = rejecting_publisher();
-        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        relay.status().wait_for(|status| status.quarantined == 40).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!(repair::list(&db.conn, Target::Outbox, None, 100).await.unwrap().len(), 40);
-        let page = repair::list(&db.conn, Target::Outbox, None, 15).await.unwrap();
-        let next = repair::list(&db.conn, Target::Outbox, page.last().map(|event| event.event_id), 100).await.unwrap();
-        assert_eq!((page.len(), next.len()), (15, 25));
-        let groups = repair::groups(&db.conn, Target::Outbox, &RepairFilter::default(), 10).await.unwrap();
-        let [group] = &groups[..] else { panic!("{groups:?}") };
-        assert_eq!((group.count.events, &*group.event_type, group.error_group.len()), (40, "order.raised", 16));
-        let filter = group.narrow(&RepairFilter::default());
-        assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap(), group.count);
-        let mut none = RepairFilter::default();
-        none.event_type = Some("order.placed");
-        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none, crate::support::RETRY).await.unwrap(), 0);
-        let mut all = RepairFilter::default();
-        all.event_type = Some("order.raised");
-        all.aggregate_type = Some("order");
-        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all, crate::support::RETRY).await.unwrap(), 40);
-        // The broker now accepts every event.
-        let healthy = publisher.recorder.clone();
-        let relay = long_lease_relay(&db.conn, healthy.clone()).start().await.unwrap();
-        healthy.wait_for(600).await;
-        for id in ids {
-            assert_eq!(healthy.sequences(&id.to_string()), (1..=15).collect::<Vec<i64>>());
-        }
-        relay.stop().await.unwrap();
-        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-    }
-}
-
-each_database! {
-    async fn repair_does_not_affect_another_database(db_a: TestDb) {
-        let db_b = TestDb::new(db_a.kind).await;
-        let (publisher, other_publisher) = (rejecting_publisher(), rejecting_publisher());
-        let mut relays = Vec::new();
-        for (db, publisher) in [(&db_a, &publisher), (&db_b, &other_publisher)] {
-            fixtures::create_tables(db).await;
-            save_orders(db, 1, 16).await;
-            let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
-            relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-            relays.push(relay);
-        }
-        let before = repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap();
-        let event_id = repair::list(&db_a.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        let result = repair::apply(&db_b.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await;
-        assert!(matches!(result, Err(AdminError::NotHeld(_))), "{result:?}");
-        repair::apply(&db_a.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await.unwrap();
-        publisher.recorder.wait_for(16).await;
-        assert_eq!(publisher.recorder.ids().iter().filter(|id| **id == event_id).count(), 1);
-        assert_eq!(repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap(), before);
-        assert_eq!((db_b.rows("outbox_repairs").await, other_publisher.recorder.ids().len()), (0, 13));
-        for relay in relays {
-            relay.stop().await.unwrap();
-        }
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     fixtures,
     relay::save_orders,
     retention::policy::age,
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 /// Returns gauge values keyed by `name{labels}`, without the `database` label.
@@ -40,46 +40,45 @@ const PARK_ALL_EVENTS: &str = "INSERT INTO consumer_parked (consumer_name, event
     SELECT 'billing', event_id, aggregate_type, aggregate_id, aggregate_sequence, '{}', 'gap', aggregate_id \
     FROM outbox_events";
 
-each_database! {
-    async fn gauges_reflect_table_contents(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let recorder = DebuggingRecorder::new();
-        let snapshotter = recorder.snapshotter();
-        let sampler = Sampler::new(db.conn.clone());
-        save_orders(&db, 3, 2).await;
-        age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
-        db.run(PARK_ALL_EVENTS).await;
-        sample(&sampler, &recorder).await;
-        let values = gauges(&snapshotter);
-        assert_eq!(values["outbox_pending_events{}"], 6.0);
-        assert_eq!(values["outbox_pending_events_estimated{}"], 0.0);
-        assert!(values["outbox_oldest_pending_seconds{aggregate_type=order}"] >= 7_200.0, "{values:?}");
-        assert!(values["outbox_oldest_ready_age_seconds{}"] >= 7_200.0, "{values:?}");
-        assert_eq!(values["outbox_live_relays{}"], 0.0);
-        assert_eq!(values["outbox_unclaimed_lanes{}"], 64.0);
-        assert_eq!(values["outbox_held_aggregates{state=quarantined}"], 0.0);
-        assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 6.0);
-        let size_gauges = values.keys().filter(|name| name.starts_with(metrics::TABLE_BYTES)).count();
-        assert_eq!(size_gauges > 0, db.kind != Kind::Sqlite, "{values:?}");
-        assert_eq!(values.contains_key("outbox_notify_queue_usage_ratio{}"), db.kind == Kind::Postgres);
+#[databases(sqlite, postgres, mariadb)]
+async fn gauges_reflect_table_contents(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let recorder = DebuggingRecorder::new();
+    let snapshotter = recorder.snapshotter();
+    let sampler = Sampler::new(db.conn.clone());
+    save_orders(&db, 3, 2).await;
+    age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
+    db.run(PARK_ALL_EVENTS).await;
+    sample(&sampler, &recorder).await;
+    let values = gauges(&snapshotter);
+    assert_eq!(values["outbox_pending_events{}"], 6.0);
+    assert_eq!(values["outbox_pending_events_estimated{}"], 0.0);
+    assert!(values["outbox_oldest_pending_seconds{aggregate_type=order}"] >= 7_200.0, "{values:?}");
+    assert!(values["outbox_oldest_ready_age_seconds{}"] >= 7_200.0, "{values:?}");
+    assert_eq!(values["outbox_live_relays{}"], 0.0);
+    assert_eq!(values["outbox_unclaimed_lanes{}"], 64.0);
+    assert_eq!(values["outbox_held_aggregates{state=quarantined}"], 0.0);
+    assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 6.0);
+    let size_gauges = values.keys().filter(|name| name.starts_with(metrics::TABLE_BYTES)).count();
+    assert_eq!(size_gauges > 0, db.kind != Kind::Sqlite, "{values:?}");
+    assert_eq!(values.contains_key("outbox_notify_queue_usage_ratio{}"), db.kind == Kind::Postgres);
 
-        // The age is unknown when all sampled rows are scheduled for later.
-        let later = db.by_kind("9000000000000000", "'2100-01-01T00:00:00Z'", "'2100-01-01 00:00:00'");
-        db.run(&format!("UPDATE outbox_pending SET available_at = {later}")).await;
-        sample(&sampler, &recorder).await;
-        let values = gauges(&snapshotter);
-        let unknown = ["outbox_oldest_pending_seconds{aggregate_type=order}", "outbox_oldest_ready_age_seconds{}"];
-        assert!(unknown.iter().all(|name| values[*name].is_nan()), "{values:?}");
+    // The age is unknown when all sampled rows are scheduled for later.
+    let later = db.by_kind("9000000000000000", "'2100-01-01T00:00:00Z'", "'2100-01-01 00:00:00'");
+    db.run(&format!("UPDATE outbox_pending SET available_at = {later}")).await;
+    sample(&sampler, &recorder).await;
+    let values = gauges(&snapshotter);
+    let unknown = ["outbox_oldest_pending_seconds{aggregate_type=order}", "outbox_oldest_ready_age_seconds{}"];
+    assert!(unknown.iter().all(|name| values[*name].is_nan()), "{values:?}");
 
-        // Gauges are reset to zero when their rows are deleted.
-        db.run("DELETE FROM outbox_pending").await;
-        db.run("DELETE FROM consumer_parked").await;
-        sample(&sampler, &recorder).await;
-        let values = gauges(&snapshotter);
-        assert_eq!(values["outbox_oldest_pending_seconds{aggregate_type=order}"], 0.0);
-        assert_eq!(values["outbox_oldest_ready_age_seconds{}"], 0.0);
-        assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 0.0);
-    }
+    // Gauges are reset to zero when their rows are deleted.
+    db.run("DELETE FROM outbox_pending").await;
+    db.run("DELETE FROM consumer_parked").await;
+    sample(&sampler, &recorder).await;
+    let values = gauges(&snapshotter);
+    assert_eq!(values["outbox_oldest_pending_seconds{aggregate_type=order}"], 0.0);
+    assert_eq!(values["outbox_oldest_ready_age_seconds{}"], 0.0);
+    assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 0.0);
 }
 
 /// Returns the values of a gauge, keyed by the `database` label.
@@ -94,19 +93,18 @@ fn by_database(recorder: &DebuggingRecorder, name: &str) -> BTreeMap<String, f64
     values
 }
 
-each_database! {
-    async fn copies_with_one_producer_id_have_separate_series(kind: Kind) {
-        let (stalled, healthy) = (TestDb::new(kind).await, TestDb::new(kind).await);
-        let recorder = DebuggingRecorder::new();
-        stalled.run("UPDATE outbox_meta SET producer_id = 'shop'").await;
-        healthy.run("UPDATE outbox_meta SET producer_id = 'shop'").await;
-        fixtures::create_tables(&stalled).await;
-        save_orders(&stalled, 3, 1).await;
-        sample(&Sampler::new(stalled.conn.clone()), &recorder).await;
-        sample(&Sampler::new(healthy.conn.clone()), &recorder).await;
-        let expected = [(admin::database_name(&stalled.conn), 3.0), (admin::database_name(&healthy.conn), 0.0)];
-        assert_eq!(by_database(&recorder, metrics::PENDING), BTreeMap::from(expected));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn copies_with_one_producer_id_have_separate_series(kind: Kind) {
+    let (stalled, healthy) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    let recorder = DebuggingRecorder::new();
+    stalled.run("UPDATE outbox_meta SET producer_id = 'shop'").await;
+    healthy.run("UPDATE outbox_meta SET producer_id = 'shop'").await;
+    fixtures::create_tables(&stalled).await;
+    save_orders(&stalled, 3, 1).await;
+    sample(&Sampler::new(stalled.conn.clone()), &recorder).await;
+    sample(&Sampler::new(healthy.conn.clone()), &recorder).await;
+    let expected = [(admin::database_name(&stalled.conn), 3.0), (admin::database_name(&healthy.conn), 0.0)];
+    assert_eq!(by_database(&recorder, metrics::PENDING), BTreeMap::from(expected));
 }
 
 /// SeaORM's `set_schema_search_path` does not appear in the connect options.

@@ -13,7 +13,7 @@ use sea_orm::{ConnectionTrait as _, DbErr, Set, TransactionTrait as _};
 use crate::{
     fixtures,
     fixtures::account::Account,
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 /// Has the shape of Loco's error type.
@@ -25,36 +25,35 @@ enum FrameworkError {
     Unauthorized,
 }
 
-each_database! {
-    async fn stale_client_version_is_a_conflict_after_one_retry(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut account = Account::open(1);
-        account.save(&db.conn).await.unwrap();
-        account.credit(1);
-        account.save(&db.conn).await.unwrap();
-        for operation in ["save", "delete", "save in a savepoint"] {
-            let runs = AtomicU32::new(0);
-            let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), FrameworkError> {
-                runs.fetch_add(1, Ordering::SeqCst);
-                let mut account = Account::load(tx, 1).await.map_err(DbErr::from)?;
-                account.revision = Set(1);
-                if operation == "save" {
-                    account.save(tx).await.map_err(DbErr::from)?;
-                } else if operation == "delete" {
-                    account.delete(tx).await.map_err(DbErr::from)?;
-                } else {
-                    let savepoint = tx.begin().await?;
-                    account.save(&savepoint).await.map_err(DbErr::from)?;
-                }
-                Ok(())
-            });
-            let error = Box::pin(outcome).await.unwrap_err();
-            let cause = find_cause::<SaveError>(&error);
-            assert!(matches!(cause, Some(SaveError::Conflict { .. })), "{operation}: {error:?}");
-            assert_eq!(runs.into_inner(), 2, "{operation}");
-        }
-        assert_eq!(db.stored("accounts").await, [1, 1, 1, 1]);
+#[databases(sqlite, postgres, mariadb)]
+async fn stale_client_version_is_a_conflict_after_one_retry(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut account = Account::open(1);
+    account.save(&db.conn).await.unwrap();
+    account.credit(1);
+    account.save(&db.conn).await.unwrap();
+    for operation in ["save", "delete", "save in a savepoint"] {
+        let runs = AtomicU32::new(0);
+        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), FrameworkError> {
+            runs.fetch_add(1, Ordering::SeqCst);
+            let mut account = Account::load(tx, 1).await.map_err(DbErr::from)?;
+            account.revision = Set(1);
+            if operation == "save" {
+                account.save(tx).await.map_err(DbErr::from)?;
+            } else if operation == "delete" {
+                account.delete(tx).await.map_err(DbErr::from)?;
+            } else {
+                let savepoint = tx.begin().await?;
+                account.save(&savepoint).await.map_err(DbErr::from)?;
+            }
+            Ok(())
+        });
+        let error = Box::pin(outcome).await.unwrap_err();
+        let cause = find_cause::<SaveError>(&error);
+        assert!(matches!(cause, Some(SaveError::Conflict { .. })), "{operation}: {error:?}");
+        assert_eq!(runs.into_inner(), 2, "{operation}");
     }
+    assert_eq!(db.stored("accounts").await, [1, 1, 1, 1]);
 }
 
 #[tokio::test]

@@ -18,40 +18,39 @@ use tokio::time::timeout;
 use crate::{
     fixtures,
     fixtures::{account::Account, tally::Tally},
-    support::{Failed, Kind, TestDb, begin_writing, drop_after, each_database},
+    support::{Failed, Kind, TestDb, begin_writing, drop_after},
 };
 
-each_database! {
-    async fn cancelled_save_leaves_no_open_transaction(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let pool = db.connect_with(1).await;
-        let (mut completed, mut cancelled) = (0, 0);
-        for id in 0..300 {
-            let mut tally = Tally::open(id, 0);
-            let saved = if id % 3 == 0 {
-                let limit = Duration::from_micros(rand::rng().random_range(0..4_000));
-                timeout(limit, tally.save(&pool)).await.ok()
-            } else {
-                // A timeout rarely interrupts BEGIN, the most important await point, so also cancel by poll count.
-                drop_after(rand::rng().random_range(1..8), rand::rng().random(), tally.save(&pool)).await
-            };
-            match saved {
-                Some(saved) => {
-                    saved.unwrap();
-                    completed += 1;
-                }
-                None => cancelled += 1,
+#[databases(sqlite, postgres, mariadb)]
+async fn cancelled_save_leaves_no_open_transaction(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let pool = db.connect_with(1).await;
+    let (mut completed, mut cancelled) = (0, 0);
+    for id in 0..300 {
+        let mut tally = Tally::open(id, 0);
+        let saved = if id % 3 == 0 {
+            let limit = Duration::from_micros(rand::rng().random_range(0..4_000));
+            timeout(limit, tally.save(&pool)).await.ok()
+        } else {
+            // A timeout rarely interrupts BEGIN, the most important await point, so also cancel by poll count.
+            drop_after(rand::rng().random_range(1..8), rand::rng().random(), tally.save(&pool)).await
+        };
+        match saved {
+            Some(saved) => {
+                saved.unwrap();
+                completed += 1;
             }
-            // Check immediately, because the next COMMIT would hide a transaction left open by this save.
-            pool.execute_unprepared(&format!("INSERT INTO tallies VALUES ({}, 7, false)", 1_000 + id)).await.unwrap();
-            let seen = db.count(&format!("SELECT count(*) FROM tallies WHERE id = {}", 1_000 + id)).await;
-            assert_eq!(seen, 1, "after save {id} the connection was inside a transaction");
+            None => cancelled += 1,
         }
-        assert!(cancelled > 10, "{completed} saves completed, {cancelled} were cancelled");
-        let [rows, events, pending, sequences] = db.stored("tallies").await;
-        assert_eq!([rows - 300, events, pending], [sequences; 3]);
-        assert!(events >= completed);
+        // Check immediately, because the next COMMIT would hide a transaction left open by this save.
+        pool.execute_unprepared(&format!("INSERT INTO tallies VALUES ({}, 7, false)", 1_000 + id)).await.unwrap();
+        let seen = db.count(&format!("SELECT count(*) FROM tallies WHERE id = {}", 1_000 + id)).await;
+        assert_eq!(seen, 1, "after save {id} the connection was inside a transaction");
     }
+    assert!(cancelled > 10, "{completed} saves completed, {cancelled} were cancelled");
+    let [rows, events, pending, sequences] = db.stored("tallies").await;
+    assert_eq!([rows - 300, events, pending], [sequences; 3]);
+    assert!(events >= completed);
 }
 
 const HANG: Duration = Duration::from_secs(20);
@@ -120,55 +119,52 @@ async fn run_on_pool(operation: &str, pool: &DatabaseConnection, id: i64) {
     }
 }
 
-each_database! {
-    async fn pool_operations_can_be_cancelled_after_any_poll(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut id = 0;
-        for operation in ["save", "save_all", "find", "admin", "transact", "transact_once"] {
-            for polls in 1..200 {
-                id += 1;
-                let pool = cold_pool(&db).await;
-                let finished = drop_after(polls, polls % 2 == 0, Box::pin(run_on_pool(operation, &pool, id))).await;
-                assert_pool_usable(pool, 1).await;
-                assert_atomic(&db).await;
-                if finished.is_some() {
-                    break;
-                }
-            }
-        }
-    }
-}
-
-each_database! {
-    async fn delete_can_be_cancelled_after_any_poll(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for (id, polls) in (1..).zip(1..200) {
-            let mut tally = Tally::open(id, 0);
-            tally.save(&db.conn).await.unwrap();
-            tally.close();
+#[databases(sqlite, postgres, mariadb)]
+async fn pool_operations_can_be_cancelled_after_any_poll(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut id = 0;
+    for operation in ["save", "save_all", "find", "admin", "transact", "transact_once"] {
+        for polls in 1..200 {
+            id += 1;
             let pool = cold_pool(&db).await;
-            let deleted = drop_after(polls, false, Box::pin(tally.delete(&pool))).await.transpose().unwrap();
+            let finished = drop_after(polls, polls % 2 == 0, Box::pin(run_on_pool(operation, &pool, id))).await;
             assert_pool_usable(pool, 1).await;
-            let [rows, events, pending, _] = db.stored("tallies").await;
-            assert_eq!([events, pending], [2 * id - rows; 2]);
-            if deleted.is_some() {
+            assert_atomic(&db).await;
+            if finished.is_some() {
                 break;
             }
         }
     }
 }
 
-each_database! {
-    async fn repeated_cancellation_leaves_every_connection_usable(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let pool = db.connect_with(4).await;
-        for (id, polls) in (1..=500).zip((1..16).cycle()) {
-            let operation = if id % 2 == 0 { "save" } else { "transact" };
-            drop_after(polls, false, Box::pin(run_on_pool(operation, &pool, id))).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn delete_can_be_cancelled_after_any_poll(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for (id, polls) in (1..).zip(1..200) {
+        let mut tally = Tally::open(id, 0);
+        tally.save(&db.conn).await.unwrap();
+        tally.close();
+        let pool = cold_pool(&db).await;
+        let deleted = drop_after(polls, false, Box::pin(tally.delete(&pool))).await.transpose().unwrap();
+        assert_pool_usable(pool, 1).await;
+        let [rows, events, pending, _] = db.stored("tallies").await;
+        assert_eq!([events, pending], [2 * id - rows; 2]);
+        if deleted.is_some() {
+            break;
         }
-        assert_pool_usable(pool, 4).await;
-        assert_atomic(&db).await;
     }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn repeated_cancellation_leaves_every_connection_usable(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let pool = db.connect_with(4).await;
+    for (id, polls) in (1..=500).zip((1..16).cycle()) {
+        let operation = if id % 2 == 0 { "save" } else { "transact" };
+        drop_after(polls, false, Box::pin(run_on_pool(operation, &pool, id))).await;
+    }
+    assert_pool_usable(pool, 4).await;
+    assert_atomic(&db).await;
 }
 
 /// Cancels a save after `polls` polls, and then does `next` with its transaction. Returns whether the save finished.
@@ -212,70 +208,67 @@ async fn caller_transaction_never_commits_part_of_cancelled_save() {
     }
 }
 
-each_database! {
-    async fn commit_after_timed_out_save_is_atomic(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let pool = db.connect_with(1).await;
-        for id in 1..=100 {
-            let tx = begin_writing(&pool).await.unwrap();
-            let started = Instant::now();
-            Tally::open(-id, 0).save(&NotCancelSafe(&tx)).await.unwrap();
-            let limit = started.elapsed().mul_f64(rand::rng().random());
-            let _ = timeout(limit, Tally::open(id, 0).save(&tx)).await;
-            let committed = timeout(HANG, tx.commit()).await.expect("the commit hangs").is_ok();
-            assert_atomic(&db).await;
-            assert_eq!(has_tally(&db, -id).await, committed);
-        }
+#[databases(sqlite, postgres, mariadb)]
+async fn commit_after_timed_out_save_is_atomic(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let pool = db.connect_with(1).await;
+    for id in 1..=100 {
+        let tx = begin_writing(&pool).await.unwrap();
+        let started = Instant::now();
+        Tally::open(-id, 0).save(&NotCancelSafe(&tx)).await.unwrap();
+        let limit = started.elapsed().mul_f64(rand::rng().random());
+        let _ = timeout(limit, Tally::open(id, 0).save(&tx)).await;
+        let committed = timeout(HANG, tx.commit()).await.expect("the commit hangs").is_ok();
+        assert_atomic(&db).await;
+        assert_eq!(has_tally(&db, -id).await, committed);
+    }
+    assert_pool_usable(pool, 1).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn tx_commits_after_cancelled_statement(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for (id, polls) in (1..).zip(1..5) {
+        let pool = cold_pool(&db).await;
+        let work = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let savepoint = tx.begin().await?;
+            Tally::open(-id, 0).save(&savepoint).await?;
+            // The savepoint is dropped while a statement of the outer transaction is in flight.
+            drop_after(polls, false, Account::find(tx, id)).await;
+            drop(savepoint);
+            Tally::open(id, 0).save(tx).await?;
+            drop_after(polls, false, Tally::find(tx, id)).await;
+            Ok(())
+        });
+        timeout(HANG, Box::pin(work)).await.expect("the transaction hangs").unwrap();
         assert_pool_usable(pool, 1).await;
+        assert_eq!(assert_atomic(&db).await, id);
     }
 }
 
-each_database! {
-    async fn tx_commits_after_cancelled_statement(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for (id, polls) in (1..).zip(1..5) {
-            let pool = cold_pool(&db).await;
-            let work = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-                let savepoint = tx.begin().await?;
-                Tally::open(-id, 0).save(&savepoint).await?;
-                // The savepoint is dropped while a statement of the outer transaction is in flight.
-                drop_after(polls, false, Account::find(tx, id)).await;
-                drop(savepoint);
-                Tally::open(id, 0).save(tx).await?;
-                drop_after(polls, false, Tally::find(tx, id)).await;
-                Ok(())
-            });
-            timeout(HANG, Box::pin(work)).await.expect("the transaction hangs").unwrap();
-            assert_pool_usable(pool, 1).await;
-            assert_eq!(assert_atomic(&db).await, id);
-        }
-    }
-}
-
-each_database! {
-    async fn cancelled_savepoint_never_discards_earlier_writes_silently(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for (id, polls) in (1..).zip(1..200) {
-            let (pool, finished) = (cold_pool(&db).await, AtomicBool::new(false));
-            let work = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-                // Leaves a savepoint with the same name as the next one, to which a stray rollback would return.
-                tx.begin().await?.rollback().await?;
-                Tally::open(-id, 0).save(tx).await?;
-                let opened = drop_after(polls, false, Box::pin(open_in_savepoint(tx, id))).await.transpose()?;
-                finished.store(opened.is_some(), Ordering::SeqCst);
-                drop_after(1, false, tx.execute_unprepared("SELECT 1")).await;
-                Ok(())
-            });
-            let outcome = timeout(HANG, Box::pin(work)).await.expect("the transaction hangs");
-            assert!(matches!(outcome, Ok(()) | Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
-            assert_pool_usable(pool, 1).await;
-            assert_atomic(&db).await;
-            assert_eq!(has_tally(&db, -id).await, outcome.is_ok(), "after {polls} polls");
-            let finished = finished.into_inner();
-            assert_eq!(has_tally(&db, id).await, finished, "after {polls} polls");
-            if finished {
-                break;
-            }
+#[databases(sqlite, postgres, mariadb)]
+async fn cancelled_savepoint_never_discards_earlier_writes_silently(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for (id, polls) in (1..).zip(1..200) {
+        let (pool, finished) = (cold_pool(&db).await, AtomicBool::new(false));
+        let work = transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            // Leaves a savepoint with the same name as the next one, to which a stray rollback would return.
+            tx.begin().await?.rollback().await?;
+            Tally::open(-id, 0).save(tx).await?;
+            let opened = drop_after(polls, false, Box::pin(open_in_savepoint(tx, id))).await.transpose()?;
+            finished.store(opened.is_some(), Ordering::SeqCst);
+            drop_after(1, false, tx.execute_unprepared("SELECT 1")).await;
+            Ok(())
+        });
+        let outcome = timeout(HANG, Box::pin(work)).await.expect("the transaction hangs");
+        assert!(matches!(outcome, Ok(()) | Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
+        assert_pool_usable(pool, 1).await;
+        assert_atomic(&db).await;
+        assert_eq!(has_tally(&db, -id).await, outcome.is_ok(), "after {polls} polls");
+        let finished = finished.into_inner();
+        assert_eq!(has_tally(&db, id).await, finished, "after {polls} polls");
+        if finished {
+            break;
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::{
         },
         tally::Tally,
     },
-    support::{Failed, Kind, TestDb, each_database},
+    support::{Failed, Kind, TestDb},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,28 +99,24 @@ async fn assert_hook_errors_roll_back<A: Guarded>(db: TestDb) {
     }
 }
 
-each_database! {
-    async fn hook_error_rolls_back_plain_root(db: TestDb) {
-        assert_hook_errors_roll_back::<Plain>(db).await;
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn hook_error_rolls_back_plain_root(db: TestDb) {
+    assert_hook_errors_roll_back::<Plain>(db).await;
 }
 
-each_database! {
-    async fn hook_error_rolls_back_versioned_root(db: TestDb) {
-        assert_hook_errors_roll_back::<Versioned>(db).await;
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn hook_error_rolls_back_versioned_root(db: TestDb) {
+    assert_hook_errors_roll_back::<Versioned>(db).await;
 }
 
-each_database! {
-    async fn hook_error_rolls_back_nested_root(db: TestDb) {
-        assert_hook_errors_roll_back::<Nested>(db).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn hook_error_rolls_back_nested_root(db: TestDb) {
+    assert_hook_errors_roll_back::<Nested>(db).await;
 }
 
-each_database! {
-    async fn hook_error_rolls_back_versioned_nested_root(db: TestDb) {
-        assert_hook_errors_roll_back::<VersionedNested>(db).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn hook_error_rolls_back_versioned_nested_root(db: TestDb) {
+    assert_hook_errors_roll_back::<VersionedNested>(db).await;
 }
 
 /// The hook inserts a note before the save discovers that the root's row is missing.
@@ -144,61 +140,56 @@ async fn assert_missing_row_rolls_back_hook_writes<A: Guarded>(db: TestDb) {
     }
 }
 
-each_database! {
-    async fn missing_plain_row_rolls_back_hook_writes(db: TestDb) {
-        assert_missing_row_rolls_back_hook_writes::<Plain>(db).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn missing_plain_row_rolls_back_hook_writes(db: TestDb) {
+    assert_missing_row_rolls_back_hook_writes::<Plain>(db).await;
 }
 
-each_database! {
-    async fn missing_versioned_row_rolls_back_hook_writes(db: TestDb) {
-        assert_missing_row_rolls_back_hook_writes::<Versioned>(db).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn missing_versioned_row_rolls_back_hook_writes(db: TestDb) {
+    assert_missing_row_rolls_back_hook_writes::<Versioned>(db).await;
 }
 
-each_database! {
-    async fn after_delete_is_skipped_for_missing_row(db: TestDb) {
-        drop(prepare::<Plain>(&db).await);
-        let mut missing = Plain::missing(9, "after_delete Custom");
-        assert!(matches!(missing.delete(&db.conn).await, Err(SaveError::NotFound { .. })));
-        missing.discard();
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn after_delete_is_skipped_for_missing_row(db: TestDb) {
+    drop(prepare::<Plain>(&db).await);
+    let mut missing = Plain::missing(9, "after_delete Custom");
+    assert!(matches!(missing.delete(&db.conn).await, Err(SaveError::NotFound { .. })));
+    missing.discard();
 }
 
-each_database! {
-    async fn hook_writes_commit_with_row(db: TestDb) {
-        let mut stored = prepare::<Plain>(&db).await;
-        for (nth, directive) in (1..).zip(["before_save note", "after_save note"]) {
-            stored.touch(directive);
-            stored.save(&db.conn).await.unwrap();
-            assert_eq!(db.rows("notes").await, nth);
-        }
-        stored.touch("before_delete note");
-        stored.delete(&db.conn).await.unwrap();
-        assert_eq!(db.rows("notes").await, 3);
-        assert_eq!(db.stored("guarded_plain").await, [0, 4, 4, 1]);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn hook_writes_commit_with_row(db: TestDb) {
+    let mut stored = prepare::<Plain>(&db).await;
+    for (nth, directive) in (1..).zip(["before_save note", "after_save note"]) {
+        stored.touch(directive);
+        stored.save(&db.conn).await.unwrap();
+        assert_eq!(db.rows("notes").await, nth);
     }
+    stored.touch("before_delete note");
+    stored.delete(&db.conn).await.unwrap();
+    assert_eq!(db.rows("notes").await, 3);
+    assert_eq!(db.stored("guarded_plain").await, [0, 4, 4, 1]);
 }
 
-each_database! {
-    async fn nested_root_returns_not_found_only_for_missing_row(db: TestDb) {
-        let stored = prepare::<Nested>(&db).await;
-        let directive = "before_save RecordNotUpdated";
-        let error = run_failing(Op::Update, directive, &stored, &db.conn).await;
-        assert!(matches!(error, SaveError::Db { source: DbErr::RecordNotUpdated, .. }), "{error:?}");
-        let missing = Nested::missing(9, "");
-        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            Tally::open(1, 0).save(tx).await?;
-            let error = run_failing(Op::Update, "", &missing, tx).await;
-            assert!(matches!(error, SaveError::NotFound { .. }), "{error:?}");
-            Ok(())
-        })
-        .await
-        .unwrap();
-        let error = run_failing(Op::Delete, "", &missing, &db.conn).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn nested_root_returns_not_found_only_for_missing_row(db: TestDb) {
+    let stored = prepare::<Nested>(&db).await;
+    let directive = "before_save RecordNotUpdated";
+    let error = run_failing(Op::Update, directive, &stored, &db.conn).await;
+    assert!(matches!(error, SaveError::Db { source: DbErr::RecordNotUpdated, .. }), "{error:?}");
+    let missing = Nested::missing(9, "");
+    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        Tally::open(1, 0).save(tx).await?;
+        let error = run_failing(Op::Update, "", &missing, tx).await;
         assert!(matches!(error, SaveError::NotFound { .. }), "{error:?}");
-        assert_eq!((db.rows("tallies").await, db.rows("guarded_nested").await), (1, 1));
-    }
+        Ok(())
+    })
+    .await
+    .unwrap();
+    let error = run_failing(Op::Delete, "", &missing, &db.conn).await;
+    assert!(matches!(error, SaveError::NotFound { .. }), "{error:?}");
+    assert_eq!((db.rows("tallies").await, db.rows("guarded_nested").await), (1, 1));
 }
 
 /// A hook ignores a failed statement. PostgreSQL aborts the transaction but would report success for `COMMIT`. On the
@@ -230,16 +221,14 @@ async fn assert_ignored_error_is_detected<A: Guarded>(db: TestDb) {
     }
 }
 
-each_database! {
-    async fn error_ignored_by_plain_root_hook_is_detected(db: TestDb) {
-        assert_ignored_error_is_detected::<Plain>(db).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn error_ignored_by_plain_root_hook_is_detected(db: TestDb) {
+    assert_ignored_error_is_detected::<Plain>(db).await;
 }
 
-each_database! {
-    async fn error_ignored_by_nested_root_hook_is_detected(db: TestDb) {
-        assert_ignored_error_is_detected::<Nested>(db).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn error_ignored_by_nested_root_hook_is_detected(db: TestDb) {
+    assert_ignored_error_is_detected::<Nested>(db).await;
 }
 
 /// A hook ignores an error that rolled back the transaction. A trigger simulates a deadlock or a full disk. Later

@@ -15,7 +15,7 @@ use crate::{
         guarded::{Guarded as _, plain},
         tally::{self, Paid, Tally},
     },
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 async fn open(db: &impl OutboxConnection, id: i64) -> Result<i64, DbErr> {
@@ -26,36 +26,34 @@ async fn count(db: &impl ConnectionTrait) -> Result<usize, DbErr> {
     Ok(tally::Entity::find().all(db).await?.len())
 }
 
-each_database! {
-    async fn conversion_to_db_err_keeps_database_error(db: TestDb) {
-        db.create_table(tally::Entity).await;
-        open(&db.conn, 1).await.unwrap();
-        let joined = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<i64, DbErr> {
-            assert_eq!(count(tx).await?, 1);
-            assert!(matches!(Tally::load(tx, 2).await.map_err(DbErr::from), Err(DbErr::RecordNotFound(_))));
-            open(tx, 1).await
-        });
-        for result in [joined.await, open(&db.conn, 1).await] {
-            assert!(matches!(result.unwrap_err().sql_err(), Some(SqlErr::UniqueConstraintViolation(_))));
-        }
+#[databases(sqlite, postgres, mariadb)]
+async fn conversion_to_db_err_keeps_database_error(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    open(&db.conn, 1).await.unwrap();
+    let joined = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<i64, DbErr> {
+        assert_eq!(count(tx).await?, 1);
+        assert!(matches!(Tally::load(tx, 2).await.map_err(DbErr::from), Err(DbErr::RecordNotFound(_))));
+        open(tx, 1).await
+    });
+    for result in [joined.await, open(&db.conn, 1).await] {
+        assert!(matches!(result.unwrap_err().sql_err(), Some(SqlErr::UniqueConstraintViolation(_))));
     }
 }
 
-each_database! {
-    async fn executor_behaves_like_wrapped_connection(db: TestDb) {
-        db.create_table(tally::Entity).await;
-        open(&DatabaseExecutor::from(&db.conn), 1).await.unwrap();
-        let tx = db.begin().await;
-        let borrowed = open(&DatabaseExecutor::from(&tx), 2).await;
-        let owned = DatabaseExecutor::OwnedTransaction(tx);
-        let is_refused = db.kind == crate::support::Kind::MariaDb;
-        for result in [borrowed, open(&owned, 3).await] {
-            assert_eq!(result.err().map(|error| error.to_string().contains("`transact`")), is_refused.then_some(true));
-        }
-        assert_eq!(count(&owned).await.unwrap(), if is_refused { 1 } else { 3 });
-        drop(owned);
-        assert_eq!(db.stored("tallies").await, [1; 4]);
+#[databases(sqlite, postgres, mariadb)]
+async fn executor_behaves_like_wrapped_connection(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    open(&DatabaseExecutor::from(&db.conn), 1).await.unwrap();
+    let tx = db.begin().await;
+    let borrowed = open(&DatabaseExecutor::from(&tx), 2).await;
+    let owned = DatabaseExecutor::OwnedTransaction(tx);
+    let is_refused = db.kind == crate::support::Kind::MariaDb;
+    for result in [borrowed, open(&owned, 3).await] {
+        assert_eq!(result.err().map(|error| error.to_string().contains("`transact`")), is_refused.then_some(true));
     }
+    assert_eq!(count(&owned).await.unwrap(), if is_refused { 1 } else { 3 });
+    drop(owned);
+    assert_eq!(db.stored("tallies").await, [1; 4]);
 }
 
 #[tokio::test]

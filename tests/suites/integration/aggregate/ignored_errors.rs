@@ -7,102 +7,98 @@ use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as
 use crate::{
     fixtures,
     fixtures::tally::Tally,
-    support::{Failed, Kind, TestDb, each_database},
+    support::{Failed, Kind, TestDb},
 };
 
 const INVALID_SQL: &str = "SELECT nothing FROM nowhere";
 
-each_database! {
-    async fn ignored_statement_error_aborts_transaction(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let kept = std::sync::Mutex::new(None);
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            let mut tally = Tally::open(1, 0);
-            tally.save(tx).await?;
-            assert!(tx.execute_unprepared(INVALID_SQL).await.is_err());
-            *kept.lock().unwrap() = Some(tally);
-            Ok(())
-        })
-        .await;
-        assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
-        assert_eq!(db.stored("tallies").await, [0; 4]);
-        let mut tally = kept.into_inner().unwrap().unwrap();
-        assert!(matches!(tally.save(&db.conn).await, Err(outbox_runtime::aggregate::SaveError::Spent { .. })));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn ignored_statement_error_aborts_transaction(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let kept = std::sync::Mutex::new(None);
+    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let mut tally = Tally::open(1, 0);
+        tally.save(tx).await?;
+        assert!(tx.execute_unprepared(INVALID_SQL).await.is_err());
+        *kept.lock().unwrap() = Some(tally);
+        Ok(())
+    })
+    .await;
+    assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
+    assert_eq!(db.stored("tallies").await, [0; 4]);
+    let mut tally = kept.into_inner().unwrap().unwrap();
+    assert!(matches!(tally.save(&db.conn).await, Err(outbox_runtime::aggregate::SaveError::Spent { .. })));
 }
 
-each_database! {
-    async fn savepoint_rollback_recovers_from_statement_error(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            Tally::open(1, 0).save(tx).await?;
-            let savepoint = tx.begin().await?;
-            Tally::open(2, 0).save(&savepoint).await?;
-            assert!(savepoint.execute_unprepared(INVALID_SQL).await.is_err());
-            savepoint.rollback().await?;
-            // Dropping a savepoint also rolls it back.
-            let savepoint = tx.begin().await?;
-            assert!(savepoint.execute_unprepared(INVALID_SQL).await.is_err());
-            drop(savepoint);
-            // So does an error from the callback of `transaction`.
-            let rolled_back = tx
-                .transaction::<_, (), Failed>(|savepoint| {
-                    Box::pin(async move {
-                        Tally::open(4, 0).save(savepoint).await?;
-                        savepoint.execute_unprepared(INVALID_SQL).await?;
-                        Ok(())
-                    })
+#[databases(sqlite, postgres, mariadb)]
+async fn savepoint_rollback_recovers_from_statement_error(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        Tally::open(1, 0).save(tx).await?;
+        let savepoint = tx.begin().await?;
+        Tally::open(2, 0).save(&savepoint).await?;
+        assert!(savepoint.execute_unprepared(INVALID_SQL).await.is_err());
+        savepoint.rollback().await?;
+        // Dropping a savepoint also rolls it back.
+        let savepoint = tx.begin().await?;
+        assert!(savepoint.execute_unprepared(INVALID_SQL).await.is_err());
+        drop(savepoint);
+        // So does an error from the callback of `transaction`.
+        let rolled_back = tx
+            .transaction::<_, (), Failed>(|savepoint| {
+                Box::pin(async move {
+                    Tally::open(4, 0).save(savepoint).await?;
+                    savepoint.execute_unprepared(INVALID_SQL).await?;
+                    Ok(())
                 })
-                .await;
-            assert!(rolled_back.is_err());
-            Tally::open(3, 0).save(tx).await?;
-            Ok(())
-        })
-        .await
-        .unwrap();
-        assert_eq!(db.stored("tallies").await, [2, 2, 2, 2]);
-    }
+            })
+            .await;
+        assert!(rolled_back.is_err());
+        Tally::open(3, 0).save(tx).await?;
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert_eq!(db.stored("tallies").await, [2, 2, 2, 2]);
 }
 
-each_database! {
-    async fn committing_failed_savepoint_stores_nothing(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            Tally::open(1, 0).save(tx).await?;
-            let savepoint = tx.begin().await?;
-            Tally::open(2, 0).save(&savepoint).await?;
-            assert!(savepoint.execute_unprepared(INVALID_SQL).await.is_err());
-            savepoint.commit().await?;
-            Ok(())
-        })
-        .await;
-        match db.kind {
-            // PostgreSQL rejects RELEASE of an aborted savepoint.
-            Kind::Postgres => assert!(matches!(outcome, Err(Failed::Db(_))), "{outcome:?}"),
-            Kind::Sqlite | Kind::MariaDb => {
-                assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
-            }
+#[databases(sqlite, postgres, mariadb)]
+async fn committing_failed_savepoint_stores_nothing(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        Tally::open(1, 0).save(tx).await?;
+        let savepoint = tx.begin().await?;
+        Tally::open(2, 0).save(&savepoint).await?;
+        assert!(savepoint.execute_unprepared(INVALID_SQL).await.is_err());
+        savepoint.commit().await?;
+        Ok(())
+    })
+    .await;
+    match db.kind {
+        // PostgreSQL rejects RELEASE of an aborted savepoint.
+        Kind::Postgres => assert!(matches!(outcome, Err(Failed::Db(_))), "{outcome:?}"),
+        Kind::Sqlite | Kind::MariaDb => {
+            assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
         }
-        assert_eq!(db.stored("tallies").await, [0; 4]);
     }
+    assert_eq!(db.stored("tallies").await, [0; 4]);
 }
 
-each_database! {
-    async fn open_savepoint_makes_transact_return_unfinished(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let leaked = std::sync::Mutex::new(None);
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            Tally::open(1, 0).save(tx).await?;
-            let savepoint = tx.begin().await?;
-            Tally::open(2, 0).save(&savepoint).await?;
-            *leaked.lock().unwrap() = Some(savepoint);
-            Ok(())
-        })
-        .await;
-        assert!(matches!(outcome, Err(Failed::Tx(TxError::Unfinished))), "{outcome:?}");
-        drop(leaked);
-        assert_eq!(db.stored("tallies").await, [0; 4]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn open_savepoint_makes_transact_return_unfinished(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let leaked = std::sync::Mutex::new(None);
+    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        Tally::open(1, 0).save(tx).await?;
+        let savepoint = tx.begin().await?;
+        Tally::open(2, 0).save(&savepoint).await?;
+        *leaked.lock().unwrap() = Some(savepoint);
+        Ok(())
+    })
+    .await;
+    assert!(matches!(outcome, Err(Failed::Tx(TxError::Unfinished))), "{outcome:?}");
+    drop(leaked);
+    assert_eq!(db.stored("tallies").await, [0; 4]);
 }
 
 /// PostgreSQL only: the other databases have no aborted state for `ROLLBACK TO SAVEPOINT` to clear.

@@ -21,7 +21,7 @@ use crate::{
         },
         tally::{self, Tally},
     },
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 fn parcel(id: &str) -> Parcel {
@@ -30,112 +30,106 @@ fn parcel(id: &str) -> Parcel {
     parcel
 }
 
-each_database! {
-    async fn every_key_type_converts_to_aggregate_id(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let id = Uuid::now_v7();
-        assert_eq!(Order::place_as(id, 1).save(&db.conn).await.unwrap().aggregate_id, id.to_string());
-        for id in [0, -7, i64::MIN, i64::MAX] {
-            assert_eq!(Tally::open(id, 1).save(&db.conn).await.unwrap().aggregate_id, id.to_string());
-        }
-        assert_eq!(Customer::register("a").save(&db.conn).await.unwrap().aggregate_id, "1");
-        assert_eq!(Customer::register("b").save(&db.conn).await.unwrap().aggregate_id, "2");
-        assert_eq!(NumberShelf::fill(-3, 1).save(&db.conn).await.unwrap().aggregate_id, "-3");
-        assert_eq!(KindShelf::fill(ShelfKind::Books, 1).save(&db.conn).await.unwrap().aggregate_id, "books");
-        assert_eq!(KindShelf::fill(ShelfKind::Tools, 1).save(&db.conn).await.unwrap().aggregate_id, "tools/heavy");
-        let mut cart = Cart::open("c/1", "ana");
-        cart.add("pen");
-        assert_eq!(cart.save(&db.conn).await.unwrap().aggregate_id, "c/1");
-        let log = db.log().await;
-        assert_eq!(log.len(), 11);
-        assert!(log.iter().all(|event| event.sequence == 1));
+#[databases(sqlite, postgres, mariadb)]
+async fn every_key_type_converts_to_aggregate_id(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let id = Uuid::now_v7();
+    assert_eq!(Order::place_as(id, 1).save(&db.conn).await.unwrap().aggregate_id, id.to_string());
+    for id in [0, -7, i64::MIN, i64::MAX] {
+        assert_eq!(Tally::open(id, 1).save(&db.conn).await.unwrap().aggregate_id, id.to_string());
     }
+    assert_eq!(Customer::register("a").save(&db.conn).await.unwrap().aggregate_id, "1");
+    assert_eq!(Customer::register("b").save(&db.conn).await.unwrap().aggregate_id, "2");
+    assert_eq!(NumberShelf::fill(-3, 1).save(&db.conn).await.unwrap().aggregate_id, "-3");
+    assert_eq!(KindShelf::fill(ShelfKind::Books, 1).save(&db.conn).await.unwrap().aggregate_id, "books");
+    assert_eq!(KindShelf::fill(ShelfKind::Tools, 1).save(&db.conn).await.unwrap().aggregate_id, "tools/heavy");
+    let mut cart = Cart::open("c/1", "ana");
+    cart.add("pen");
+    assert_eq!(cart.save(&db.conn).await.unwrap().aggregate_id, "c/1");
+    let log = db.log().await;
+    assert_eq!(log.len(), 11);
+    assert!(log.iter().all(|event| event.sequence == 1));
 }
 
-each_database! {
-    async fn text_keys_allow_up_to_255_characters(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let (longest, too_long) = ("🦀".repeat(255), "🦀".repeat(256));
-        for id in ["", " ", "a/b", "~", "a~1b", "日本", "e\u{301}", "é", "'; --", "%_", "\"", "null", longest.as_str()]
-        {
-            let saved = parcel(id).save(&db.conn).await.unwrap_or_else(|error| panic!("{id:?}: {error:?}"));
-            assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));
-            let mut reloaded = Parcel::from(saved.model);
-            reloaded.emit(Empty {});
-            assert_eq!(reloaded.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 2, "{id:?}");
-            reloaded.emit(Empty {});
-            assert_eq!(reloaded.delete(&db.conn).await.unwrap().aggregate_id, id);
-        }
-        let result = parcel(&too_long).save(&db.conn).await;
-        match db.kind {
-            // The key column has the same length limit, so the insert fails first.
-            Kind::MariaDb => assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}"),
-            _ => assert!(
-                matches!(&result, Err(SaveError::Key { aggregate: "parcel", problem, .. }) if problem.contains("256")),
-                "{result:?}"
-            ),
-        }
-        let result = parcel(&too_long).delete(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::Key { .. })));
-        let result = parcel("a\0b").save(&db.conn).await;
-        match db.kind {
-            Kind::Sqlite | Kind::MariaDb => assert!(matches!(result, Err(SaveError::Key { .. })), "{result:?}"),
-            Kind::Postgres => assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}"),
-        }
-        assert_eq!(db.stored("parcels").await, [0, 39, 39, 13]);
+#[databases(sqlite, postgres, mariadb)]
+async fn text_keys_allow_up_to_255_characters(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let (longest, too_long) = ("🦀".repeat(255), "🦀".repeat(256));
+    for id in ["", " ", "a/b", "~", "a~1b", "日本", "e\u{301}", "é", "'; --", "%_", "\"", "null", longest.as_str()] {
+        let saved = parcel(id).save(&db.conn).await.unwrap_or_else(|error| panic!("{id:?}: {error:?}"));
+        assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));
+        let mut reloaded = Parcel::from(saved.model);
+        reloaded.emit(Empty {});
+        assert_eq!(reloaded.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 2, "{id:?}");
+        reloaded.emit(Empty {});
+        assert_eq!(reloaded.delete(&db.conn).await.unwrap().aggregate_id, id);
     }
+    let result = parcel(&too_long).save(&db.conn).await;
+    match db.kind {
+        // The key column has the same length limit, so the insert fails first.
+        Kind::MariaDb => assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}"),
+        _ => assert!(
+            matches!(&result, Err(SaveError::Key { aggregate: "parcel", problem, .. }) if problem.contains("256")),
+            "{result:?}"
+        ),
+    }
+    let result = parcel(&too_long).delete(&db.conn).await;
+    assert!(matches!(result, Err(SaveError::Key { .. })));
+    let result = parcel("a\0b").save(&db.conn).await;
+    match db.kind {
+        Kind::Sqlite | Kind::MariaDb => assert!(matches!(result, Err(SaveError::Key { .. })), "{result:?}"),
+        Kind::Postgres => assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}"),
+    }
+    assert_eq!(db.stored("parcels").await, [0, 39, 39, 13]);
 }
 
-each_database! {
-    async fn aggregate_ids_are_compared_exactly(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for (id, sequence) in [("AbC", 1), ("aBc", 1), ("abc", 1), ("abc ", 1), ("ａｂｃ", 1)] {
-            assert_eq!(parcel(id).save(&db.conn).await.unwrap().events[0].aggregate_sequence, sequence, "{id:?}");
-        }
-        assert_eq!(db.rows("outbox_sequences").await, 5);
-        // Aggregates of different types have separate sequences even if their IDs are equal.
-        Tally::open(5, 0).save(&db.conn).await.unwrap();
-        let mut account = Account::open(5);
-        account.credit(1);
-        assert_eq!(account.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 1);
+#[databases(sqlite, postgres, mariadb)]
+async fn aggregate_ids_are_compared_exactly(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for (id, sequence) in [("AbC", 1), ("aBc", 1), ("abc", 1), ("abc ", 1), ("ａｂｃ", 1)] {
+        assert_eq!(parcel(id).save(&db.conn).await.unwrap().events[0].aggregate_sequence, sequence, "{id:?}");
     }
+    assert_eq!(db.rows("outbox_sequences").await, 5);
+    // Aggregates of different types have separate sequences even if their IDs are equal.
+    Tally::open(5, 0).save(&db.conn).await.unwrap();
+    let mut account = Account::open(5);
+    account.credit(1);
+    assert_eq!(account.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 1);
 }
 
-each_database! {
-    async fn composite_key_encoding_is_unambiguous(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for (show, number, id) in [
-            ("a", 1, "a/1"),
-            ("a/1", 1, "a~11/1"),
-            ("a~1", 1, "a~01/1"),
-            ("a~01", 1, "a~001/1"),
-            ("", -1, "/-1"),
-            ("/", 0, "~1/0"),
-            ("~", 0, "~0/0"),
-        ] {
-            let mut seat = Seat::take(show, number, "x");
-            let saved = seat.save(&db.conn).await.unwrap();
-            assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));
-            // Deletes use the same encoding.
-            seat.emit(crate::fixtures::seat::SeatTaken { by: "nobody".into() });
-            assert_eq!(seat.delete(&db.conn).await.unwrap().aggregate_id, id);
-        }
-        // The limit applies to the encoded key, in which each `/` takes two characters.
-        assert!(matches!(Seat::take(&"/".repeat(127), 1, "x").save(&db.conn).await, Err(SaveError::Key { .. })));
-        Seat::take(&"/".repeat(126), 1, "x").save(&db.conn).await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+async fn composite_key_encoding_is_unambiguous(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for (show, number, id) in [
+        ("a", 1, "a/1"),
+        ("a/1", 1, "a~11/1"),
+        ("a~1", 1, "a~01/1"),
+        ("a~01", 1, "a~001/1"),
+        ("", -1, "/-1"),
+        ("/", 0, "~1/0"),
+        ("~", 0, "~0/0"),
+    ] {
+        let mut seat = Seat::take(show, number, "x");
+        let saved = seat.save(&db.conn).await.unwrap();
+        assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));
+        // Deletes use the same encoding.
+        seat.emit(crate::fixtures::seat::SeatTaken { by: "nobody".into() });
+        assert_eq!(seat.delete(&db.conn).await.unwrap().aggregate_id, id);
     }
+    // The limit applies to the encoded key, in which each `/` takes two characters.
+    assert!(matches!(Seat::take(&"/".repeat(127), 1, "x").save(&db.conn).await, Err(SaveError::Key { .. })));
+    Seat::take(&"/".repeat(126), 1, "x").save(&db.conn).await.unwrap();
 }
 
-each_database! {
-    async fn delete_rejects_unset_key(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut account = Account::new(account::ActiveModel { id: NotSet, ..Default::default() });
-        assert!(matches!(account.delete(&db.conn).await, Err(SaveError::Key { aggregate: "account", .. })));
-        let mut order = Order::place(1);
-        order.emit(OrderRaised { by_cents: 0 });
-        assert!(matches!(order.delete(&db.conn).await, Err(SaveError::NotFound { .. })), "the row does not exist");
-        assert_eq!(db.stored("orders").await, [0; 4]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn delete_rejects_unset_key(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut account = Account::new(account::ActiveModel { id: NotSet, ..Default::default() });
+    assert!(matches!(account.delete(&db.conn).await, Err(SaveError::Key { aggregate: "account", .. })));
+    let mut order = Order::place(1);
+    order.emit(OrderRaised { by_cents: 0 });
+    assert!(matches!(order.delete(&db.conn).await, Err(SaveError::NotFound { .. })), "the row does not exist");
+    assert_eq!(db.stored("orders").await, [0; 4]);
 }
 
 mod reading {
@@ -157,49 +151,46 @@ mod reading {
 #[aggregate(entity = reading, events(Empty))]
 struct Reading;
 
-each_database! {
-    async fn binary_and_timestamp_keys_convert_to_aggregate_id(db: TestDb) {
-        db.create_table(reading::Entity).await;
-        let taken_at = DateTime::parse_from_rfc3339("2026-03-01T12:00:00Z").unwrap().to_utc();
-        let mut root = Reading::new(reading::ActiveModel { sensor: Set(vec![0, 0x2f, 0xff]), taken_at: Set(taken_at) });
-        let id = "002fff/2026-03-01T12:00:00.000000Z";
-        for sequence in [1, 2] {
-            let saved = root.emit(Empty {}).save(&db.conn).await.unwrap();
-            assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, sequence));
-        }
-        let deleted = root.emit(Empty {}).delete(&db.conn).await.unwrap();
-        assert_eq!((deleted.aggregate_id.as_str(), deleted.events[0].aggregate_sequence), (id, 3));
+#[databases(sqlite, postgres, mariadb)]
+async fn binary_and_timestamp_keys_convert_to_aggregate_id(db: TestDb) {
+    db.create_table(reading::Entity).await;
+    let taken_at = DateTime::parse_from_rfc3339("2026-03-01T12:00:00Z").unwrap().to_utc();
+    let mut root = Reading::new(reading::ActiveModel { sensor: Set(vec![0, 0x2f, 0xff]), taken_at: Set(taken_at) });
+    let id = "002fff/2026-03-01T12:00:00.000000Z";
+    for sequence in [1, 2] {
+        let saved = root.emit(Empty {}).save(&db.conn).await.unwrap();
+        assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, sequence));
     }
+    let deleted = root.emit(Empty {}).delete(&db.conn).await.unwrap();
+    assert_eq!((deleted.aggregate_id.as_str(), deleted.events[0].aggregate_sequence), (id, 3));
 }
 
-each_database! {
-    async fn unchanged_key_updates_the_row(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 5).save(&db.conn).await.unwrap();
-        let paid = |id| Tally::new(tally::ActiveModel { id: Unchanged(id), total: NotSet, paid: Set(true) });
-        let saved = paid(1).emit(tally::Paid { total: 5 }).save(&db.conn).await.unwrap();
-        assert_eq!((saved.total, saved.paid, saved.events[0].aggregate_sequence), (5, true, 2));
-        let missing = paid(2).emit(tally::Paid { total: 5 }).save(&db.conn).await;
-        assert!(matches!(missing, Err(SaveError::NotFound { .. })), "{missing:?}");
-        assert_eq!(db.stored("tallies").await, [1, 2, 2, 1]);
+#[databases(sqlite, postgres, mariadb)]
+async fn unchanged_key_updates_the_row(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 5).save(&db.conn).await.unwrap();
+    let paid = |id| Tally::new(tally::ActiveModel { id: Unchanged(id), total: NotSet, paid: Set(true) });
+    let saved = paid(1).emit(tally::Paid { total: 5 }).save(&db.conn).await.unwrap();
+    assert_eq!((saved.total, saved.paid, saved.events[0].aggregate_sequence), (5, true, 2));
+    let missing = paid(2).emit(tally::Paid { total: 5 }).save(&db.conn).await;
+    assert!(matches!(missing, Err(SaveError::NotFound { .. })), "{missing:?}");
+    assert_eq!(db.stored("tallies").await, [1, 2, 2, 1]);
 
-        let row = Account::open(1).save(&db.conn).await.unwrap().model.into_active_model();
-        assert_eq!(Account::new(row.clone()).save(&db.conn).await.unwrap().revision, 2);
-        assert!(matches!(Account::new(row).save(&db.conn).await, Err(SaveError::Conflict { .. })));
+    let row = Account::open(1).save(&db.conn).await.unwrap().model.into_active_model();
+    assert_eq!(Account::new(row.clone()).save(&db.conn).await.unwrap().revision, 2);
+    assert!(matches!(Account::new(row).save(&db.conn).await, Err(SaveError::Conflict { .. })));
 
-        let mut cart = Cart::new(Cart::open("c", "ana").save(&db.conn).await.unwrap().model.into_active_model());
-        cart.add("pen");
-        cart.save(&db.conn).await.unwrap();
-        assert_eq!((db.rows("carts").await, db.rows("cart_lines").await), (1, 1));
-    }
+    let mut cart = Cart::new(Cart::open("c", "ana").save(&db.conn).await.unwrap().model.into_active_model());
+    cart.add("pen");
+    cart.save(&db.conn).await.unwrap();
+    assert_eq!((db.rows("carts").await, db.rows("cart_lines").await), (1, 1));
 }
 
-each_database! {
-    async fn partly_changed_key_inserts_a_row(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut copy = Seat::new(Seat::take("a", 1, "x").save(&db.conn).await.unwrap().model);
-        copy.number = Set(2);
-        assert_eq!(copy.save(&db.conn).await.unwrap().aggregate_id, "a/2");
-        assert_eq!(db.rows("seats").await, 2);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn partly_changed_key_inserts_a_row(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut copy = Seat::new(Seat::take("a", 1, "x").save(&db.conn).await.unwrap().model);
+    copy.number = Set(2);
+    assert_eq!(copy.save(&db.conn).await.unwrap().aggregate_id, "a/2");
+    assert_eq!(db.rows("seats").await, 2);
 }

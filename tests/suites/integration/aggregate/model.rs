@@ -25,7 +25,7 @@ use crate::{
         tally,
         tally::{Tally, TallyEvent},
     },
-    support::{Failed, TestDb, begin_writing, drop_after, each_database},
+    support::{Failed, TestDb, begin_writing, drop_after},
 };
 
 const AGGREGATES: i64 = 10;
@@ -304,45 +304,44 @@ fn fold(log: &[crate::support::log::Logged]) -> (BTreeMap<i64, (i64, bool)>, BTr
     (tallies, accounts)
 }
 
-each_database! {
-    async fn rows_match_events_under_concurrent_writes(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        db.find_deadlocks_quickly().await;
-        let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-        #[allow(clippy::print_stderr, reason = "the seed is needed to reproduce a failure")]
-        {
-            eprintln!("OUTBOX_TEST_SEED={seed}");
-        }
-        let (writers, commands) = (32, 200);
-        let mut seeds = StdRng::seed_from_u64(seed);
-        let pool = db.connect_with(24).await;
-        let done = watch::Sender::new(0);
-        let tasks: Vec<_> = (0..writers)
-            .map(|_| tokio::spawn(write(pool.clone(), StdRng::seed_from_u64(seeds.random()), commands, done.clone())))
-            .collect();
-        let checks = check_during_writes(&db, done.subscribe(), writers * commands).await;
-        assert!(checks > 3, "only {checks} checks ran during the writes");
-        let mut all = Ledger::default();
-        for task in tasks {
-            let ledger = task.await.unwrap();
-            all.committed.extend(ledger.committed);
-            all.unknown.extend(ledger.unknown);
-            all.rolled_back.extend(ledger.rolled_back);
-        }
-        assert!(all.committed.len() > writers * commands / 10 && all.rolled_back.len() > writers);
-
-        let log = db.log().await;
-        let stored: HashSet<Uuid> = log.iter().map(|event| event.event_id.parse().unwrap()).collect();
-        assert!(all.committed.is_subset(&stored), "a committed event is missing");
-        assert!(all.rolled_back.is_disjoint(&stored), "a rolled-back event is stored");
-        assert!(stored.iter().all(|id| all.committed.contains(id) || all.unknown.contains(id)));
-        assert!(log.iter().all(|event| event.lane.is_some()));
-        assert_eq!(db.rows("outbox_pending").await, db.rows("outbox_events").await);
-
-        let (tallies, accounts) = fold(&log);
-        let rows = tally::Entity::find().all(&db.conn).await.unwrap();
-        assert_eq!(rows.into_iter().map(|row| (row.id, (row.total, row.paid))).collect::<BTreeMap<_, _>>(), tallies);
-        let rows = account::Entity::find().all(&db.conn).await.unwrap();
-        assert_eq!(rows.into_iter().map(|row| (row.id, row.balance_cents)).collect::<BTreeMap<_, _>>(), accounts);
+#[databases(sqlite, postgres, mariadb)]
+async fn rows_match_events_under_concurrent_writes(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    db.find_deadlocks_quickly().await;
+    let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
+    #[allow(clippy::print_stderr, reason = "the seed is needed to reproduce a failure")]
+    {
+        eprintln!("OUTBOX_TEST_SEED={seed}");
     }
+    let (writers, commands) = (32, 200);
+    let mut seeds = StdRng::seed_from_u64(seed);
+    let pool = db.connect_with(24).await;
+    let done = watch::Sender::new(0);
+    let tasks: Vec<_> = (0..writers)
+        .map(|_| tokio::spawn(write(pool.clone(), StdRng::seed_from_u64(seeds.random()), commands, done.clone())))
+        .collect();
+    let checks = check_during_writes(&db, done.subscribe(), writers * commands).await;
+    assert!(checks > 3, "only {checks} checks ran during the writes");
+    let mut all = Ledger::default();
+    for task in tasks {
+        let ledger = task.await.unwrap();
+        all.committed.extend(ledger.committed);
+        all.unknown.extend(ledger.unknown);
+        all.rolled_back.extend(ledger.rolled_back);
+    }
+    assert!(all.committed.len() > writers * commands / 10 && all.rolled_back.len() > writers);
+
+    let log = db.log().await;
+    let stored: HashSet<Uuid> = log.iter().map(|event| event.event_id.parse().unwrap()).collect();
+    assert!(all.committed.is_subset(&stored), "a committed event is missing");
+    assert!(all.rolled_back.is_disjoint(&stored), "a rolled-back event is stored");
+    assert!(stored.iter().all(|id| all.committed.contains(id) || all.unknown.contains(id)));
+    assert!(log.iter().all(|event| event.lane.is_some()));
+    assert_eq!(db.rows("outbox_pending").await, db.rows("outbox_events").await);
+
+    let (tallies, accounts) = fold(&log);
+    let rows = tally::Entity::find().all(&db.conn).await.unwrap();
+    assert_eq!(rows.into_iter().map(|row| (row.id, (row.total, row.paid))).collect::<BTreeMap<_, _>>(), tallies);
+    let rows = account::Entity::find().all(&db.conn).await.unwrap();
+    assert_eq!(rows.into_iter().map(|row| (row.id, row.balance_cents)).collect::<BTreeMap<_, _>>(), accounts);
 }

@@ -14,83 +14,80 @@ use crate::{
     consumer::fixture::{Added, Broker, event, last_errors},
     fixtures,
     fixtures::tally::{Raised, Tally},
-    support::{Failed, Kind, TestDb, each_database},
+    support::{Failed, Kind, TestDb},
 };
 
-each_database! {
-    async fn saving_a_locked_aggregate_on_the_pool_fails(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
-        for mistake in ["save", "delete", "save a copy", "save after append", "nested load", "nested append"] {
-            let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-                let mut tally = Tally::from(model.clone());
-                match mistake {
-                    "save after append" => drop(Tally::append(tx, 1, Raised { by: 0, total: 0 }).await?),
-                    "save a copy" => drop(Tally::load(tx, 1).await?),
-                    _ => tally = Tally::load(tx, 1).await?,
-                }
-                tally.raise(1);
-                let nested = async |inner: &Tx| -> Result<(), Failed> {
-                    if mistake == "nested load" {
-                        return Ok(Tally::load(inner, 1).await.map(drop)?);
-                    }
-                    Ok(Tally::append(inner, 1, Raised { by: 0, total: 0 }).await.map(drop)?)
-                };
-                match mistake {
-                    "delete" => Ok(tally.delete(&db.conn).await.map(drop)?),
-                    "nested load" | "nested append" => Box::pin(transact(&db.conn, TxPolicy::default(), nested)).await,
-                    _ => Ok(tally.save(&db.conn).await.map(drop)?),
-                }
-            });
-            // SQLite cannot begin a second transaction at all.
-            if db.kind == Kind::Sqlite && mistake.starts_with("nested") {
-                continue;
-            }
-            let error = timeout(Duration::from_secs(20), Box::pin(work)).await.expect(mistake).unwrap_err();
-            assert!(error.to_string().contains("pass `tx`"), "{mistake}: {error}");
-        }
-        assert_eq!(db.stored("tallies").await, [1; 4]);
-    }
-}
-
-each_database! {
-    async fn other_aggregates_and_databases_can_be_saved_outside(db: TestDb) {
-        let other = TestDb::new(db.kind).await;
-        fixtures::create_tables(&db).await;
-        fixtures::create_tables(&other).await;
-        Tally::open(1, 0).save(&db.conn).await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+async fn saving_a_locked_aggregate_on_the_pool_fails(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
+    for mistake in ["save", "delete", "save a copy", "save after append", "nested load", "nested append"] {
         let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            drop(Tally::load(tx, 1).await?);
-            Tally::open(1, 0).save(&other.conn).await?;
-            if db.kind != Kind::Sqlite {
-                Tally::open(2, 0).save(&db.conn).await?;
+            let mut tally = Tally::from(model.clone());
+            match mistake {
+                "save after append" => drop(Tally::append(tx, 1, Raised { by: 0, total: 0 }).await?),
+                "save a copy" => drop(Tally::load(tx, 1).await?),
+                _ => tally = Tally::load(tx, 1).await?,
             }
-            Err(Failed::OnPurpose)
+            tally.raise(1);
+            let nested = async |inner: &Tx| -> Result<(), Failed> {
+                if mistake == "nested load" {
+                    return Ok(Tally::load(inner, 1).await.map(drop)?);
+                }
+                Ok(Tally::append(inner, 1, Raised { by: 0, total: 0 }).await.map(drop)?)
+            };
+            match mistake {
+                "delete" => Ok(tally.delete(&db.conn).await.map(drop)?),
+                "nested load" | "nested append" => Box::pin(transact(&db.conn, TxPolicy::default(), nested)).await,
+                _ => Ok(tally.save(&db.conn).await.map(drop)?),
+            }
         });
-        assert!(matches!(Box::pin(work).await, Err(Failed::OnPurpose)));
-        assert_eq!(other.rows("tallies").await, 1);
-        assert_eq!(db.rows("tallies").await, if db.kind == Kind::Sqlite { 1 } else { 2 });
+        // SQLite cannot begin a second transaction at all.
+        if db.kind == Kind::Sqlite && mistake.starts_with("nested") {
+            continue;
+        }
+        let error = timeout(Duration::from_secs(20), Box::pin(work)).await.expect(mistake).unwrap_err();
+        assert!(error.to_string().contains("pass `tx`"), "{mistake}: {error}");
     }
+    assert_eq!(db.stored("tallies").await, [1; 4]);
 }
 
-each_database! {
-    async fn handler_that_saves_a_locked_aggregate_on_the_pool_fails(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 0).save(&db.conn).await.unwrap();
-        let pool = db.conn.clone();
-        let consumer = Consumer::builder(pool.clone(), "billing").retries(RetryPolicy::default().max_attempts(1)).on(
-            async move |_: Added, _: Delivery, tx: &Tx| {
-                let mut tally = Tally::load(tx, 1).await?;
-                tally.raise(1);
-                Ok(tally.save(&pool).await.map(drop)?)
-            },
-        );
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
-        let errors = last_errors(&db.conn, "a").await;
-        assert!(errors[0].contains("pass `tx`"), "{errors:?}");
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn other_aggregates_and_databases_can_be_saved_outside(db: TestDb) {
+    let other = TestDb::new(db.kind).await;
+    fixtures::create_tables(&db).await;
+    fixtures::create_tables(&other).await;
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        drop(Tally::load(tx, 1).await?);
+        Tally::open(1, 0).save(&other.conn).await?;
+        if db.kind != Kind::Sqlite {
+            Tally::open(2, 0).save(&db.conn).await?;
+        }
+        Err(Failed::OnPurpose)
+    });
+    assert!(matches!(Box::pin(work).await, Err(Failed::OnPurpose)));
+    assert_eq!(other.rows("tallies").await, 1);
+    assert_eq!(db.rows("tallies").await, if db.kind == Kind::Sqlite { 1 } else { 2 });
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn handler_that_saves_a_locked_aggregate_on_the_pool_fails(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    let pool = db.conn.clone();
+    let consumer = Consumer::builder(pool.clone(), "billing").retries(RetryPolicy::default().max_attempts(1)).on(
+        async move |_: Added, _: Delivery, tx: &Tx| {
+            let mut tally = Tally::load(tx, 1).await?;
+            tally.raise(1);
+            Ok(tally.save(&pool).await.map(drop)?)
+        },
+    );
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    let errors = last_errors(&db.conn, "a").await;
+    assert!(errors[0].contains("pass `tx`"), "{errors:?}");
 }
 
 /// PostgreSQL holds no lock in any of these cases, so the save cannot wait.
@@ -133,6 +130,7 @@ async fn aggregate_that_is_not_locked_can_be_saved_outside() {
 }
 
 /// Uses a current-thread runtime because the subscriber is thread-local.
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn save_that_waits_for_an_unrecorded_lock_fails_and_stores_nothing() {
@@ -152,6 +150,7 @@ async fn save_that_waits_for_an_unrecorded_lock_fails_and_stores_nothing() {
     assert_eq!(db.rows("outbox_events").await, before + 1);
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn nested_transaction_that_waits_for_an_unrecorded_lock_fails() {

@@ -15,7 +15,7 @@ use crate::{
         payload::{Everything, Parcel},
         tally::Tally,
     },
-    support::{Failed, TestDb, drop_after, each_database},
+    support::{Failed, TestDb, drop_after},
 };
 
 const FAILURE_MODES: [&str; 5] = ["after_save", "emit_with", "save_all", "key", "stored_already"];
@@ -73,93 +73,89 @@ async fn assert_unchanged(db: &TestDb, mode: &str) {
     assert_eq!((db.rows("customers").await, db.rows("parcels").await), (0, 0), "{mode}");
 }
 
-each_database! {
-    async fn ignored_partial_save_aborts_transact(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let stored = root_with_stored_event(&db).await;
-        for mode in FAILURE_MODES {
-            let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-                Tally::open(1, 0).save(tx).await?;
-                fail_after_row_write(mode, tx, &stored).await;
-                Ok(())
-            })
-            .await;
-            // `Ok` would wrongly imply that the first save was committed.
-            assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{mode}: {outcome:?}");
-            assert_unchanged(&db, mode).await;
-        }
-        stored.discard();
+#[databases(sqlite, postgres, mariadb)]
+async fn ignored_partial_save_aborts_transact(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let stored = root_with_stored_event(&db).await;
+    for mode in FAILURE_MODES {
+        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            Tally::open(1, 0).save(tx).await?;
+            fail_after_row_write(mode, tx, &stored).await;
+            Ok(())
+        })
+        .await;
+        // `Ok` would wrongly imply that the first save was committed.
+        assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{mode}: {outcome:?}");
+        assert_unchanged(&db, mode).await;
     }
+    stored.discard();
 }
 
-each_database! {
-    async fn savepoint_rollback_recovers_from_partial_save(db: TestDb) {
-        use sea_orm::{TransactionSession as _, TransactionTrait as _};
-        fixtures::create_tables(&db).await;
-        let stored = root_with_stored_event(&db).await;
-        for (id, mode) in (1..).zip(FAILURE_MODES) {
-            transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-                Tally::open(id, 0).save(tx).await?;
-                let savepoint = tx.begin().await?;
-                fail_after_row_write(mode, &savepoint, &stored).await;
-                savepoint.rollback().await?;
-                Ok(())
-            })
-            .await
-            .unwrap();
-            assert_eq!(db.stored("tallies").await, [1 + id, 2 + id, 2 + id, 1 + id], "{mode}");
-            assert_eq!((db.rows("customers").await, db.rows("parcels").await), (0, 0), "{mode}");
-        }
-        stored.discard();
+#[databases(sqlite, postgres, mariadb)]
+async fn savepoint_rollback_recovers_from_partial_save(db: TestDb) {
+    use sea_orm::{TransactionSession as _, TransactionTrait as _};
+    fixtures::create_tables(&db).await;
+    let stored = root_with_stored_event(&db).await;
+    for (id, mode) in (1..).zip(FAILURE_MODES) {
+        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            Tally::open(id, 0).save(tx).await?;
+            let savepoint = tx.begin().await?;
+            fail_after_row_write(mode, &savepoint, &stored).await;
+            savepoint.rollback().await?;
+            Ok(())
+        })
+        .await
+        .unwrap();
+        assert_eq!(db.stored("tallies").await, [1 + id, 2 + id, 2 + id, 1 + id], "{mode}");
+        assert_eq!((db.rows("customers").await, db.rows("parcels").await), (0, 0), "{mode}");
     }
+    stored.discard();
 }
 
-each_database! {
-    async fn caller_transaction_does_not_commit_partial_save(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let stored = root_with_stored_event(&db).await;
-        for mode in FAILURE_MODES {
-            let tx = db.begin().await;
-            fail_after_row_write(mode, &NotCancelSafe(&tx), &stored).await;
-            // On PostgreSQL this COMMIT reports success but rolls back.
-            tx.commit().await.unwrap();
-            assert_unchanged(&db, mode).await;
-        }
-        stored.discard();
+#[databases(sqlite, postgres, mariadb)]
+async fn caller_transaction_does_not_commit_partial_save(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let stored = root_with_stored_event(&db).await;
+    for mode in FAILURE_MODES {
+        let tx = db.begin().await;
+        fail_after_row_write(mode, &NotCancelSafe(&tx), &stored).await;
+        // On PostgreSQL this COMMIT reports success but rolls back.
+        tx.commit().await.unwrap();
+        assert_unchanged(&db, mode).await;
     }
+    stored.discard();
 }
 
-each_database! {
-    async fn cancelled_save_makes_transact_return_unfinished(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 0).save(&db.conn).await.unwrap();
-        let (mut dropped, mut saved) = (0, 0);
-        // The number of polls per save varies between machines. Cancellation must be safe after any of them.
-        for polls in (1..24).cycle().take(2_000) {
-            let finished = std::sync::atomic::AtomicBool::new(false);
-            let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-                let mut tally = Tally::load(tx, 1).await?;
-                tally.raise(1);
-                let saved = drop_after(polls, polls % 2 == 0, tally.save(tx)).await;
-                finished.store(saved.is_some(), std::sync::atomic::Ordering::SeqCst);
-                saved.transpose()?;
-                tally.discard();
-                Ok(())
-            })
-            .await;
-            if finished.into_inner() {
-                outcome.unwrap();
-                saved += 1;
-            } else {
-                assert!(matches!(outcome, Err(Failed::Tx(TxError::Unfinished))), "{outcome:?}");
-                dropped += 1;
-            }
-            assert_eq!(db.stored("tallies").await, [1, 1 + saved, 1 + saved, 1]);
-            assert_eq!(db.count("SELECT total FROM tallies").await, saved);
-            if dropped >= 10 && saved >= 3 {
-                return;
-            }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn cancelled_save_makes_transact_return_unfinished(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    let (mut dropped, mut saved) = (0, 0);
+    // The number of polls per save varies between machines. Cancellation must be safe after any of them.
+    for polls in (1..24).cycle().take(2_000) {
+        let finished = std::sync::atomic::AtomicBool::new(false);
+        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let mut tally = Tally::load(tx, 1).await?;
+            tally.raise(1);
+            let saved = drop_after(polls, polls % 2 == 0, tally.save(tx)).await;
+            finished.store(saved.is_some(), std::sync::atomic::Ordering::SeqCst);
+            saved.transpose()?;
+            tally.discard();
+            Ok(())
+        })
+        .await;
+        if finished.into_inner() {
+            outcome.unwrap();
+            saved += 1;
+        } else {
+            assert!(matches!(outcome, Err(Failed::Tx(TxError::Unfinished))), "{outcome:?}");
+            dropped += 1;
         }
-        panic!("{dropped} saves were cancelled, {saved} completed");
+        assert_eq!(db.stored("tallies").await, [1, 1 + saved, 1 + saved, 1]);
+        assert_eq!(db.count("SELECT total FROM tallies").await, saved);
+        if dropped >= 10 && saved >= 3 {
+            return;
+        }
     }
+    panic!("{dropped} saves were cancelled, {saved} completed");
 }

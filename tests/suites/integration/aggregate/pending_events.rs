@@ -16,100 +16,94 @@ use crate::{
         seat::{Seat, SeatTaken},
         tally::Tally,
     },
-    support::{Failed, Kind, TestDb, each_database},
+    support::{Failed, Kind, TestDb},
 };
 
-each_database! {
-    async fn save_stores_events_when_no_column_changed(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut order = Order::place(1);
-        order.save(&db.conn).await.unwrap();
-        order.emit(OrderRaised { by_cents: 0 });
-        let saved = order.save(&db.conn).await.unwrap();
-        assert_eq!((saved.total_cents, saved.events[0].aggregate_sequence), (1, 2));
-        assert_eq!(db.stored("orders").await, [1, 2, 2, 1]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn save_stores_events_when_no_column_changed(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut order = Order::place(1);
+    order.save(&db.conn).await.unwrap();
+    order.emit(OrderRaised { by_cents: 0 });
+    let saved = order.save(&db.conn).await.unwrap();
+    assert_eq!((saved.total_cents, saved.events[0].aggregate_sequence), (1, 2));
+    assert_eq!(db.stored("orders").await, [1, 2, 2, 1]);
 }
 
-each_database! {
-    async fn save_without_events_writes_only_row(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut order = Order::place(1);
-        let event = order.pending()[0].event_id();
-        assert!(order.retract(event));
-        assert!(!order.retract(event), "the event was already retracted");
-        assert!(order.save(&db.conn).await.unwrap().events.is_empty());
-        order.total_cents = Set(9);
-        assert!(order.save(&db.conn).await.unwrap().events.is_empty());
-        assert_eq!(db.stored("orders").await, [1, 0, 0, 0]);
-        assert_eq!(db.count("SELECT total_cents FROM orders").await, 9);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn save_without_events_writes_only_row(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut order = Order::place(1);
+    let event = order.pending()[0].event_id();
+    assert!(order.retract(event));
+    assert!(!order.retract(event), "the event was already retracted");
+    assert!(order.save(&db.conn).await.unwrap().events.is_empty());
+    order.total_cents = Set(9);
+    assert!(order.save(&db.conn).await.unwrap().events.is_empty());
+    assert_eq!(db.stored("orders").await, [1, 0, 0, 0]);
+    assert_eq!(db.count("SELECT total_cents FROM orders").await, 9);
 }
 
-each_database! {
-    async fn retracted_event_is_not_stored(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut tally = Tally::open(1, 0);
-        tally.raise(1);
-        tally.raise(2);
-        let retracted = tally.pending()[1].event_id();
-        assert!(tally.retract(retracted));
-        let saved = tally.save(&db.conn).await.unwrap();
-        assert_eq!(saved.events.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), [1, 2]);
-        let log = db.log().await;
-        assert!(log.iter().all(|event| event.event_id != retracted.to_string()));
-        assert_eq!(log[1].payload["by"], 2);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn retracted_event_is_not_stored(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut tally = Tally::open(1, 0);
+    tally.raise(1);
+    tally.raise(2);
+    let retracted = tally.pending()[1].event_id();
+    assert!(tally.retract(retracted));
+    let saved = tally.save(&db.conn).await.unwrap();
+    assert_eq!(saved.events.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), [1, 2]);
+    let log = db.log().await;
+    assert!(log.iter().all(|event| event.event_id != retracted.to_string()));
+    assert_eq!(log[1].payload["by"], 2);
 }
 
-each_database! {
-    async fn sequence_continues_after_delete_and_reinsert(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut seat = Seat::take("hamlet", 7, "ana");
-        seat.save(&db.conn).await.unwrap();
-        seat.emit(SeatTaken { by: "nobody".into() });
-        assert_eq!(seat.delete(&db.conn).await.unwrap().events[0].aggregate_sequence, 2);
-        assert!(matches!(seat.delete(&db.conn).await, Err(SaveError::Deleted { aggregate: "seat", .. })));
-        assert_eq!(db.stored("seats").await, [0, 2, 2, 1]);
-        assert_eq!(Seat::take("hamlet", 7, "zed").save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
-        assert_eq!(db.stored("seats").await, [1, 3, 3, 1]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn sequence_continues_after_delete_and_reinsert(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut seat = Seat::take("hamlet", 7, "ana");
+    seat.save(&db.conn).await.unwrap();
+    seat.emit(SeatTaken { by: "nobody".into() });
+    assert_eq!(seat.delete(&db.conn).await.unwrap().events[0].aggregate_sequence, 2);
+    assert!(matches!(seat.delete(&db.conn).await, Err(SaveError::Deleted { aggregate: "seat", .. })));
+    assert_eq!(db.stored("seats").await, [0, 2, 2, 1]);
+    assert_eq!(Seat::take("hamlet", 7, "zed").save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
+    assert_eq!(db.stored("seats").await, [1, 3, 3, 1]);
 }
 
-each_database! {
-    async fn delete_rejects_emit_with_events(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut customer = Customer::register("Ana");
-        assert!(customer.pending()[0].payload().is_none());
-        let id = customer.save(&db.conn).await.unwrap().id;
-        assert_eq!(db.log().await[0].payload, serde_json::json!({ "id": id, "name": "Ana" }));
-        customer.emit_with(|row| crate::fixtures::customer::CustomerRegistered { id: row.id, name: "x".into() });
-        let result = customer.delete(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::NoRow { event_type: "customer.registered", .. })));
-        assert_eq!(db.stored("customers").await, [1, 1, 1, 1]);
-        // The root is still usable.
-        customer.save(&db.conn).await.unwrap();
-        customer.promote();
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn delete_rejects_emit_with_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut customer = Customer::register("Ana");
+    assert!(customer.pending()[0].payload().is_none());
+    let id = customer.save(&db.conn).await.unwrap().id;
+    assert_eq!(db.log().await[0].payload, serde_json::json!({ "id": id, "name": "Ana" }));
+    customer.emit_with(|row| crate::fixtures::customer::CustomerRegistered { id: row.id, name: "x".into() });
+    let result = customer.delete(&db.conn).await;
+    assert!(matches!(result, Err(SaveError::NoRow { event_type: "customer.registered", .. })));
+    assert_eq!(db.stored("customers").await, [1, 1, 1, 1]);
+    // The root is still usable.
+    customer.save(&db.conn).await.unwrap();
+    customer.promote();
+    customer.delete(&db.conn).await.unwrap();
+    assert_eq!(db.stored("customers").await, [0, 3, 3, 1]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn hook_error_rolls_back_save_and_keeps_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for name in ["", "late"] {
+        let mut customer = Customer::register(name);
+        assert!(matches!(customer.save(&db.conn).await, Err(SaveError::Db { aggregate: "customer", .. })));
+        assert_eq!(customer.pending().len(), 1);
+        assert_eq!(db.stored("customers").await, [0; 4]);
+        customer.name = Set(" Ana ".into());
+        assert_eq!(customer.save(&db.conn).await.unwrap().name, "Ana");
         customer.delete(&db.conn).await.unwrap();
-        assert_eq!(db.stored("customers").await, [0, 3, 3, 1]);
-    }
-}
-
-each_database! {
-    async fn hook_error_rolls_back_save_and_keeps_events(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for name in ["", "late"] {
-            let mut customer = Customer::register(name);
-            assert!(matches!(customer.save(&db.conn).await, Err(SaveError::Db { aggregate: "customer", .. })));
-            assert_eq!(customer.pending().len(), 1);
-            assert_eq!(db.stored("customers").await, [0; 4]);
-            customer.name = Set(" Ana ".into());
-            assert_eq!(customer.save(&db.conn).await.unwrap().name, "Ana");
-            customer.delete(&db.conn).await.unwrap();
-            db.run("DELETE FROM outbox_events").await;
-            db.run("DELETE FROM outbox_pending").await;
-            db.run("DELETE FROM outbox_sequences").await;
-        }
+        db.run("DELETE FROM outbox_events").await;
+        db.run("DELETE FROM outbox_pending").await;
+        db.run("DELETE FROM outbox_sequences").await;
     }
 }
 

@@ -11,99 +11,95 @@ use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as
 use crate::{
     fixtures,
     fixtures::{account::Account, cart::Cart, tally::Tally},
-    support::{Failed, Kind, TestDb, cancellation::drop_after, each_database, proxy::Wiretap},
+    support::{Failed, Kind, TestDb, cancellation::drop_after, proxy::Wiretap},
 };
 
 fn is_savepoint_open_error<T>(outcome: Result<T, SaveError>) -> bool {
     matches!(outcome, Err(SaveError::SavepointOpen { aggregate: "tally", .. }))
 }
 
-each_database! {
-    async fn open_savepoint_rejects_save_on_outer_transaction(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 0).save(&db.conn).await.unwrap();
-        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            let (mut new, mut stored) = (Tally::open(2, 0), Tally::load(tx, 1).await?);
-            stored.close();
-            let savepoint = tx.begin().await?;
-            assert!(is_savepoint_open_error(new.save(tx).await));
-            assert!(is_savepoint_open_error(save_all(std::slice::from_mut(&mut new), tx).await));
-            assert!(is_savepoint_open_error(stored.delete(tx).await));
-            savepoint.rollback().await?;
-            // The roots and the transaction are still usable.
-            new.save(tx).await?;
-            stored.delete(tx).await?;
-            Ok(())
-        })
-        .await
-        .unwrap();
-        assert_eq!(db.stored("tallies").await, [1, 3, 3, 2]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn open_savepoint_rejects_save_on_outer_transaction(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let (mut new, mut stored) = (Tally::open(2, 0), Tally::load(tx, 1).await?);
+        stored.close();
+        let savepoint = tx.begin().await?;
+        assert!(is_savepoint_open_error(new.save(tx).await));
+        assert!(is_savepoint_open_error(save_all(std::slice::from_mut(&mut new), tx).await));
+        assert!(is_savepoint_open_error(stored.delete(tx).await));
+        savepoint.rollback().await?;
+        // The roots and the transaction are still usable.
+        new.save(tx).await?;
+        stored.delete(tx).await?;
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert_eq!(db.stored("tallies").await, [1, 3, 3, 2]);
 }
 
-each_database! {
-    async fn rejected_root_can_be_saved_on_innermost_savepoint(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            let [mut first, mut second, mut third] = [1, 2, 3].map(|id| Tally::open(id, 0));
-            let savepoint = tx.begin().await?;
-            let inner = savepoint.begin().await?;
-            assert!(is_savepoint_open_error(first.save(tx).await));
-            assert!(is_savepoint_open_error(first.save(&savepoint).await));
-            first.save(&inner).await?;
-            inner.commit().await?;
-            assert!(is_savepoint_open_error(second.save(tx).await));
-            second.save(&savepoint).await?;
-            savepoint.commit().await?;
-            third.save(tx).await?;
-            // Dropping a savepoint also makes the outer transaction usable again.
-            drop(tx.begin().await?);
-            third.raise(1);
-            third.save(tx).await?;
-            Ok(())
-        })
-        .await
-        .unwrap();
-        assert_eq!(db.stored("tallies").await, [3, 4, 4, 3]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn rejected_root_can_be_saved_on_innermost_savepoint(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let [mut first, mut second, mut third] = [1, 2, 3].map(|id| Tally::open(id, 0));
+        let savepoint = tx.begin().await?;
+        let inner = savepoint.begin().await?;
+        assert!(is_savepoint_open_error(first.save(tx).await));
+        assert!(is_savepoint_open_error(first.save(&savepoint).await));
+        first.save(&inner).await?;
+        inner.commit().await?;
+        assert!(is_savepoint_open_error(second.save(tx).await));
+        second.save(&savepoint).await?;
+        savepoint.commit().await?;
+        third.save(tx).await?;
+        // Dropping a savepoint also makes the outer transaction usable again.
+        drop(tx.begin().await?);
+        third.raise(1);
+        third.save(tx).await?;
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert_eq!(db.stored("tallies").await, [3, 4, 4, 3]);
 }
 
-each_database! {
-    async fn open_savepoint_rejects_lock_on_outer_transaction(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 0).save(&db.conn).await.unwrap();
-        Account::open(1).save(&db.conn).await.unwrap();
-        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            let savepoint = tx.begin().await?;
-            let result = Tally::load(tx, 1).await;
-            assert!(matches!(result, Err(LoadError::SavepointOpen { aggregate: "tally", .. })), "{result:?}");
-            assert!(matches!(Tally::find(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
-            let _ = Tally::load(&savepoint, 1).await?;
-            // `Account` uses optimistic locking, so loading it takes no lock.
-            let _ = Account::load(tx, 1).await?;
-            savepoint.rollback().await?;
-            let _ = Tally::load(tx, 1).await?;
-            Ok(())
-        })
-        .await
-        .unwrap();
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn open_savepoint_rejects_lock_on_outer_transaction(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    Account::open(1).save(&db.conn).await.unwrap();
+    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let savepoint = tx.begin().await?;
+        let result = Tally::load(tx, 1).await;
+        assert!(matches!(result, Err(LoadError::SavepointOpen { aggregate: "tally", .. })), "{result:?}");
+        assert!(matches!(Tally::find(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
+        let _ = Tally::load(&savepoint, 1).await?;
+        // `Account` uses optimistic locking, so loading it takes no lock.
+        let _ = Account::load(tx, 1).await?;
+        savepoint.rollback().await?;
+        let _ = Tally::load(tx, 1).await?;
+        Ok(())
+    })
+    .await
+    .unwrap();
 }
 
-each_database! {
-    async fn savepoint_rollback_undoes_statement_on_outer_transaction(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            let savepoint = tx.begin().await?;
-            tx.execute_unprepared("INSERT INTO tallies VALUES (1, 0, false)").await?;
-            savepoint.rollback().await?;
-            tx.execute_unprepared("INSERT INTO tallies VALUES (2, 0, false)").await?;
-            Ok(())
-        })
-        .await
-        .unwrap();
-        assert_eq!(db.count("SELECT CAST(sum(id) AS bigint) FROM tallies").await, 2);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn savepoint_rollback_undoes_statement_on_outer_transaction(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let savepoint = tx.begin().await?;
+        tx.execute_unprepared("INSERT INTO tallies VALUES (1, 0, false)").await?;
+        savepoint.rollback().await?;
+        tx.execute_unprepared("INSERT INTO tallies VALUES (2, 0, false)").await?;
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert_eq!(db.count("SELECT CAST(sum(id) AS bigint) FROM tallies").await, 2);
 }
 
 /// sqlx tracks only the nesting depth, so ending the outer savepoint rolls back the inner one instead.
@@ -130,18 +126,17 @@ async fn assert_out_of_order_end_aborts(db: &TestDb, by_drop: bool) {
     assert_eq!(db.stored("tallies").await, [0; 4]);
 }
 
-each_database! {
-    async fn ending_savepoints_out_of_order_aborts_transaction(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for by_drop in [false, true] {
-            assert_out_of_order_end_aborts(&db, by_drop).await;
-        }
-        // The pool is still usable.
-        for id in 10..30 {
-            Tally::open(id, 0).save(&db.conn).await.unwrap();
-        }
-        assert_eq!(db.stored("tallies").await, [20; 4]);
+#[databases(sqlite, postgres, mariadb)]
+async fn ending_savepoints_out_of_order_aborts_transaction(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for by_drop in [false, true] {
+        assert_out_of_order_end_aborts(&db, by_drop).await;
     }
+    // The pool is still usable.
+    for id in 10..30 {
+        Tally::open(id, 0).save(&db.conn).await.unwrap();
+    }
+    assert_eq!(db.stored("tallies").await, [20; 4]);
 }
 
 /// PostgreSQL only, because the proxy decodes its wire protocol.
@@ -168,44 +163,42 @@ async fn rejected_save_sends_no_statement() {
     .unwrap();
 }
 
-each_database! {
-    /// Savepoints form a stack, so two siblings could not be ended independently.
-    async fn open_savepoint_rejects_sibling(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            let one = tx.begin().await?;
-            assert!(tx.begin().await.is_err());
-            Tally::open(1, 0).save(&one).await?;
-            one.commit().await?;
-            let two = tx.begin().await?;
-            Tally::open(2, 0).save(&two).await?;
-            two.rollback().await?;
-            Ok(())
-        })
-        .await
-        .unwrap();
-        assert_eq!(db.stored("tallies").await, [1; 4]);
-    }
+/// Savepoints form a stack, so two siblings could not be ended independently.
+#[databases(sqlite, postgres, mariadb)]
+async fn open_savepoint_rejects_sibling(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let one = tx.begin().await?;
+        assert!(tx.begin().await.is_err());
+        Tally::open(1, 0).save(&one).await?;
+        one.commit().await?;
+        let two = tx.begin().await?;
+        Tally::open(2, 0).save(&two).await?;
+        two.rollback().await?;
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert_eq!(db.stored("tallies").await, [1; 4]);
 }
 
-each_database! {
-    /// The row and its event are stored together or not at all, wherever the save and the commit are cancelled.
-    async fn cancelled_savepoint_commit_does_not_hide_cancelled_save(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for save_polls in 1..8 {
-            for commit_polls in 1..4 {
-                let id = save_polls * 10 + commit_polls;
-                let _ = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-                    let nested = tx.begin().await?;
-                    let polls = |polls: i64| usize::try_from(polls).unwrap();
-                    drop_after(polls(save_polls), false, Tally::open(id, 0).save(&nested)).await;
-                    drop_after(polls(commit_polls), false, nested.commit()).await;
-                    Ok(())
-                })
-                .await;
-                let [rows, events, ..] = db.stored("tallies").await;
-                assert_eq!(rows, events, "save dropped at {save_polls}, commit at {commit_polls}");
-            }
+/// The row and its event are stored together or not at all, wherever the save and the commit are cancelled.
+#[databases(sqlite, postgres, mariadb)]
+async fn cancelled_savepoint_commit_does_not_hide_cancelled_save(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for save_polls in 1..8 {
+        for commit_polls in 1..4 {
+            let id = save_polls * 10 + commit_polls;
+            let _ = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+                let nested = tx.begin().await?;
+                let polls = |polls: i64| usize::try_from(polls).unwrap();
+                drop_after(polls(save_polls), false, Tally::open(id, 0).save(&nested)).await;
+                drop_after(polls(commit_polls), false, nested.commit()).await;
+                Ok(())
+            })
+            .await;
+            let [rows, events, ..] = db.stored("tallies").await;
+            assert_eq!(rows, events, "save dropped at {save_polls}, commit at {commit_polls}");
         }
     }
 }

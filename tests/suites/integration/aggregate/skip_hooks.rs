@@ -9,7 +9,7 @@ use outbox_runtime::{
 use sea_orm::{EntityTrait as _, NotSet, Set, TransactionTrait as _};
 
 use self::wallet::{Funded, Wallet};
-use crate::support::{Kind, TestDb, each_database, proxy::Wiretap};
+use crate::support::{Kind, TestDb, proxy::Wiretap};
 
 pub mod wallet {
     use outbox_runtime::prelude::*;
@@ -56,65 +56,62 @@ fn fund(wallet: &mut Wallet, cents: i64) {
     wallet.emit(Funded { cents });
 }
 
-each_database! {
-    async fn saves_and_deletes_without_running_hooks(db: TestDb) {
-        db.create_table(wallet::Entity).await;
-        let mut wallet = open(7);
-        fund(&mut wallet, 2);
-        let inserted = wallet.save(&db.conn).await.unwrap();
-        assert_eq!(inserted.events.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), [1, 2]);
-        fund(&mut wallet, 3);
-        let updated = wallet.save(&db.conn).await.unwrap();
-        assert_eq!((updated.cents, updated.revision, &*updated.aggregate_id), (6, inserted.revision + 1, "7"));
-        // Events without a change, and events that need the stored row, fall back to separate statements.
-        wallet.emit(Funded { cents: 0 });
-        wallet.save(&db.conn).await.unwrap();
-        wallet.cents = Set(9);
-        wallet.emit_with(|row| Funded { cents: row.cents });
-        assert_eq!(wallet.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 5);
-        assert_eq!(db.stored("wallets").await, [1, 5, 5, 1]);
-        wallet.delete(&db.conn).await.unwrap();
-        assert_eq!(db.rows("wallets").await, 0);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn saves_and_deletes_without_running_hooks(db: TestDb) {
+    db.create_table(wallet::Entity).await;
+    let mut wallet = open(7);
+    fund(&mut wallet, 2);
+    let inserted = wallet.save(&db.conn).await.unwrap();
+    assert_eq!(inserted.events.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), [1, 2]);
+    fund(&mut wallet, 3);
+    let updated = wallet.save(&db.conn).await.unwrap();
+    assert_eq!((updated.cents, updated.revision, &*updated.aggregate_id), (6, inserted.revision + 1, "7"));
+    // Events without a change, and events that need the stored row, fall back to separate statements.
+    wallet.emit(Funded { cents: 0 });
+    wallet.save(&db.conn).await.unwrap();
+    wallet.cents = Set(9);
+    wallet.emit_with(|row| Funded { cents: row.cents });
+    assert_eq!(wallet.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 5);
+    assert_eq!(db.stored("wallets").await, [1, 5, 5, 1]);
+    wallet.delete(&db.conn).await.unwrap();
+    assert_eq!(db.rows("wallets").await, 0);
 }
 
-each_database! {
-    async fn failed_write_stores_no_event(db: TestDb) {
-        db.create_table(wallet::Entity).await;
-        let model = open(7).save(&db.conn).await.unwrap().model;
-        let mut copies: Vec<_> = (0..8).map(|_| Wallet::from(model.clone())).collect();
-        copies.iter_mut().for_each(|copy| fund(copy, 1));
-        let results = join_all(copies.iter_mut().map(|copy| copy.save(&db.conn))).await;
-        let conflicts = results.iter().filter(|result| matches!(result, Err(SaveError::Conflict { .. })));
-        assert_eq!(conflicts.count(), 7, "{results:?}");
-        assert_eq!(copies.iter().map(|copy| copy.pending().len()).sum::<usize>(), 7);
-        let mut duplicate = open(7);
-        duplicate.save(&db.conn).await.unwrap_err();
-        let tx = db.conn.begin().await.unwrap();
-        open(8).save(&NotCancelSafe(&tx)).await.unwrap();
-        tx.rollback().await.unwrap();
-        assert_eq!(db.stored("wallets").await, [1, 2, 2, 1]);
-        copies.into_iter().chain([duplicate]).for_each(Wallet::discard);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn failed_write_stores_no_event(db: TestDb) {
+    db.create_table(wallet::Entity).await;
+    let model = open(7).save(&db.conn).await.unwrap().model;
+    let mut copies: Vec<_> = (0..8).map(|_| Wallet::from(model.clone())).collect();
+    copies.iter_mut().for_each(|copy| fund(copy, 1));
+    let results = join_all(copies.iter_mut().map(|copy| copy.save(&db.conn))).await;
+    let conflicts = results.iter().filter(|result| matches!(result, Err(SaveError::Conflict { .. })));
+    assert_eq!(conflicts.count(), 7, "{results:?}");
+    assert_eq!(copies.iter().map(|copy| copy.pending().len()).sum::<usize>(), 7);
+    let mut duplicate = open(7);
+    duplicate.save(&db.conn).await.unwrap_err();
+    let tx = db.conn.begin().await.unwrap();
+    open(8).save(&NotCancelSafe(&tx)).await.unwrap();
+    tx.rollback().await.unwrap();
+    assert_eq!(db.stored("wallets").await, [1, 2, 2, 1]);
+    copies.into_iter().chain([duplicate]).for_each(Wallet::discard);
 }
 
-each_database! {
-    async fn save_all_keeps_generated_keys_and_column_defaults(db: TestDb) {
-        db.create_table(wallet::Entity).await;
-        for balances in [[Some(1), Some(2), Some(3)], [Some(4), None, Some(6)]] {
-            let mut wallets = balances.map(|cents| {
-                let row = wallet::ActiveModel { id: NotSet, cents: cents.map_or(NotSet, Set), revision: NotSet };
-                let mut wallet = Wallet::new(row);
-                wallet.emit_with(|row| Funded { cents: row.cents });
-                wallet
-            });
-            for (saved, cents) in save_all(&mut wallets, &db.conn).await.unwrap().iter().zip(balances) {
-                assert_eq!((saved.cents, &saved.aggregate_id), (cents.unwrap_or(5), &saved.id.to_string()));
-                assert_eq!(wallet::Entity::find_by_id(saved.id).one(&db.conn).await.unwrap().unwrap(), saved.model);
-            }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn save_all_keeps_generated_keys_and_column_defaults(db: TestDb) {
+    db.create_table(wallet::Entity).await;
+    for balances in [[Some(1), Some(2), Some(3)], [Some(4), None, Some(6)]] {
+        let mut wallets = balances.map(|cents| {
+            let row = wallet::ActiveModel { id: NotSet, cents: cents.map_or(NotSet, Set), revision: NotSet };
+            let mut wallet = Wallet::new(row);
+            wallet.emit_with(|row| Funded { cents: row.cents });
+            wallet
+        });
+        for (saved, cents) in save_all(&mut wallets, &db.conn).await.unwrap().iter().zip(balances) {
+            assert_eq!((saved.cents, &saved.aggregate_id), (cents.unwrap_or(5), &saved.id.to_string()));
+            assert_eq!(wallet::Entity::find_by_id(saved.id).one(&db.conn).await.unwrap().unwrap(), saved.model);
         }
-        assert_eq!(db.stored("wallets").await, [6, 6, 6, 6]);
     }
+    assert_eq!(db.stored("wallets").await, [6, 6, 6, 6]);
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use tokio::sync::{Barrier, Semaphore};
 use crate::{
     fixtures,
     fixtures::{account::Account, tally::Tally},
-    support::{Failed, Kind, TestDb, each_database},
+    support::{Failed, Kind, TestDb},
 };
 
 fn fast_retries() -> TxPolicy {
@@ -28,90 +28,87 @@ async fn create_two_tallies(db: &TestDb) {
     save_all(&mut [Tally::open(1, 10), Tally::open(2, 10)], &db.conn).await.unwrap();
 }
 
-each_database! {
-    async fn closure_error_is_returned_without_retry(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let runs = AtomicU32::new(0);
-        let outcome = transact(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
-            runs.fetch_add(1, Ordering::SeqCst);
-            Tally::open(1, 0).save(tx).await?;
-            Err(Failed::OnPurpose)
-        })
-        .await;
-        assert!(matches!(outcome, Err(Failed::OnPurpose)));
-        let outcome = transact(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
-            runs.fetch_add(1, Ordering::SeqCst);
-            tx.execute_unprepared("SELECT nothing FROM nowhere").await?;
-            Ok(())
-        })
-        .await;
-        assert!(matches!(outcome, Err(Failed::Db(_))));
-        assert_eq!(runs.into_inner(), 2);
-        assert_eq!(db.stored("tallies").await, [0; 4]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn closure_error_is_returned_without_retry(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let runs = AtomicU32::new(0);
+    let outcome = transact(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
+        runs.fetch_add(1, Ordering::SeqCst);
+        Tally::open(1, 0).save(tx).await?;
+        Err(Failed::OnPurpose)
+    })
+    .await;
+    assert!(matches!(outcome, Err(Failed::OnPurpose)));
+    let outcome = transact(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
+        runs.fetch_add(1, Ordering::SeqCst);
+        tx.execute_unprepared("SELECT nothing FROM nowhere").await?;
+        Ok(())
+    })
+    .await;
+    assert!(matches!(outcome, Err(Failed::Db(_))));
+    assert_eq!(runs.into_inner(), 2);
+    assert_eq!(db.stored("tallies").await, [0; 4]);
 }
 
-each_database! {
-    async fn conflict_is_retried_up_to_max_attempts(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut account = Account::open(1);
-        account.save(&db.conn).await.unwrap();
-        let mut stale = account.clone();
-        account.credit(1);
-        account.save(&db.conn).await.unwrap();
-        stale.credit(1);
-        for attempts in [1, 3] {
-            let runs = AtomicU32::new(0);
-            let outcome =
-                transact(&db.conn, fast_retries().max_attempts(attempts), async |tx: &Tx| -> Result<(), Failed> {
-                    // Each attempt expects another version, as it does if it reloads a contended row.
-                    let mut account = stale.clone();
-                    account.revision = sea_orm::Set(100 + i32::try_from(runs.fetch_add(1, Ordering::SeqCst)).unwrap());
-                    account.save(tx).await?;
-                    Ok(())
-                })
-                .await;
-            assert!(matches!(outcome, Err(Failed::Save(SaveError::Conflict { .. }))), "{outcome:?}");
-            assert_eq!(runs.into_inner(), attempts);
-        }
-        // The conflict is retried even if the closure maps it to another error.
+#[databases(sqlite, postgres, mariadb)]
+async fn conflict_is_retried_up_to_max_attempts(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut account = Account::open(1);
+    account.save(&db.conn).await.unwrap();
+    let mut stale = account.clone();
+    account.credit(1);
+    account.save(&db.conn).await.unwrap();
+    stale.credit(1);
+    for attempts in [1, 3] {
         let runs = AtomicU32::new(0);
-        transact(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
-            let mut account =
-                if runs.fetch_add(1, Ordering::SeqCst) == 0 { stale.clone() } else { Account::load(tx, 1).await? };
-            if account.pending().is_empty() {
-                account.credit(1);
+        let outcome =
+            transact(&db.conn, fast_retries().max_attempts(attempts), async |tx: &Tx| -> Result<(), Failed> {
+                // Each attempt expects another version, as it does if it reloads a contended row.
+                let mut account = stale.clone();
+                account.revision = sea_orm::Set(100 + i32::try_from(runs.fetch_add(1, Ordering::SeqCst)).unwrap());
+                account.save(tx).await?;
+                Ok(())
+            })
+            .await;
+        assert!(matches!(outcome, Err(Failed::Save(SaveError::Conflict { .. }))), "{outcome:?}");
+        assert_eq!(runs.into_inner(), attempts);
+    }
+    // The conflict is retried even if the closure maps it to another error.
+    let runs = AtomicU32::new(0);
+    transact(&db.conn, fast_retries(), async |tx: &Tx| -> Result<(), Failed> {
+        let mut account =
+            if runs.fetch_add(1, Ordering::SeqCst) == 0 { stale.clone() } else { Account::load(tx, 1).await? };
+        if account.pending().is_empty() {
+            account.credit(1);
+        }
+        account.save(tx).await.map_err(|_| Failed::OnPurpose)?;
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert_eq!(runs.into_inner(), 2);
+    assert_eq!(db.stored("accounts").await, [1, 2, 2, 1]);
+    stale.discard();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn borrowing_closure_works_in_spawned_task(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let conn = db.conn.clone();
+    let ids = vec![1, 2, 3];
+    let task = tokio::spawn(async move {
+        let (ids, name) = (ids, String::from("raise"));
+        let (borrowed, word) = (&ids, name.as_str());
+        transact(&conn, fast_retries(), async |tx: &Tx| -> Result<usize, Failed> {
+            for id in borrowed {
+                Tally::open(*id, 0).save(tx).await?;
             }
-            account.save(tx).await.map_err(|_| Failed::OnPurpose)?;
-            Ok(())
+            Ok(word.len())
         })
         .await
-        .unwrap();
-        assert_eq!(runs.into_inner(), 2);
-        assert_eq!(db.stored("accounts").await, [1, 2, 2, 1]);
-        stale.discard();
-    }
-}
-
-each_database! {
-    async fn borrowing_closure_works_in_spawned_task(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let conn = db.conn.clone();
-        let ids = vec![1, 2, 3];
-        let task = tokio::spawn(async move {
-            let (ids, name) = (ids, String::from("raise"));
-            let (borrowed, word) = (&ids, name.as_str());
-            transact(&conn, fast_retries(), async |tx: &Tx| -> Result<usize, Failed> {
-                for id in borrowed {
-                    Tally::open(*id, 0).save(tx).await?;
-                }
-                Ok(word.len())
-            })
-            .await
-        });
-        assert_eq!(task.await.unwrap().unwrap(), 5);
-        assert_eq!(db.stored("tallies").await, [3; 4]);
-    }
+    });
+    assert_eq!(task.await.unwrap().unwrap(), 5);
+    assert_eq!(db.stored("tallies").await, [3; 4]);
 }
 
 /// Each error message deliberately contradicts its SQLSTATE.
@@ -289,31 +286,30 @@ async fn busy_database_is_retried() {
     assert_eq!(db.stored("tallies").await, [1; 4]);
 }
 
-each_database! {
-    async fn concurrent_read_then_write_avoids_busy_errors(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 0).save(&db.conn).await.unwrap();
-        let writers: Vec<_> = (0..8)
-            .map(|_| {
-                let conn = db.conn.clone();
-                tokio::spawn(async move {
-                    for _ in 0..10 {
-                        transact(&conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
-                            let mut tally = Tally::load(tx, 1).await?;
-                            tally.raise(1);
-                            tally.save(tx).await?;
-                            Ok(())
-                        })
-                        .await
-                        .unwrap();
-                    }
-                })
+#[databases(sqlite, postgres, mariadb)]
+async fn concurrent_read_then_write_avoids_busy_errors(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    let writers: Vec<_> = (0..8)
+        .map(|_| {
+            let conn = db.conn.clone();
+            tokio::spawn(async move {
+                for _ in 0..10 {
+                    transact(&conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
+                        let mut tally = Tally::load(tx, 1).await?;
+                        tally.raise(1);
+                        tally.save(tx).await?;
+                        Ok(())
+                    })
+                    .await
+                    .unwrap();
+                }
             })
-            .collect();
-        for writer in writers {
-            writer.await.unwrap();
-        }
-        assert_eq!(db.count("SELECT total FROM tallies").await, 80);
-        assert_eq!(db.stored("tallies").await, [1, 81, 81, 1]);
+        })
+        .collect();
+    for writer in writers {
+        writer.await.unwrap();
     }
+    assert_eq!(db.count("SELECT total FROM tallies").await, 80);
+    assert_eq!(db.stored("tallies").await, [1, 81, 81, 1]);
 }

@@ -14,11 +14,12 @@ use tokio::time::timeout;
 use super::adapters::Kafka;
 use crate::consumer::fixture::event;
 
-/// Uses the mock cluster, which delivers each batch exactly as the producer compressed it.
+/// By default, a broker delivers each batch exactly as the producer compressed it.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn kafka_supports_all_standard_codecs() {
-    let kafka = Kafka::mock().await;
+    let kafka = Kafka::start().await;
     let mut source = kafka.source("billing").await.unwrap();
     for codec in ["gzip", "snappy", "lz4", "zstd"] {
         // librdkafka sends a batch uncompressed unless compression makes it smaller.
@@ -26,7 +27,7 @@ async fn kafka_supports_all_standard_codecs() {
         sent.context = event(codec, 1).context;
         let mut config = kafka.config();
         config.set("compression.type", codec);
-        KafkaPublisher::new(config).unwrap().publish(&sent).await.unwrap();
+        KafkaPublisher::new(config).unwrap().fixed_topic(kafka.topic()).publish(&sent).await.unwrap();
         let received = timeout(Duration::from_secs(90), source.next()).await.unwrap().unwrap().unwrap();
         assert_eq!(received.envelope().payload, sent.payload, "{codec}");
     }

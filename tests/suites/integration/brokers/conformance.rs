@@ -20,9 +20,13 @@ use sea_orm::{ConnectOptions, Database};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::support::{
-    Kind, TestDb, each_database,
+    Kind, TestDb,
     network::{Link, LinkState},
 };
+
+async fn kafka_for(case: Case) -> Kafka {
+    if matches!(case, Case::Outage | Case::Batch) { Kafka::private().await } else { Kafka::start().await }
+}
 
 macro_rules! each_case {
     ($($name:ident: $case:ident),* $(,)?) => {
@@ -31,9 +35,7 @@ macro_rules! each_case {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             #[ignore = "requires a broker"]
             async fn $name() {
-                let interrupts = matches!(Case::$case, Case::Outage | Case::Batch);
-                let kafka = if interrupts { Kafka::private().await } else { Kafka::start().await };
-                check(&kafka, Case::$case).await.unwrap();
+                check(&kafka_for(Case::$case).await, Case::$case).await.unwrap();
             })*
         }
         mod kafka_subscribe {
@@ -41,7 +43,7 @@ macro_rules! each_case {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             #[ignore = "requires a broker"]
             async fn $name() {
-                check(&Kafka::mock().await.subscribing(), Case::$case).await.unwrap();
+                check(&kafka_for(Case::$case).await.subscribing(), Case::$case).await.unwrap();
             })*
         }
         mod nats {
@@ -73,10 +75,9 @@ macro_rules! each_case {
         }
         mod database_bus {
             use super::*;
-            $(each_database! {
-                async fn $name(db: TestDb) {
-                    check_database_bus(&db, Case::$case).await;
-                }
+            $(#[databases(sqlite, postgres, mariadb)]
+            async fn $name(db: TestDb) {
+                check_database_bus(&db, Case::$case).await;
             })*
         }
         #[test]

@@ -1,11 +1,11 @@
-//! Runs Debezium with the configuration that the CLI prints, and consumes its records from Kafka.
-#![allow(clippy::print_stderr, reason = "shows the connector's log if the test fails")]
+//! Runs Debezium in Kafka Connect, set up as the guide describes, and consumes its records.
 
-use std::{collections::BTreeMap, fmt::Write as _, fs, process::Stdio, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use outbox_brokers::rdkafka::{
-    message::{Header, OwnedHeaders},
-    producer::{FutureProducer, FutureRecord},
+    Message as _,
+    consumer::{Consumer as _, StreamConsumer},
+    message::Headers as _,
 };
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx,
@@ -15,15 +15,12 @@ use outbox_runtime::{
     transact, with_headers,
 };
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionTrait as _};
-use tempfile::TempDir;
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
-    process::{Child, Command},
-    sync::{mpsc, watch},
+    sync::mpsc,
     time::{sleep, timeout},
 };
 
-use super::kafka::Kafka;
+use super::kafka::{Kafka, create_topic};
 use crate::{
     cli::outbox::outbox_ok,
     consumer::fixture::within,
@@ -33,94 +30,46 @@ use crate::{
         tally::Tally,
     },
     notify::cdc::eventually,
-    support::{ConsumerBuilderExt as _, Kind, TestDb, database::server_address, database_server::DatabaseServer},
+    support::{
+        ConsumerBuilderExt as _, Kind, TestDb,
+        broker_server::{Server, Software, free_port},
+        database::server_address,
+        database_server::DatabaseServer,
+        signal::Signal,
+    },
 };
 
-struct Connector {
-    directory: TempDir,
-    producer: FutureProducer,
-    is_paused: watch::Sender<bool>,
+/// Starts a worker and creates the connector.
+///
+/// The worker keeps its own state on the shared broker, so that it keeps running while `kafka` is interrupted.
+async fn start_connector(db: &TestDb, server: &DatabaseServer, kafka: &Kafka) -> Server {
+    db.run("CREATE ROLE debezium LOGIN REPLICATION; GRANT SELECT ON outbox_events TO debezium").await;
+    create_topic(&kafka.config(), "__debezium-heartbeat.shop_outbox", 1).await;
+    let printed = outbox_ok(db, &["debezium", "config", "--topic", "outbox"]).await.stdout;
+    let mut settings: BTreeMap<String, String> = serde_json::from_str(&printed).unwrap();
+    let port = server.address().port().to_string();
+    for (name, value) in [("hostname", "127.0.0.1"), ("port", &port), ("user", "debezium"), ("password", "secret")] {
+        settings.insert(format!("database.{name}"), value.to_owned());
+    }
+    let brokers = vec![server_address("OUTBOX_TEST_KAFKA"), kafka.config().get("bootstrap.servers").unwrap().into()];
+    let worker = Server::start_with(Software::KafkaConnect, free_port(), brokers).await;
+    let request = reqwest::Client::new().put(format!("http://127.0.0.1:{}/connectors/shop-outbox/config", worker.port));
+    let request = request.header("content-type", "application/json").body(serde_json::to_string(&settings).unwrap());
+    let response = request.send().await.unwrap();
+    assert!(response.status().is_success(), "{:?}", response.text().await);
+    worker
 }
 
-impl Connector {
-    async fn configure(db: &TestDb, server: &DatabaseServer, kafka: &Kafka) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let printed = outbox_ok(db, &["debezium", "config"]).await.stdout;
-        let mut settings: BTreeMap<String, String> = serde_json::from_str(&printed).unwrap();
-        let path = |name: &str| directory.path().join(name).display().to_string();
-        let worker = [
-            ("name", "outbox"),
-            ("database.hostname", "127.0.0.1"),
-            ("database.port", &server.address().port().to_string()),
-            ("database.user", "postgres"),
-            ("offset.storage.file.filename", &path("offsets")),
-            ("offset.flush.interval.ms", "500"),
-        ]
-        .map(|(name, value)| (name.to_owned(), value.to_owned()));
-        settings.extend(worker);
-        let mut properties = String::new();
-        for (name, value) in settings {
-            writeln!(properties, "{name}={}", value.replace('\\', "\\\\")).unwrap();
-        }
-        fs::write(path("properties"), properties).unwrap();
-        Self { directory, producer: kafka.config().create().unwrap(), is_paused: watch::Sender::new(false) }
-    }
-
-    fn start(&self) -> Child {
-        let mut child = Command::new("java")
-            .args(["-Dfile.encoding=UTF-8", "-cp", &format!("{}/*", server_address("OUTBOX_TEST_DEBEZIUM"))])
-            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/suites/integration/brokers/Debezium.java"))
-            .arg(self.directory.path().join("properties"))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
-        let (mut stdin, mut lines) =
-            (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()).lines());
-        let (producer, mut is_paused) = (self.producer.clone(), self.is_paused.subscribe());
-        tokio::spawn(async move {
-            while let Ok(Some(line)) = lines.next_line().await {
-                let Ok(record) = serde_json::from_str::<Record>(&line) else {
-                    eprintln!("{line}");
-                    continue;
-                };
-                is_paused.wait_for(|is_paused| !is_paused).await.unwrap();
-                record.send(&producer).await;
-                // The connector may have been killed.
-                let _ = stdin.write_all(b"\n").await;
-            }
-        });
-        child
-    }
-
-    /// While paused, the connector reads events but neither sends nor confirms them.
-    fn set_paused(&self, is_paused: bool) {
-        self.is_paused.send_replace(is_paused);
-    }
-}
-
-#[derive(Debug, serde::Deserialize)]
-struct Record {
-    topic: String,
-    key: String,
-    value: String,
-    headers: BTreeMap<String, String>,
-}
-
-impl Record {
-    /// Sends an event after checking that it has the CloudEvents headers and the key that `KafkaPublisher` would use.
-    async fn send(&self, producer: &FutureProducer) {
-        if self.topic.starts_with("__debezium-heartbeat") {
-            return;
-        }
-        assert_eq!((&self.key, &*self.headers["ce_specversion"]), (&self.headers["ce_sequenceid"], "1.0"));
-        assert!(self.headers["ce_source"].starts_with("urn:outbox:"), "{self:?}");
-        let add = |headers: OwnedHeaders, (key, value): (&String, &String)| {
-            headers.insert(Header { key, value: Some(value) })
-        };
-        let record = FutureRecord::to(&self.topic).key(&self.key).payload(&self.value);
-        producer.send(record.headers(self.headers.iter().fold(OwnedHeaders::new(), add)), None).await.unwrap();
+/// Checks that the first `count` records have the CloudEvents headers and the key that `KafkaPublisher` would use.
+async fn assert_records_are_cloud_events(kafka: &Kafka, count: usize) {
+    let reader: StreamConsumer =
+        kafka.config().set("group.id", "reader").set("auto.offset.reset", "earliest").create().unwrap();
+    reader.subscribe(&[kafka.topic()]).unwrap();
+    for _ in 0..count {
+        let record = within(reader.recv()).await.unwrap();
+        let header = |name| record.headers().unwrap().iter().find(|header| header.key == name).unwrap().value.unwrap();
+        assert_eq!((record.key().unwrap(), header("ce_specversion")), (header("ce_sequenceid"), &b"1.0"[..]));
+        assert!(header("ce_source").starts_with(b"urn:outbox:"), "{record:?}");
     }
 }
 
@@ -143,16 +92,15 @@ async fn clean_up(db: &TestDb) -> Result<u64, CleanupError> {
     Cleanup::older_than(Duration::ZERO).run(&db.conn).await.map(|report| report.deleted)
 }
 
+#[stage(debezium)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires Debezium; run `tests/run debezium`"]
 async fn consumer_applies_every_event_through_a_restart_and_a_lost_slot() {
     const IS_STREAMING: &str = "EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')";
-    let (server, kafka) = (DatabaseServer::start(Kind::Postgres).await, Kafka::mock().await);
+    let (server, kafka) = (DatabaseServer::start(Kind::Postgres).await, Kafka::private().await);
     let db = TestDb::empty_on(Kind::Postgres, server.url()).await;
     db.migrate().await;
     fixtures::create_tables(&db).await;
-    outbox_ok(&db, &["debezium", "enable"]).await;
-    let connector = Connector::configure(&db, &server, &kafka).await;
+    outbox_ok(&db, &["debezium", "enable", "--slot", "shop_outbox"]).await;
 
     let (sender, mut applied) = mpsc::unbounded_channel();
     let consumer = Consumer::builder(TestDb::new(Kind::Postgres).await.conn, "audit")
@@ -180,7 +128,7 @@ async fn consumer_applies_every_event_through_a_restart_and_a_lost_slot() {
     // The initial snapshot. Rewriting each first event moves it behind its successors.
     produce(&db, 0).await;
     db.run("UPDATE outbox_events SET payload = payload WHERE aggregate_sequence = 1").await;
-    let mut running = connector.start();
+    let worker = start_connector(&db, &server, &kafka).await;
     expect_applied(9).await;
     produce(&db, 10).await;
     expect_applied(9).await;
@@ -199,37 +147,38 @@ async fn consumer_applies_every_event_through_a_restart_and_a_lost_slot() {
     assert_eq!(clean_up(&db).await.unwrap(), 1);
 
     // A connector that has read events without sending them is killed.
-    connector.set_paused(true);
+    kafka.interrupt().await.unwrap();
     produce(&db, 20).await;
     let kill = async {
         sleep(Duration::from_secs(25)).await;
-        running.kill().await.unwrap();
+        worker.kill().await;
     };
     assert!(matches!(tokio::join!(clean_up(&db), kill).0, Err(CleanupError::Paused { .. })));
     produce(&db, 30).await;
-    connector.set_paused(false);
-    running = connector.start();
+    kafka.restore().await.unwrap();
+    worker.restart().await;
     expect_applied(18).await;
 
     // The slot is lost, and the new snapshot has been read but not sent.
-    running.kill().await.unwrap();
+    worker.kill().await;
     eventually(&db, "SELECT NOT active FROM pg_replication_slots").await;
     produce(&db, 40).await;
-    db.run("SELECT pg_drop_replication_slot('outbox_debezium')").await;
+    db.run("SELECT pg_drop_replication_slot('shop_outbox')").await;
     assert!(clean_up(&db).await.unwrap_err().to_string().contains("missing or lost"));
-    connector.set_paused(true);
-    let _running = connector.start();
+    kafka.nodes()[0].signal(Signal::STOP);
+    worker.restart().await;
     eventually(&db, IS_STREAMING).await;
     let resume = async {
         sleep(Duration::from_secs(25)).await;
         assert_eq!(db.count("SELECT count(*) FROM outbox_events").await, 27);
-        connector.set_paused(false);
+        kafka.nodes()[0].signal(Signal::CONT);
     };
     assert_eq!(tokio::join!(clean_up(&db), resume).0.unwrap(), 27);
     let last = within(status.clone().wait_for(|status| status.applied == 46)).await.map(|status| *status).unwrap();
     // No event arrived early, and the snapshot repeated the events that were still in the log.
     assert!(last.parked == 0 && last.duplicates >= 18, "{last:?}");
     assert_eq!(db.count("SELECT count(*) FROM outbox_pending").await, 0);
+    assert_records_are_cloud_events(&kafka, 46 + 18).await;
     let findings = admin::examine(&db.conn).await.unwrap();
     assert!(findings.iter().all(|finding| finding.severity < Severity::Warning), "{findings:#?}");
 }

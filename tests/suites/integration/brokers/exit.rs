@@ -7,12 +7,13 @@ use outbox_brokers::{KafkaSource, rdkafka::ClientConfig};
 use outbox_runtime::transport::{ConsumerInfo, Source as _};
 use tokio::process::Command;
 
+#[stage(extended)]
 #[tokio::test]
 async fn exiting_while_kafka_sources_close_does_not_crash() {
     // The crash depends on timing, so try a range of delays.
     let run = async |delay: u32| {
         let child = Command::new(env::current_exe().unwrap())
-            .args(["--exact", "brokers::exit::another_program", "--ignored"])
+            .args(["--exact", "brokers::exit::child_process", "--ignored"])
             .env("OUTBOX_TEST_EXIT_DELAY", delay.to_string())
             .output();
         let output = child.await.unwrap();
@@ -23,7 +24,7 @@ async fn exiting_while_kafka_sources_close_does_not_crash() {
 
 #[tokio::test]
 #[ignore = "child process of exiting_while_kafka_sources_close_does_not_crash"]
-async fn another_program() {
+async fn child_process() {
     let Ok(delay) = env::var("OUTBOX_TEST_EXIT_DELAY") else { return };
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", "127.0.0.1:1");

@@ -12,11 +12,11 @@ use outbox_runtime::{
 use super::adapters::Nats;
 use crate::{
     consumer::fixture::{Added, event},
-    support::{ConsumerBuilderExt as _, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, TestDb},
 };
 
-each_database! {
-ignore = "requires a broker";
+#[databases(sqlite, postgres, mariadb)]
+#[ignore = "requires a broker"]
 async fn foreign_message_is_quarantined_without_blocking_others(db: TestDb) {
     let nats = Nats::start().await;
     let client = nats.client().await;
@@ -40,42 +40,40 @@ async fn foreign_message_is_quarantined_without_blocking_others(db: TestDb) {
     assert_eq!(events.len(), 3);
     assert!(events.iter().all(|event| event.reason == Reason::Quarantined && event.event_type == UNREADABLE_EVENT));
 }
-}
 
-each_database! {
-    ignore = "requires a broker";
-    async fn large_unreadable_messages_are_parked_truncated(db: TestDb) {
-        let redis = crate::brokers::adapters::Redis::start().await;
-        let valid = event("1", 1);
-        let stream = format!("{{outbox}}:{}", outbox_brokers::partition_of("1"));
-        let mut allow = outbox_brokers::redis::cmd("CONFIG");
-        allow.arg(&["SET", "proto-max-bulk-len", "16mb"]).query_async::<()>(&mut redis.connection().await).await.unwrap();
-        for field in ["data", "data", "ce_type", "content-type"] {
-            let mut add = outbox_brokers::redis::cmd("XADD");
-            add.arg(&stream).arg("*").arg("ce_id").arg("1").arg(field).arg(vec![0xff_u8; 4_500_000]);
-            add.query_async::<()>(&mut redis.connection().await).await.unwrap();
-        }
-        redis.publisher().await.unwrap().publish(&valid).await.unwrap();
-        let consumer = Consumer::builder(db.conn.clone(), "ledger").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
-        let mut status = consumer.status();
-        tokio::spawn(consumer.run(redis.source("ledger").await.unwrap()));
-        crate::consumer::fixture::until(&mut status, |status| status.applied == 1 && status.quarantined == 4).await;
-
-        let (target, mut events) = (Target::Consumer("ledger"), Vec::new());
-        for listed in repair::list(&db.conn, target, None, 10).await.unwrap() {
-            events.push(repair::envelope(&db.conn, target, listed.event_id).await.unwrap().unwrap());
-        }
-        assert_eq!(events.iter().filter(|event| event.payload["size"] == 4_500_000).count(), 2);
-        for event in events {
-            assert!(event.payload.to_string().len() < 1 << 20);
-            assert!(event.payload["place"].as_str().unwrap().contains(&stream));
-        }
-        let mut pending = outbox_brokers::redis::cmd("XPENDING");
-        pending.arg(&stream).arg("ledger").arg("-").arg("+").arg(9);
-        let mut connection = redis.connection().await;
-        crate::consumer::fixture::within(async {
-            while !pending.query_async::<Vec<outbox_brokers::redis::Value>>(&mut connection).await.unwrap().is_empty() {}
-        })
-        .await;
+#[databases(sqlite, postgres, mariadb)]
+#[ignore = "requires a broker"]
+async fn large_unreadable_messages_are_parked_truncated(db: TestDb) {
+    let redis = crate::brokers::adapters::Redis::start().await;
+    let valid = event("1", 1);
+    let stream = format!("{{outbox}}:{}", outbox_brokers::partition_of("1"));
+    let mut allow = outbox_brokers::redis::cmd("CONFIG");
+    allow.arg(&["SET", "proto-max-bulk-len", "16mb"]).query_async::<()>(&mut redis.connection().await).await.unwrap();
+    for field in ["data", "data", "ce_type", "content-type"] {
+        let mut add = outbox_brokers::redis::cmd("XADD");
+        add.arg(&stream).arg("*").arg("ce_id").arg("1").arg(field).arg(vec![0xff_u8; 4_500_000]);
+        add.query_async::<()>(&mut redis.connection().await).await.unwrap();
     }
+    redis.publisher().await.unwrap().publish(&valid).await.unwrap();
+    let consumer = Consumer::builder(db.conn.clone(), "ledger").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
+    let mut status = consumer.status();
+    tokio::spawn(consumer.run(redis.source("ledger").await.unwrap()));
+    crate::consumer::fixture::until(&mut status, |status| status.applied == 1 && status.quarantined == 4).await;
+
+    let (target, mut events) = (Target::Consumer("ledger"), Vec::new());
+    for listed in repair::list(&db.conn, target, None, 10).await.unwrap() {
+        events.push(repair::envelope(&db.conn, target, listed.event_id).await.unwrap().unwrap());
+    }
+    assert_eq!(events.iter().filter(|event| event.payload["size"] == 4_500_000).count(), 2);
+    for event in events {
+        assert!(event.payload.to_string().len() < 1 << 20);
+        assert!(event.payload["place"].as_str().unwrap().contains(&stream));
+    }
+    let mut pending = outbox_brokers::redis::cmd("XPENDING");
+    pending.arg(&stream).arg("ledger").arg("-").arg("+").arg(9);
+    let mut connection = redis.connection().await;
+    crate::consumer::fixture::within(async {
+        while !pending.query_async::<Vec<outbox_brokers::redis::Value>>(&mut connection).await.unwrap().is_empty() {}
+    })
+    .await;
 }

@@ -64,7 +64,7 @@ async fn second_consumer_is_refused_on_rabbitmq() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn second_consumer_is_refused_on_kafka() {
-    assert_second_consumer_is_refused(&Kafka::mock().await).await;
+    assert_second_consumer_is_refused(&Kafka::start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -127,8 +127,9 @@ async fn lost_group_resumes_at_the_first_start_on_redis() {
     assert_lost_group_resumes_at_the_first_start(&Redis::start().await).await;
 }
 
+/// The mock cluster cannot look up timestamps.
+#[stage(kafka)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires tansu or Apache Kafka"]
 async fn lost_group_resumes_at_the_first_start_on_kafka() {
     assert_lost_group_resumes_at_the_first_start(&Kafka::start().await).await;
 }
@@ -154,6 +155,7 @@ async fn lost_group_is_not_recreated_if_kafka_cannot_look_up_timestamps() {
 
 /// The group has no offsets, as if they had expired during a pause. The mock cluster cannot look up timestamps, so its
 /// error shows that the source tries to resume at the first start.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn kafka_source_that_left_its_group_does_not_restart_at_the_oldest_event() {
@@ -196,18 +198,24 @@ async fn assert_each_consumer_has_its_own_group<S: Source + 'static>(broker: &im
     }
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn sources_take_their_group_from_the_consumer() {
-    let (nats, redis, kafka, rabbit) =
-        (Nats::start().await, Redis::start().await, Kafka::mock().await, Rabbit::start().await);
+    let (nats, redis, rabbit) = (Nats::start().await, Redis::start().await, Rabbit::start().await);
     let client = nats.client().await;
     assert_each_consumer_has_its_own_group(&nats, || NatsSource::new(client.clone())).await;
     assert_each_consumer_has_its_own_group(&redis, || RedisSource::new(redis.client())).await;
-    assert_each_consumer_has_its_own_group(&kafka, || KafkaSource::new(kafka.config(), &["outbox"]).unwrap()).await;
     let source = || RabbitSource::new(RabbitConnector::new(rabbit.address())).exchange(rabbit.exchange());
     assert_each_consumer_has_its_own_group(&rabbit, source).await;
     rabbit.clean().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn kafka_source_takes_its_group_from_the_consumer() {
+    let kafka = Kafka::start().await;
+    assert_each_consumer_has_its_own_group(&kafka, || kafka.member()).await;
 }
 
 /// Neither consumer can see the other's claim when it starts.
@@ -224,9 +232,14 @@ async fn assert_simultaneous_start_is_refused(broker: &impl Broker) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn consumers_that_start_together_do_not_share_a_group() {
+async fn consumers_that_start_together_do_not_share_a_group_on_nats() {
     assert_simultaneous_start_is_refused(&Nats::start().await).await;
-    assert_simultaneous_start_is_refused(&Kafka::mock().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn consumers_that_start_together_do_not_share_a_group_on_kafka() {
+    assert_simultaneous_start_is_refused(&Kafka::start().await).await;
 }
 
 /// The first instance stops before it has received anything, so only subscribing can have stored its position.
@@ -266,7 +279,7 @@ async fn start_from_now_skips_only_older_events_on_redis() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn start_from_now_skips_only_older_events_on_kafka() {
-    assert_start_from_now_skips_only_older_events(&Kafka::mock().await).await;
+    assert_start_from_now_skips_only_older_events(&Kafka::start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -96,6 +96,7 @@ async fn dropped_nats_source_returns_a_message_that_arrives_late() {
 }
 
 /// Resubscribing could drop a message that the leaving instance has just returned.
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn nats_rebalance_keeps_the_subscriptions_of_retained_partitions() {

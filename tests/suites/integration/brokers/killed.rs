@@ -13,7 +13,7 @@ use crate::{
     support::{Kind, TestDb},
 };
 
-const PROGRAM: &str = "brokers::program::program";
+const PROGRAM: &str = "brokers::program::child_process";
 
 struct Pipeline<'a> {
     broker: &'a str,
@@ -99,6 +99,7 @@ async fn assert_survives_kills(broker: &str, port: u16, destination: &str) {
     drop(relay);
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn kafka() {
@@ -106,6 +107,7 @@ async fn kafka() {
     assert_survives_kills("kafka", 0, &kafka.destination()).await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn nats() {
@@ -113,6 +115,7 @@ async fn nats() {
     assert_survives_kills("nats", nats.port(), "").await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn rabbitmq() {
@@ -121,6 +124,7 @@ async fn rabbitmq() {
     rabbit.clean().await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn redis() {

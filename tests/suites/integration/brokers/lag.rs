@@ -11,7 +11,7 @@ use outbox_runtime::{
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
     consumer::fixture::{event, within},
-    support::{TestDb, each_database},
+    support::TestDb,
 };
 
 async fn connect<B: Broker>(broker: &B) -> B::Source {
@@ -97,15 +97,14 @@ async fn redis_reports_its_lag_and_dropped_messages() {
     drain(&mut source, 2).await;
 }
 
-each_database! {
-    async fn database_transport_reports_its_lag(db: TestDb) {
-        let bus = DatabaseBus::new(db.conn.clone());
-        let mut source = bus.source();
-        within(source.connect(&ConsumerInfo::new("billing"))).await.unwrap();
-        for sequence in 1..=3 {
-            within(bus.publish(&event("a", sequence))).await.unwrap();
-        }
-        until_lag(&source, 3, false).await;
-        drain(&mut source, 3).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn database_transport_reports_its_lag(db: TestDb) {
+    let bus = DatabaseBus::new(db.conn.clone());
+    let mut source = bus.source();
+    within(source.connect(&ConsumerInfo::new("billing"))).await.unwrap();
+    for sequence in 1..=3 {
+        within(bus.publish(&event("a", sequence))).await.unwrap();
     }
+    until_lag(&source, 3, false).await;
+    drain(&mut source, 3).await;
 }

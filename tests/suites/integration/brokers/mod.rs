@@ -13,6 +13,8 @@ mod groups;
 mod handover;
 mod http;
 mod kafka;
+mod kafka_cluster;
+mod kafka_errors;
 mod killed;
 mod lag;
 mod pause;

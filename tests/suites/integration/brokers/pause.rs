@@ -45,18 +45,21 @@ async fn assert_resumes_without_loss(broker: &impl Broker, disconnect: bool) {
     within(consumer.stop()).await.unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn pause_outlasts_the_ack_wait_of_nats() {
     assert_resumes_without_loss(&Nats::start().await, false).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn pause_outlasts_the_lease_of_redis() {
     assert_resumes_without_loss(&Redis::start().await, false).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn pause_outlasts_the_connection_to_rabbitmq() {

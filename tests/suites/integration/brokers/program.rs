@@ -19,7 +19,7 @@ fn setting(name: &str) -> String {
 /// Entry point of the child process. Does nothing unless `OUTBOX_CHILD_BROKER` is set.
 #[test]
 #[ignore = "runs as a child process of other tests"]
-fn program() {
+fn child_process() {
     if env::var_os("OUTBOX_CHILD_BROKER").is_none() {
         return;
     }

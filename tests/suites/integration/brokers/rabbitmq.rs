@@ -10,12 +10,14 @@ async fn assert_conforms(rabbit: Rabbit, cases: &[Case]) {
     }
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn quorum_queues_pass_conformance_cases() {
     assert_conforms(Rabbit::private(true).await, &[Case::Order, Case::Acknowledgement, Case::Duplicate]).await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn messages_survive_server_crash() {

@@ -48,6 +48,7 @@ async fn publisher_reconnects_when_server_becomes_replica() {
     publisher.publish(&event("a", 2)).await.unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn busy_consumer_renews_lease_and_keeps_streams() {

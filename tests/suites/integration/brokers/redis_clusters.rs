@@ -102,6 +102,7 @@ async fn start_sentinel() -> ([Server; 3], RedisConnector) {
     ([primary, replica, sentinel], RedisConnector::sentinel(client))
 }
 
+#[stage(clusters)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn sentinel_replaces_a_killed_primary() {
@@ -109,6 +110,7 @@ async fn sentinel_replaces_a_killed_primary() {
     assert_resumes(connector, 0, Box::pin(servers[0].kill())).await;
 }
 
+#[stage(clusters)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn sentinel_replaces_a_frozen_primary() {
@@ -117,6 +119,7 @@ async fn sentinel_replaces_a_frozen_primary() {
 }
 
 /// The former primary accepts writes until Sentinel demotes it, and then discards them.
+#[stage(clusters)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn sentinel_replaces_a_running_primary_without_loss() {
@@ -150,6 +153,7 @@ async fn start_cluster() -> ([Server; 2], [String; 2], RedisConnector) {
     ([first, second], ids, connector)
 }
 
+#[stage(clusters)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn cluster_moves_the_slot() {
@@ -170,6 +174,7 @@ async fn cluster_moves_the_slot() {
     assert_resumes(connector, 0, Box::pin(migration)).await;
 }
 
+#[stage(clusters)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn cluster_replaces_a_frozen_primary() {

@@ -76,6 +76,7 @@ async fn rabbitmq_source_rejects_long_names() {
     }
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn rabbitmq_source_times_out_if_server_stalls_after_connecting() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_brokers::{KafkaSource, NatsPublisher, NatsSource, async_nats};
+use outbox_brokers::{NatsPublisher, NatsSource, async_nats};
 use outbox_runtime::{
     Consumer,
     consumer::ConsumerStatus,
@@ -96,6 +96,7 @@ async fn three_instances_share_redis() {
     check(&Redis::start().await).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn three_instances_share_rabbitmq() {
@@ -104,17 +105,14 @@ async fn three_instances_share_rabbitmq() {
     rabbit.clean().await;
 }
 
-/// Uses the mock cluster, because tansu stops assigning partitions once a group has two members.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn three_instances_share_kafka() {
-    let kafka = Kafka::mock().await;
-    let mut config = kafka.config();
-    config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500");
-    let source = async |_| KafkaSource::new(config.clone(), &["outbox"]).unwrap();
-    Group::new(kafka.publisher().await.unwrap()).await.share(source).await;
+    check(&Kafka::start().await.subscribing()).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn nats_cluster_continues_after_its_stream_leader_is_killed() {
@@ -164,6 +162,7 @@ async fn nats_source_reads_a_backlog_of_maximum_size_messages() {
 }
 
 /// A consumer stops reading when its buffer is full, for example because it cannot reach its database.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn nats_instance_that_stops_reading_loses_its_partitions() {

@@ -22,7 +22,7 @@ use crate::{
     fixtures,
     relay::{pending, save_orders},
     support::{
-        Kind, TestDb, each_database,
+        Kind, TestDb,
         signal::{self, Signal},
     },
 };
@@ -136,24 +136,23 @@ async fn slow_webhook(arrived: CancellationToken, respond: CancellationToken) ->
     url
 }
 
-each_database! {
-    async fn sigterm_finishes_publishes_and_releases_lanes(kind: Kind) {
-        let db = outbox_with(kind, 1, 1).await;
-        let (arrived, respond) = (CancellationToken::new(), CancellationToken::new());
-        let url = slow_webhook(arrived.clone(), respond.clone()).await;
-        let relay = RelayProcess::start(relay_command(&db, &url).args(["--relay-id", "sidecar"])).await;
-        timeout(DEADLINE, arrived.cancelled()).await.unwrap();
-        relay.wait_for("/ready", 200, "").await;
-        relay.wait_for("/metrics", 200, &sample("outbox_pending_events", &db, 1)).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn sigterm_finishes_publishes_and_releases_lanes(kind: Kind) {
+    let db = outbox_with(kind, 1, 1).await;
+    let (arrived, respond) = (CancellationToken::new(), CancellationToken::new());
+    let url = slow_webhook(arrived.clone(), respond.clone()).await;
+    let relay = RelayProcess::start(relay_command(&db, &url).args(["--relay-id", "sidecar"])).await;
+    timeout(DEADLINE, arrived.cancelled()).await.unwrap();
+    relay.wait_for("/ready", 200, "").await;
+    relay.wait_for("/metrics", 200, &sample("outbox_pending_events", &db, 1)).await;
 
-        relay.signal(Signal::TERM);
-        relay.wait_for("/ready", 503, "shutting down").await;
-        relay.wait_for("/live", 200, "").await;
-        respond.cancel();
-        let log = relay.wait().await;
-        assert!(log.contains("relay stopped relay=sidecar"), "{log}");
-        assert_eq!((pending(&db).await, db.count(CLAIMED_LANES).await, db.rows("outbox_events").await), (0, 0, 1));
-    }
+    relay.signal(Signal::TERM);
+    relay.wait_for("/ready", 503, "shutting down").await;
+    relay.wait_for("/live", 200, "").await;
+    respond.cancel();
+    let log = relay.wait().await;
+    assert!(log.contains("relay stopped relay=sidecar"), "{log}");
+    assert_eq!((pending(&db).await, db.count(CLAIMED_LANES).await, db.rows("outbox_events").await), (0, 0, 1));
 }
 
 #[tokio::test]
@@ -186,6 +185,7 @@ async fn webhook_format_and_retention_options_apply() {
     assert_eq!(serde_json::from_str::<Value>(&request.body).unwrap()["source"], "urn:shop");
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unavailable_databases_do_not_stop_the_others() {
     let (first, second) = (outbox_with(Kind::Sqlite, 1, 1).await, outbox_with(Kind::Sqlite, 2, 1).await);
@@ -243,7 +243,7 @@ async fn assert_waits_for_broker(broker: &impl Broker, url: &str, destination: &
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Kafka"]
 async fn waits_for_kafka() {
-    let kafka = Kafka::mock_with_topic("shop").await;
+    let kafka = Kafka::private_with_topic("shop").await;
     let url = format!("kafka://{}", kafka.config().get("bootstrap.servers").unwrap());
     assert_waits_for_broker(&kafka, &url, "shop", kafka.source("billing").await.unwrap()).await;
 }
@@ -276,6 +276,7 @@ async fn waits_for_redis() {
     assert_waits_for_broker(&redis, &format!("redis://127.0.0.1:{}", redis.port()), "shop", source).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outage_fails_readiness_without_revealing_credentials() {
     let check = async |scheme: &str, path: &str| {

@@ -3,8 +3,8 @@
 use std::{fmt::Debug, path::Path, sync::Arc, time::Duration};
 
 use outbox_brokers::{
-    BrokerError, HttpPublisher, KafkaPublisher, NatsPublisher, NatsSource, RabbitConnector, RabbitPublisher,
-    RabbitSource, RedisPublisher, RedisSource, TlsConfig,
+    BrokerError, HttpPublisher, KafkaPublisher, KafkaSource, NatsPublisher, NatsSource, RabbitConnector,
+    RabbitPublisher, RabbitSource, RedisPublisher, RedisSource, TlsConfig,
     async_nats::{ConnectOptions, jetstream},
     connect_nats, redis,
 };
@@ -160,6 +160,7 @@ async fn redis_source_rejects_untrusted_certificate_without_default_provider() {
     assert_fails(RedisSource::new(client).group("billing").next().await, UNTRUSTED);
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn rabbitmq_authenticates_and_rejects_untrusted_certificate() {
@@ -208,6 +209,29 @@ async fn webhook_authenticates_and_rejects_untrusted_certificate() {
     let headers = receiver.take().headers;
     assert_eq!(headers["ce-subject"], id);
     assert_eq!(headers["authorization"], "Basic c2hvcDpwQHNzL3dvcmQ=");
+}
+
+#[stage(kafka)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kafka_delivers_with_scram_over_tls() {
+    let server = Server::start_tls(Software::Kafka).await;
+    let config = |authority: &str, password: &str| {
+        let mut config = TlsConfig::default().ca_file(server.dir().join(authority)).kafka_config().unwrap();
+        config.set("bootstrap.servers", format!("127.0.0.1:{}", server.port));
+        config.set("security.protocol", "sasl_ssl").set("sasl.mechanism", "SCRAM-SHA-512");
+        config.set("sasl.username", "shop").set("sasl.password", password);
+        config
+    };
+    let valid = config("ca.pem", "p@ss/word");
+    super::kafka::create_topic(&valid, "outbox", 1).await;
+    for invalid in [config("ca.pem", "p@ss/wrong"), config("other-ca.pem", "p@ss/word")] {
+        assert_unavailable(KafkaPublisher::new(invalid).unwrap(), "Broker transport failure").await;
+    }
+    KafkaPublisher::new(valid.clone()).unwrap().publish(&event("secure", 1)).await.unwrap();
+    let mut source = KafkaSource::new(valid, &["outbox"]).unwrap();
+    // A new cluster has no group coordinator at first.
+    timeout(DEADLINE, async { while source.connect(&super::reordering("billing")).await.is_err() {} }).await.unwrap();
+    receive(&mut source, "secure").await;
 }
 
 /// The mock cluster supports neither TLS nor SCRAM, so this test ends after the TLS handshake.

@@ -22,7 +22,7 @@ enum PriceEvent {
     Set(PriceSet),
 }
 
-/// V6: upcasters also run on events received from a broker.
+/// Upcasters also run on events received from a broker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn consumer_upcasts_event_from_broker() {

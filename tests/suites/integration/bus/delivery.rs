@@ -18,213 +18,204 @@ use super::fixture::{
 use crate::{
     fixtures::tally::TallyEvent,
     relay::fast_relay,
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
-each_database! {
-    async fn old_replica_queues_events_for_a_consumer_that_it_does_not_know(db: TestDb) {
-        create_tables(&db).await;
-        let old = Service::builder(db.conn.clone(), bus(&db)).consumer("billing", |c| c.on(record));
-        let old = old.start().await.unwrap();
-        let calls = Calls::default();
-        let start_new = || calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source());
-        let new = start_new().await.unwrap();
-        db.until("SELECT count(*) FROM outbox_subscribers", 2).await;
-        let mut tally = open(&db, 1, 2).await;
-        until_applied(&db, "mail", 0, 2).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn old_replica_queues_events_for_a_consumer_that_it_does_not_know(db: TestDb) {
+    create_tables(&db).await;
+    let old = Service::builder(db.conn.clone(), bus(&db)).consumer("billing", |c| c.on(record));
+    let old = old.start().await.unwrap();
+    let calls = Calls::default();
+    let start_new = || calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source());
+    let new = start_new().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_subscribers", 2).await;
+    let mut tally = open(&db, 1, 2).await;
+    until_applied(&db, "mail", 0, 2).await;
 
-        // A rollback, and another deployment.
-        new.stop().await.unwrap();
-        raise(&db, &mut tally).await;
-        until_applied(&db, "billing", 0, 3).await;
-        let new = start_new().await.unwrap();
-        until_applied(&db, "mail", 0, 3).await;
-        assert_eq!(calls.sequences(), [1, 2, 3]);
-        new.stop().await.unwrap();
-        old.stop().await.unwrap();
-        assert_eq!((db.rows("outbox_deliveries").await, db.rows("outbox_subscribers").await), (0, 0));
-    }
+    // A rollback, and another deployment.
+    new.stop().await.unwrap();
+    raise(&db, &mut tally).await;
+    until_applied(&db, "billing", 0, 3).await;
+    let new = start_new().await.unwrap();
+    until_applied(&db, "mail", 0, 3).await;
+    assert_eq!(calls.sequences(), [1, 2, 3]);
+    new.stop().await.unwrap();
+    old.stop().await.unwrap();
+    assert_eq!((db.rows("outbox_deliveries").await, db.rows("outbox_subscribers").await), (0, 0));
 }
 
-each_database! {
-    async fn consumers_that_start_after_their_producer_run_all_effects(db: TestDb) {
-        create_tables(&db).await;
-        let refused = bus(&db).publish(&envelope("1", 1)).await;
-        assert!(matches!(refused, Err(PublishError::Unavailable { .. })), "{refused:?}");
-        let _ = open(&db, 1, 2).await;
-        // The first consumer is not declared. The relay waits for it.
-        let relay = start_relay(&db, bus(&db)).await;
-        within(relay.status().wait_for(|status| status.last_error.is_some())).await.map(drop).unwrap();
-        let calls = Calls::default();
-        let first = calls.attach(consumer(&db.conn, "first")).start(bus(&db).source()).await.unwrap();
-        until_applied(&db, "first", 0, 2).await;
-        assert_eq!(calls.sequences(), [1, 2]);
-        first.stop().await.unwrap();
-        relay.stop().await.unwrap();
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn consumers_that_start_after_their_producer_run_all_effects(db: TestDb) {
+    create_tables(&db).await;
+    let refused = bus(&db).publish(&envelope("1", 1)).await;
+    assert!(matches!(refused, Err(PublishError::Unavailable { .. })), "{refused:?}");
+    let _ = open(&db, 1, 2).await;
+    // The first consumer is not declared. The relay waits for it.
+    let relay = start_relay(&db, bus(&db)).await;
+    within(relay.status().wait_for(|status| status.last_error.is_some())).await.map(drop).unwrap();
+    let calls = Calls::default();
+    let first = calls.attach(consumer(&db.conn, "first")).start(bus(&db).source()).await.unwrap();
+    until_applied(&db, "first", 0, 2).await;
+    assert_eq!(calls.sequences(), [1, 2]);
+    first.stop().await.unwrap();
+    relay.stop().await.unwrap();
 }
 
-each_database! {
-    async fn declared_consumer_runs_the_effects_of_events_before_its_first_start(db: TestDb) {
-        create_tables(&db).await;
-        let _ = open(&db, 1, 2).await;
-        bus(&db).subscribe("mail", StartFrom::Beginning).await.unwrap();
-        publish_all(&db, bus(&db)).await;
-        let calls = Calls::default();
-        let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
-        until_applied(&db, "mail", 0, 2).await;
-        assert_eq!(calls.sequences(), [1, 2]);
-        mail.stop().await.unwrap();
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn declared_consumer_runs_the_effects_of_events_before_its_first_start(db: TestDb) {
+    create_tables(&db).await;
+    let _ = open(&db, 1, 2).await;
+    bus(&db).subscribe("mail", StartFrom::Beginning).await.unwrap();
+    publish_all(&db, bus(&db)).await;
+    let calls = Calls::default();
+    let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
+    until_applied(&db, "mail", 0, 2).await;
+    assert_eq!(calls.sequences(), [1, 2]);
+    mail.stop().await.unwrap();
 }
 
-each_database! {
-    async fn stopped_consumer_delays_no_other_and_its_events_survive_retention(db: TestDb) {
-        create_tables(&db).await;
-        bus(&db).subscribe("stopped", StartFrom::Beginning).await.unwrap();
-        bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
-        let billing = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
-        let relay = fast_relay(&db.conn, bus(&db)).retention(Retention::None).start().await.unwrap();
-        let _ = open(&db, 1, 3).await;
-        until_applied(&db, "billing", 0, 3).await;
-        until_empty(&db, "outbox_events").await;
-        relay.stop().await.unwrap();
-        billing.stop().await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+async fn stopped_consumer_delays_no_other_and_its_events_survive_retention(db: TestDb) {
+    create_tables(&db).await;
+    bus(&db).subscribe("stopped", StartFrom::Beginning).await.unwrap();
+    bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
+    let billing = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
+    let relay = fast_relay(&db.conn, bus(&db)).retention(Retention::None).start().await.unwrap();
+    let _ = open(&db, 1, 3).await;
+    until_applied(&db, "billing", 0, 3).await;
+    until_empty(&db, "outbox_events").await;
+    relay.stop().await.unwrap();
+    billing.stop().await.unwrap();
 
-        let listed = admin::subscriptions(&db.conn).await.unwrap();
-        let backlogs: Vec<_> = listed.iter().map(|s| (&*s.consumer, s.backlog > 0, s.oldest.is_some())).collect();
-        assert_eq!(backlogs, [("billing", false, false), ("stopped", true, true)]);
-        let stopped = consumer(&db.conn, "stopped").start(bus(&db).source()).await.unwrap();
-        until_applied(&db, "stopped", 0, 3).await;
-        stopped.stop().await.unwrap();
-    }
+    let listed = admin::subscriptions(&db.conn).await.unwrap();
+    let backlogs: Vec<_> = listed.iter().map(|s| (&*s.consumer, s.backlog > 0, s.oldest.is_some())).collect();
+    assert_eq!(backlogs, [("billing", false, false), ("stopped", true, true)]);
+    let stopped = consumer(&db.conn, "stopped").start(bus(&db).source()).await.unwrap();
+    until_applied(&db, "stopped", 0, 3).await;
+    stopped.stop().await.unwrap();
 }
 
-each_database! {
-    async fn events_queued_before_a_crash_of_the_relay_are_applied_once(db: TestDb) {
-        create_tables(&db).await;
-        bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
-        let _ = open(&db, 1, 3).await;
-        db.run("CREATE TABLE unfinished AS SELECT lane, event_id FROM outbox_pending").await;
-        publish_all(&db, bus(&db)).await;
-        // Undoes the completion.
-        db.run("INSERT INTO outbox_pending (lane, event_id) SELECT lane, event_id FROM unfinished").await;
-        publish_all(&db, bus(&db)).await;
-        assert!(db.rows("outbox_deliveries").await >= 6);
-        let billing = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
-        until_empty(&db, "outbox_deliveries").await;
-        billing.stop().await.unwrap();
-        assert_eq!((db.rows("applied").await, db.rows("consumer_parked").await), (3, 0));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn events_queued_before_a_crash_of_the_relay_are_applied_once(db: TestDb) {
+    create_tables(&db).await;
+    bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
+    let _ = open(&db, 1, 3).await;
+    db.run("CREATE TABLE unfinished AS SELECT lane, event_id FROM outbox_pending").await;
+    publish_all(&db, bus(&db)).await;
+    // Undoes the completion.
+    db.run("INSERT INTO outbox_pending (lane, event_id) SELECT lane, event_id FROM unfinished").await;
+    publish_all(&db, bus(&db)).await;
+    assert!(db.rows("outbox_deliveries").await >= 6);
+    let billing = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
+    until_empty(&db, "outbox_deliveries").await;
+    billing.stop().await.unwrap();
+    assert_eq!((db.rows("applied").await, db.rows("consumer_parked").await), (3, 0));
 }
 
-each_database! {
-    async fn event_takes_effect_once_if_its_instance_is_replaced_during_the_handler(kind: Kind) {
-        // A handler on SQLite blocks all writes to its database, so the inbox is in another.
-        let (db, inbox) = (TestDb::new(kind).await, TestDb::new(kind).await);
-        create_tables(&inbox).await;
-        bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
-        bus(&db).publish(&envelope("1", 1)).await.unwrap();
-        let (entered, gate) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
-        let (notify, permits) = (Arc::clone(&entered), Arc::clone(&gate));
-        let slow = Consumer::builder(inbox.conn.clone(), "billing").on(
-            async move |event: TallyEvent, delivery: Delivery, tx: &Tx| {
-                notify.notify_one();
-                permits.acquire().await?.forget();
-                record(event, delivery, tx).await
-            },
-        );
-        // This instance does not renew its heartbeat during the test.
-        let slow = slow.start(bus(&db).lease(Duration::from_hours(1)).source()).await.unwrap();
-        within(entered.notified()).await;
-        db.run("DELETE FROM outbox_subscribers").await;
+#[databases(sqlite, postgres, mariadb)]
+async fn event_takes_effect_once_if_its_instance_is_replaced_during_the_handler(kind: Kind) {
+    // A handler on SQLite blocks all writes to its database, so the inbox is in another.
+    let (db, inbox) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    create_tables(&inbox).await;
+    bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
+    bus(&db).publish(&envelope("1", 1)).await.unwrap();
+    let (entered, gate) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
+    let (notify, permits) = (Arc::clone(&entered), Arc::clone(&gate));
+    let slow = Consumer::builder(inbox.conn.clone(), "billing").on(
+        async move |event: TallyEvent, delivery: Delivery, tx: &Tx| {
+            notify.notify_one();
+            permits.acquire().await?.forget();
+            record(event, delivery, tx).await
+        },
+    );
+    // This instance does not renew its heartbeat during the test.
+    let slow = slow.start(bus(&db).lease(Duration::from_hours(1)).source()).await.unwrap();
+    within(entered.notified()).await;
+    db.run("DELETE FROM outbox_subscribers").await;
 
-        let mut successor = connect(&bus(&db), "billing").await;
-        let (sender, receiver) = tokio::sync::mpsc::channel(1);
-        sender.send(next(&mut successor).await).await.unwrap();
-        drop(sender);
-        let release = async { gate.add_permits(1) };
-        let (result, ()) = within(async { tokio::join!(consumer(&inbox.conn, "billing").run(receiver), release) }).await;
-        result.unwrap();
-        slow.stop().await.unwrap();
-        assert_eq!((inbox.rows("applied").await, db.rows("outbox_deliveries").await), (1, 0));
-    }
+    let mut successor = connect(&bus(&db), "billing").await;
+    let (sender, receiver) = tokio::sync::mpsc::channel(1);
+    sender.send(next(&mut successor).await).await.unwrap();
+    drop(sender);
+    let release = async { gate.add_permits(1) };
+    let (result, ()) = within(async { tokio::join!(consumer(&inbox.conn, "billing").run(receiver), release) }).await;
+    result.unwrap();
+    slow.stop().await.unwrap();
+    assert_eq!((inbox.rows("applied").await, db.rows("outbox_deliveries").await), (1, 0));
 }
 
-each_database! {
-    async fn instances_divide_the_aggregates_and_take_over_after_a_stop(db: TestDb) {
-        // Only a clean handover can finish in time.
-        let bus = bus(&db).lease(Duration::from_hours(1));
-        let (mut first, mut second) = (connect(&bus, "billing").await, connect(&bus, "billing").await);
-        db.until("SELECT count(*) FROM outbox_subscribers", 2).await;
-        let events: Vec<_> = (0..40).map(|id| envelope(&id.to_string(), 1)).collect();
-        assert!(join_all(events.iter().map(|event| bus.publish(event))).await.iter().all(Result::is_ok));
-        let mut shares = [Vec::new(), Vec::new()];
-        while shares[0].len() + shares[1].len() < events.len() {
-            let (index, incoming) = tokio::select! {
-                incoming = next(&mut first) => (0, incoming),
-                incoming = next(&mut second) => (1, incoming),
-            };
-            shares[index].push(incoming);
-        }
-        let [abandoned, kept] = shares;
-        let ids = |share: &[outbox_runtime::transport::Incoming]| -> Vec<_> {
-            share.iter().map(|incoming| incoming.envelope().context.event_id).collect()
+#[databases(sqlite, postgres, mariadb)]
+async fn instances_divide_the_aggregates_and_take_over_after_a_stop(db: TestDb) {
+    // Only a clean handover can finish in time.
+    let bus = bus(&db).lease(Duration::from_hours(1));
+    let (mut first, mut second) = (connect(&bus, "billing").await, connect(&bus, "billing").await);
+    db.until("SELECT count(*) FROM outbox_subscribers", 2).await;
+    let events: Vec<_> = (0..40).map(|id| envelope(&id.to_string(), 1)).collect();
+    assert!(join_all(events.iter().map(|event| bus.publish(event))).await.iter().all(Result::is_ok));
+    let mut shares = [Vec::new(), Vec::new()];
+    while shares[0].len() + shares[1].len() < events.len() {
+        let (index, incoming) = tokio::select! {
+            incoming = next(&mut first) => (0, incoming),
+            incoming = next(&mut second) => (1, incoming),
         };
-        assert!(!abandoned.is_empty() && !kept.is_empty());
-        assert!(ids(&abandoned).iter().all(|id| !ids(&kept).contains(id)));
-        first.disconnect().await;
-        for expected in ids(&abandoned) {
-            let incoming = next(&mut second).await;
-            assert_eq!(incoming.envelope().context.event_id, expected);
-            incoming.acknowledge().await.unwrap();
-        }
+        shares[index].push(incoming);
+    }
+    let [abandoned, kept] = shares;
+    let ids = |share: &[outbox_runtime::transport::Incoming]| -> Vec<_> {
+        share.iter().map(|incoming| incoming.envelope().context.event_id).collect()
+    };
+    assert!(!abandoned.is_empty() && !kept.is_empty());
+    assert!(ids(&abandoned).iter().all(|id| !ids(&kept).contains(id)));
+    first.disconnect().await;
+    for expected in ids(&abandoned) {
+        let incoming = next(&mut second).await;
+        assert_eq!(incoming.envelope().context.event_id, expected);
+        incoming.acknowledge().await.unwrap();
     }
 }
 
-each_database! {
-    async fn envelopes_arrive_unchanged_and_dropped_ones_are_delivered_again(db: TestDb) {
+#[databases(sqlite, postgres, mariadb)]
+async fn envelopes_arrive_unchanged_and_dropped_ones_are_delivered_again(db: TestDb) {
+    let bus = bus(&db);
+    let mut source = connect(&bus, "billing").await;
+    let mut events = [envelope("1", 1), envelope("1", 2), envelope("1", 2)];
+    events[0].payload = serde_json::json!({ "text": "\0\"\\ \u{1f600}".repeat(5_000) });
+    events[2] = events[1].clone();
+    events[2].context.headers.insert("outbox-replay".into(), "again".into());
+    assert!(matches!(bus.publish_batch(&events).await, (3, Ok(()))));
+    drop(next(&mut source).await);
+    for event in &events {
+        let incoming = next(&mut source).await;
+        assert_eq!(incoming.envelope(), event);
+        incoming.acknowledge().await.unwrap();
+    }
+    source.disconnect().await;
+    assert_eq!(db.rows("outbox_deliveries").await, 0);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn concurrent_publishers_keep_the_order_of_each_aggregate(db: TestDb) {
+    let mut source = connect(&bus(&db), "billing").await;
+    let publishing = join_all((0..4).map(|aggregate| {
         let bus = bus(&db);
-        let mut source = connect(&bus, "billing").await;
-        let mut events = [envelope("1", 1), envelope("1", 2), envelope("1", 2)];
-        events[0].payload = serde_json::json!({ "text": "\0\"\\ \u{1f600}".repeat(5_000) });
-        events[2] = events[1].clone();
-        events[2].context.headers.insert("outbox-replay".into(), "again".into());
-        assert!(matches!(bus.publish_batch(&events).await, (3, Ok(()))));
-        drop(next(&mut source).await);
-        for event in &events {
+        async move {
+            for sequence in 1..=25 {
+                bus.publish(&envelope(&aggregate.to_string(), sequence)).await.unwrap();
+            }
+        }
+    }));
+    let receiving = async {
+        let mut positions = std::collections::HashMap::<String, i64>::new();
+        for _ in 0..100 {
             let incoming = next(&mut source).await;
-            assert_eq!(incoming.envelope(), event);
+            let position = positions.entry(incoming.envelope().context.aggregate_id.clone()).or_default();
+            *position += 1;
+            assert_eq!(incoming.envelope().context.aggregate_sequence, *position);
             incoming.acknowledge().await.unwrap();
         }
-        source.disconnect().await;
-        assert_eq!(db.rows("outbox_deliveries").await, 0);
-    }
-}
-
-each_database! {
-    async fn concurrent_publishers_keep_the_order_of_each_aggregate(db: TestDb) {
-        let mut source = connect(&bus(&db), "billing").await;
-        let publishing = join_all((0..4).map(|aggregate| {
-            let bus = bus(&db);
-            async move {
-                for sequence in 1..=25 {
-                    bus.publish(&envelope(&aggregate.to_string(), sequence)).await.unwrap();
-                }
-            }
-        }));
-        let receiving = async {
-            let mut positions = std::collections::HashMap::<String, i64>::new();
-            for _ in 0..100 {
-                let incoming = next(&mut source).await;
-                let position = positions.entry(incoming.envelope().context.aggregate_id.clone()).or_default();
-                *position += 1;
-                assert_eq!(incoming.envelope().context.aggregate_sequence, *position);
-                incoming.acknowledge().await.unwrap();
-            }
-        };
-        tokio::join!(publishing, receiving);
-    }
+    };
+    tokio::join!(publishing, receiving);
 }
 
 /// Imitates a failover that loses the queued events, and then gives their positions to those of tally 2.
@@ -234,26 +225,24 @@ async fn reuse_positions(db: &TestDb) {
     db.run(&format!("UPDATE outbox_deliveries SET queued_at = queued_at + {second}, envelope = '{event}'")).await;
 }
 
-each_database! {
-    async fn late_acknowledgement_spares_another_event_at_the_same_position(db: TestDb) {
-        let mut source = connect(&bus(&db), "billing").await;
-        bus(&db).publish(&envelope("1", 1)).await.unwrap();
-        let lost = next(&mut source).await;
-        reuse_positions(&db).await;
-        lost.acknowledge().await.unwrap();
-        source.disconnect().await;
-        assert_eq!(db.rows("outbox_deliveries").await, 1);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn late_acknowledgement_spares_another_event_at_the_same_position(db: TestDb) {
+    let mut source = connect(&bus(&db), "billing").await;
+    bus(&db).publish(&envelope("1", 1)).await.unwrap();
+    let lost = next(&mut source).await;
+    reuse_positions(&db).await;
+    lost.acknowledge().await.unwrap();
+    source.disconnect().await;
+    assert_eq!(db.rows("outbox_deliveries").await, 1);
 }
 
-each_database! {
-    async fn event_behind_the_cursor_is_delivered_while_another_is_outstanding(db: TestDb) {
-        let mut source = connect(&bus(&db).lease(Duration::from_millis(200)), "billing").await;
-        bus(&db).publish(&envelope("1", 1)).await.unwrap();
-        let _slow = next(&mut source).await;
-        reuse_positions(&db).await;
-        assert_eq!(next(&mut source).await.envelope().context.aggregate_id, "2");
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn event_behind_the_cursor_is_delivered_while_another_is_outstanding(db: TestDb) {
+    let mut source = connect(&bus(&db).lease(Duration::from_millis(200)), "billing").await;
+    bus(&db).publish(&envelope("1", 1)).await.unwrap();
+    let _slow = next(&mut source).await;
+    reuse_positions(&db).await;
+    assert_eq!(next(&mut source).await.envelope().context.aggregate_id, "2");
 }
 
 #[tokio::test]
@@ -268,6 +257,7 @@ async fn service_runs_on_a_single_connection() {
     service.stop().await.unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test]
 async fn idle_consumers_share_the_poll_for_retries() {
     let db = TestDb::new(Kind::Sqlite).await;

@@ -18,82 +18,78 @@ use super::fixture::{
 };
 use crate::{
     relay::fast_relay,
-    support::{Kind, TestDb, each_database, publisher::Recorder},
+    support::{Kind, TestDb, publisher::Recorder},
 };
 
 const AUDIT: Audit<'static> = Audit::new("ada", "no longer needed");
 
-each_database! {
-    async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestDb) {
-        let mut source = connect(&bus(&db), "legacy").await;
-        db.until("SELECT count(*) FROM outbox_subscribers", 1).await;
-        let refused = admin::unsubscribe(&db.conn, "legacy", AUDIT).await;
-        assert!(matches!(refused, Err(AdminError::SubscriptionInUse(_))), "{refused:?}");
-        source.disconnect().await;
-        bus(&db).publish(&envelope("1", 1)).await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestDb) {
+    let mut source = connect(&bus(&db), "legacy").await;
+    db.until("SELECT count(*) FROM outbox_subscribers", 1).await;
+    let refused = admin::unsubscribe(&db.conn, "legacy", AUDIT).await;
+    assert!(matches!(refused, Err(AdminError::SubscriptionInUse(_))), "{refused:?}");
+    source.disconnect().await;
+    bus(&db).publish(&envelope("1", 1)).await.unwrap();
 
-        let findings = admin::examine_quickly(&db.conn).await.unwrap();
-        let finding = findings.iter().find(|finding| finding.subject == "subscriptions").unwrap();
-        assert_eq!(finding.severity, Severity::Warning);
-        assert!(finding.found.contains("`legacy` is not running and has a backlog of 1 "), "{finding:?}");
+    let findings = admin::examine_quickly(&db.conn).await.unwrap();
+    let finding = findings.iter().find(|finding| finding.subject == "subscriptions").unwrap();
+    assert_eq!(finding.severity, Severity::Warning);
+    assert!(finding.found.contains("`legacy` is not running and has a backlog of 1 "), "{finding:?}");
 
-        bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
-        bus(&db).publish(&envelope("1", 2)).await.unwrap();
-        assert_eq!(admin::unsubscribe(&db.conn, "legacy", AUDIT).await.unwrap(), 2);
-        assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_deliveries").await), (1, 1));
-        assert!(matches!(admin::unsubscribe(&db.conn, "legacy", AUDIT).await, Err(AdminError::NotSubscribed(_))));
-        let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
-        assert_eq!((entries.len(), &*entries[0].kind, &*entries[0].actor), (1, "unsubscribe", "ada"));
-        assert!(matches!(&entries[0].subject, AuditSubject::Subscription { consumer, .. } if consumer == "legacy"));
-    }
+    bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
+    bus(&db).publish(&envelope("1", 2)).await.unwrap();
+    assert_eq!(admin::unsubscribe(&db.conn, "legacy", AUDIT).await.unwrap(), 2);
+    assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_deliveries").await), (1, 1));
+    assert!(matches!(admin::unsubscribe(&db.conn, "legacy", AUDIT).await, Err(AdminError::NotSubscribed(_))));
+    let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
+    assert_eq!((entries.len(), &*entries[0].kind, &*entries[0].actor), (1, "unsubscribe", "ada"));
+    assert!(matches!(&entries[0].subject, AuditSubject::Subscription { consumer, .. } if consumer == "legacy"));
 }
 
-each_database! {
-    async fn source_fails_if_its_subscription_was_replaced(db: TestDb) {
-        let mut source = connect(&bus(&db), "billing").await;
-        db.run("DELETE FROM outbox_subscriptions").await;
-        bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
-        let error = within(source.next()).await.unwrap_err();
-        assert!(matches!(error, SourceError::Fatal { .. }), "{error:?}");
-        assert!(messages(error).contains("was removed"));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn source_fails_if_its_subscription_was_replaced(db: TestDb) {
+    let mut source = connect(&bus(&db), "billing").await;
+    db.run("DELETE FROM outbox_subscriptions").await;
+    bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
+    let error = within(source.next()).await.unwrap_err();
+    assert!(matches!(error, SourceError::Fatal { .. }), "{error:?}");
+    assert!(messages(error).contains("was removed"));
 }
 
-each_database! {
-    async fn consumer_with_the_same_name_and_another_inbox_is_refused(db: TestDb) {
-        let other = TestDb::new(Kind::Sqlite).await;
-        let first = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
-        db.until("SELECT count(*) FROM outbox_subscribers", 1).await;
-        first.stop().await.unwrap();
-        let error = messages(within(consumer(&other.conn, "billing").run(bus(&db).source())).await.unwrap_err());
-        assert!(error.contains("another database"), "{error}");
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn consumer_with_the_same_name_and_another_inbox_is_refused(db: TestDb) {
+    let other = TestDb::new(Kind::Sqlite).await;
+    let first = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_subscribers", 1).await;
+    first.stop().await.unwrap();
+    let error = messages(within(consumer(&other.conn, "billing").run(bus(&db).source())).await.unwrap_err());
+    assert!(error.contains("another database"), "{error}");
 }
 
-each_database! {
-    async fn second_relay_with_another_transport_refuses_to_start(db: TestDb) {
-        let both = || Router::new(Recorder::new()).when(|key| key.name == "tally", bus(&db)).boxed();
-        let is_refused = async |publisher: outbox_runtime::transport::BoxPublisher| {
-            matches!(fast_relay(&db.conn, publisher).start().await, Err(RelayError::OtherTransport(_)))
-        };
-        let start = |publisher: outbox_runtime::transport::BoxPublisher| {
-            fast_relay(&db.conn, publisher).lease(Duration::from_secs(30)).start()
-        };
-        let broker = start(Recorder::new().boxed()).await.unwrap();
-        assert!(is_refused(bus(&db).boxed()).await && is_refused(both()).await);
-        let subscribed = bus(&db).subscribe("billing", StartFrom::Now).await;
-        assert!(matches!(subscribed, Err(DatabaseBusError::OtherTransport(_))), "{subscribed:?}");
-        broker.stop().await.unwrap();
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn second_relay_with_another_transport_refuses_to_start(db: TestDb) {
+    let both = || Router::new(Recorder::new()).when(|key| key.name == "tally", bus(&db)).boxed();
+    let is_refused = async |publisher: outbox_runtime::transport::BoxPublisher| {
+        matches!(fast_relay(&db.conn, publisher).start().await, Err(RelayError::OtherTransport(_)))
+    };
+    let start = |publisher: outbox_runtime::transport::BoxPublisher| {
+        fast_relay(&db.conn, publisher).lease(Duration::from_secs(30)).start()
+    };
+    let broker = start(Recorder::new().boxed()).await.unwrap();
+    assert!(is_refused(bus(&db).boxed()).await && is_refused(both()).await);
+    let subscribed = bus(&db).subscribe("billing", StartFrom::Now).await;
+    assert!(matches!(subscribed, Err(DatabaseBusError::OtherTransport(_))), "{subscribed:?}");
+    broker.stop().await.unwrap();
 
-        let first = start(bus(&db).boxed()).await.unwrap();
-        assert!(is_refused(Recorder::new().boxed()).await && is_refused(both()).await);
-        start(Router::new(Arc::new(bus(&db))).boxed()).await.unwrap().stop().await.unwrap();
-        first.stop().await.unwrap();
+    let first = start(bus(&db).boxed()).await.unwrap();
+    assert!(is_refused(Recorder::new().boxed()).await && is_refused(both()).await);
+    start(Router::new(Arc::new(bus(&db))).boxed()).await.unwrap().stop().await.unwrap();
+    first.stop().await.unwrap();
 
-        // Without a running relay, the subscription still records the transport.
-        bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
-        assert!(is_refused(Recorder::new().boxed()).await);
-    }
+    // Without a running relay, the subscription still records the transport.
+    bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
+    assert!(is_refused(Recorder::new().boxed()).await);
 }
 
 /// Queues events but reports a failure, so that they also stay in the outbox.
@@ -110,38 +106,37 @@ impl Publisher for Unconfirmed {
     }
 }
 
-each_database! {
-    async fn move_to_a_broker_leaves_no_gap_and_repeats_no_effect(db: TestDb) {
-        create_tables(&db).await;
-        let calls = Calls::default();
-        bus(&db).subscribe("mail", StartFrom::Beginning).await.unwrap();
-        let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
-        let mut tally = open(&db, 1, 2).await;
-        publish_all(&db, bus(&db)).await;
-        // The third event takes both transports, and the fourth is saved while no relay is running.
-        raise(&db, &mut tally).await;
-        let relay = start_relay(&db, Unconfirmed(bus(&db))).await;
-        until_applied(&db, "mail", 0, 3).await;
-        relay.stop().await.unwrap();
-        raise(&db, &mut tally).await;
-        until_empty(&db, "outbox_deliveries").await;
-        mail.stop().await.unwrap();
-        assert!(matches!(fast_relay(&db.conn, Recorder::new()).start().await, Err(RelayError::OtherTransport(_))));
-        assert_eq!(admin::unsubscribe(&db.conn, "mail", AUDIT).await.unwrap(), 0);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn move_to_a_broker_leaves_no_gap_and_repeats_no_effect(db: TestDb) {
+    create_tables(&db).await;
+    let calls = Calls::default();
+    bus(&db).subscribe("mail", StartFrom::Beginning).await.unwrap();
+    let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
+    let mut tally = open(&db, 1, 2).await;
+    publish_all(&db, bus(&db)).await;
+    // The third event takes both transports, and the fourth is saved while no relay is running.
+    raise(&db, &mut tally).await;
+    let relay = start_relay(&db, Unconfirmed(bus(&db))).await;
+    until_applied(&db, "mail", 0, 3).await;
+    relay.stop().await.unwrap();
+    raise(&db, &mut tally).await;
+    until_empty(&db, "outbox_deliveries").await;
+    mail.stop().await.unwrap();
+    assert!(matches!(fast_relay(&db.conn, Recorder::new()).start().await, Err(RelayError::OtherTransport(_))));
+    assert_eq!(admin::unsubscribe(&db.conn, "mail", AUDIT).await.unwrap(), 0);
 
-        let broker = Recorder::new();
-        let relay = start_relay(&db, broker.clone()).await;
-        within(broker.wait_for(2)).await;
-        relay.stop().await.unwrap();
-        let (sender, receiver) = tokio::sync::mpsc::channel(16);
-        for event in broker.log() {
-            sender.send(Incoming::new(event, async || Ok(()))).await.unwrap();
-        }
-        drop(sender);
-        within(calls.attach(consumer(&db.conn, "mail")).run(receiver)).await.unwrap();
-        until_applied(&db, "mail", 0, 4).await;
-        assert_eq!(calls.sequences(), [1, 2, 3, 4]);
+    let broker = Recorder::new();
+    let relay = start_relay(&db, broker.clone()).await;
+    within(broker.wait_for(2)).await;
+    relay.stop().await.unwrap();
+    let (sender, receiver) = tokio::sync::mpsc::channel(16);
+    for event in broker.log() {
+        sender.send(Incoming::new(event, async || Ok(()))).await.unwrap();
     }
+    drop(sender);
+    within(calls.attach(consumer(&db.conn, "mail")).run(receiver)).await.unwrap();
+    until_applied(&db, "mail", 0, 4).await;
+    assert_eq!(calls.sequences(), [1, 2, 3, 4]);
 }
 
 #[tokio::test]

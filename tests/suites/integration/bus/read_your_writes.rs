@@ -20,7 +20,7 @@ use crate::{
         order::OrderEvent,
         tally::{Paid, Tally, TallyEvent},
     },
-    support::{Kind, RETRY, TestDb, each_database},
+    support::{Kind, RETRY, TestDb},
 };
 
 const LONG: Duration = Duration::from_secs(30);
@@ -34,62 +34,60 @@ async fn handle_order(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerE
     Ok(())
 }
 
-each_database! {
-    async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) {
-        let remote = TestDb::new(Kind::Sqlite).await;
-        create_tables(&db).await;
-        create_tables(&remote).await;
-        let bus = bus(&db);
-        for name in ["remote", "orders", "strict", "absent"] {
-            bus.subscribe(name, StartFrom::Beginning).await.unwrap();
-        }
-        let orders = Consumer::builder(db.conn.clone(), "orders").on(handle_order);
-        let consumers = [
-            consumer(&remote.conn, "remote").start(bus.source()).await.unwrap(),
-            orders.start(bus.source()).await.unwrap(),
-            Consumer::builder(db.conn.clone(), "strict").on(reject_second).start(bus.source()).await.unwrap(),
-        ];
-        let relay = start_relay(&db, bus.clone()).await;
-        let mut tally = open(&db, 1, 1).await;
-        let (second, third) = (raise(&db, &mut tally).await, raise(&db, &mut tally).await);
+#[databases(sqlite, postgres, mariadb)]
+async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) {
+    let remote = TestDb::new(Kind::Sqlite).await;
+    create_tables(&db).await;
+    create_tables(&remote).await;
+    let bus = bus(&db);
+    for name in ["remote", "orders", "strict", "absent"] {
+        bus.subscribe(name, StartFrom::Beginning).await.unwrap();
+    }
+    let orders = Consumer::builder(db.conn.clone(), "orders").on(handle_order);
+    let consumers = [
+        consumer(&remote.conn, "remote").start(bus.source()).await.unwrap(),
+        orders.start(bus.source()).await.unwrap(),
+        Consumer::builder(db.conn.clone(), "strict").on(reject_second).start(bus.source()).await.unwrap(),
+    ];
+    let relay = start_relay(&db, bus.clone()).await;
+    let mut tally = open(&db, 1, 1).await;
+    let (second, third) = (raise(&db, &mut tally).await, raise(&db, &mut tally).await);
 
-        assert_eq!(wait_for_consumer(&remote.conn, "remote", third, LONG).await.unwrap(), Consumption::Applied);
-        assert_eq!(remote.rows("applied").await, 3);
-        let wait = |name: &'static str, id: uuid::Uuid, timeout: Duration| wait_for_consumer(&db.conn, name, id, timeout);
-        assert_eq!(wait("orders", third, LONG).await.unwrap(), Consumption::Applied);
-        assert_eq!(wait("absent", third, SHORT).await.unwrap(), Consumption::TimedOut);
-        assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Parked(Some(Reason::Quarantined)));
-        db.until("SELECT count(*) FROM consumer_parked", 2).await;
-        assert_eq!(wait("strict", third, SHORT).await.unwrap(), Consumption::Parked(None));
+    assert_eq!(wait_for_consumer(&remote.conn, "remote", third, LONG).await.unwrap(), Consumption::Applied);
+    assert_eq!(remote.rows("applied").await, 3);
+    let wait = |name: &'static str, id: uuid::Uuid, timeout: Duration| wait_for_consumer(&db.conn, name, id, timeout);
+    assert_eq!(wait("orders", third, LONG).await.unwrap(), Consumption::Applied);
+    assert_eq!(wait("absent", third, SHORT).await.unwrap(), Consumption::TimedOut);
+    assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Parked(Some(Reason::Quarantined)));
+    db.until("SELECT count(*) FROM consumer_parked", 2).await;
+    assert_eq!(wait("strict", third, SHORT).await.unwrap(), Consumption::Parked(None));
 
-        repair::apply(&db.conn, Target::Consumer("strict"), second, None, Change::Skip, RETRY).await.unwrap();
-        assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Skipped);
-        assert_eq!(wait("strict", third, LONG).await.unwrap(), Consumption::Applied);
-        relay.stop().await.unwrap();
-        for running in consumers {
-            running.stop().await.unwrap();
-        }
+    repair::apply(&db.conn, Target::Consumer("strict"), second, None, Change::Skip, RETRY).await.unwrap();
+    assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Skipped);
+    assert_eq!(wait("strict", third, LONG).await.unwrap(), Consumption::Applied);
+    relay.stop().await.unwrap();
+    for running in consumers {
+        running.stop().await.unwrap();
     }
 }
 
-each_database! {
-    async fn cancelled_event_does_not_count_as_applied(db: TestDb) {
-        create_tables(&db).await;
-        let mut tally = Tally::open(1, 0);
-        tally.emit_at(Utc::now() + Duration::from_hours(1), Paid { total: 0 });
-        let saved = tally.save(&db.conn).await.unwrap();
-        let (opened, cancelled) = (saved.events[0].event_id, saved.events[1].event_id);
-        repair::apply(&db.conn, Target::Outbox, cancelled, None, Change::Cancel, RETRY).await.unwrap();
-        for name in ["single", "batched"] {
-            bus(&db).subscribe(name, StartFrom::Beginning).await.unwrap();
-        }
-        publish_all(&db, bus(&db)).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn cancelled_event_does_not_count_as_applied(db: TestDb) {
+    create_tables(&db).await;
+    let mut tally = Tally::open(1, 0);
+    tally.emit_at(Utc::now() + Duration::from_hours(1), Paid { total: 0 });
+    let saved = tally.save(&db.conn).await.unwrap();
+    let (opened, cancelled) = (saved.events[0].event_id, saved.events[1].event_id);
+    repair::apply(&db.conn, Target::Outbox, cancelled, None, Change::Cancel, RETRY).await.unwrap();
+    for name in ["single", "batched"] {
+        bus(&db).subscribe(name, StartFrom::Beginning).await.unwrap();
+    }
+    publish_all(&db, bus(&db)).await;
 
-        for (name, batch_size) in [("single", 1), ("batched", 10), ("history", 1)] {
-            let running = consumer(&db.conn, name).batch_size(batch_size).start(bus(&db).source()).await.unwrap();
-            assert_eq!(wait_for_consumer(&db.conn, name, opened, LONG).await.unwrap(), Consumption::Applied);
-            assert_eq!(wait_for_consumer(&db.conn, name, cancelled, LONG).await.unwrap(), Consumption::Skipped);
-            running.stop().await.unwrap();
-        }
+    for (name, batch_size) in [("single", 1), ("batched", 10), ("history", 1)] {
+        let running = consumer(&db.conn, name).batch_size(batch_size).start(bus(&db).source()).await.unwrap();
+        assert_eq!(wait_for_consumer(&db.conn, name, opened, LONG).await.unwrap(), Consumption::Applied);
+        assert_eq!(wait_for_consumer(&db.conn, name, cancelled, LONG).await.unwrap(), Consumption::Skipped);
+        running.stop().await.unwrap();
     }
 }

@@ -159,12 +159,14 @@ async fn arguments_cannot_inject_sql_on_sqlite() {
     assert_no_sql_injection(&TestDb::new(Kind::Sqlite).await).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn arguments_cannot_inject_sql_on_postgres() {
     assert_no_sql_injection(&TestDb::new(Kind::Postgres).await).await;
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn arguments_cannot_inject_sql_on_mariadb() {

@@ -8,7 +8,7 @@ use super::outbox::{outbox, outbox_ok};
 use crate::{
     consumer::fixture::{Broker, event_of, within},
     dashboard::CardCharged,
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 const CARD: &str = "4111-secret";
@@ -39,23 +39,22 @@ async fn standalone(args: &[&str]) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
-each_database! {
-    async fn handler_errors_are_hidden_until_revealed(db: TestDb) {
-        let ids = quarantine(&db, &[("a", "declined"), ("b", "expired")]).await;
-        for command in [&["groups"][..], &["list"], &["list", "--json"], &["show", ids[0].as_str()]] {
-            let args = [&["quarantine"][..], command, &["--consumer", "billing"]].concat();
-            let hidden = outbox_ok(&db, &args).await;
-            let (_, unlinked) = standalone(&[&args[..], &["--database-url", db.url.as_str()]].concat()).await;
-            for text in [hidden.stdout, unlinked] {
-                assert!(text.contains("[redacted: error group ") && !text.contains(CARD), "{text}");
-            }
-            let shown = outbox_ok(&db, &[&args[..], &["--reveal"]].concat()).await;
-            assert!(shown.stdout.contains(&format!("declined {CARD}")) && shown.stderr.contains("reveal"), "{shown:?}");
+#[databases(sqlite, postgres, mariadb)]
+async fn handler_errors_are_hidden_until_revealed(db: TestDb) {
+    let ids = quarantine(&db, &[("a", "declined"), ("b", "expired")]).await;
+    for command in [&["groups"][..], &["list"], &["list", "--json"], &["show", ids[0].as_str()]] {
+        let args = [&["quarantine"][..], command, &["--consumer", "billing"]].concat();
+        let hidden = outbox_ok(&db, &args).await;
+        let (_, unlinked) = standalone(&[&args[..], &["--database-url", db.url.as_str()]].concat()).await;
+        for text in [hidden.stdout, unlinked] {
+            assert!(text.contains("[redacted: error group ") && !text.contains(CARD), "{text}");
         }
-        let groups = outbox_ok(&db, &["quarantine", "groups", "--consumer", "billing", "--json"]).await.json();
-        assert_ne!(groups[0]["error"], groups[1]["error"]);
-        assert!(groups[0]["error"].as_str().unwrap().contains(groups[0]["error_group"].as_str().unwrap()), "{groups}");
+        let shown = outbox_ok(&db, &[&args[..], &["--reveal"]].concat()).await;
+        assert!(shown.stdout.contains(&format!("declined {CARD}")) && shown.stderr.contains("reveal"), "{shown:?}");
     }
+    let groups = outbox_ok(&db, &["quarantine", "groups", "--consumer", "billing", "--json"]).await.json();
+    assert_ne!(groups[0]["error"], groups[1]["error"]);
+    assert!(groups[0]["error"].as_str().unwrap().contains(groups[0]["error_group"].as_str().unwrap()), "{groups}");
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use crate::{
     fixtures,
     relay::{fast_relay, save_orders},
     support::{
-        TestDb, each_database,
+        Kind, TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -68,144 +68,136 @@ fn quarantine_commands() -> [String; 7] {
     ]
 }
 
-each_database! {
-    async fn inbox_only_database_suggests_consumer_flag(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        run_json(&db, "migrate --part inbox").await;
-        assert_fails(&db, "quarantine list", USAGE, "known consumers: none").await;
-        consume(&db, "shipping", &[]).await;
-        consume(&db, "billing", &[]).await;
-        for command in quarantine_commands() {
-            assert_fails(&db, &command, USAGE, "pass --consumer NAME; known consumers: billing, shipping").await;
-        }
-        assert_eq!(run_json(&db, "quarantine list --consumer billing").await, json!([]));
-        assert_fails(&db, "events list", USAGE, "connect to the producer's database").await;
+#[databases(sqlite, postgres, mariadb)]
+async fn inbox_only_database_suggests_consumer_flag(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    run_json(&db, "migrate --part inbox").await;
+    assert_fails(&db, "quarantine list", USAGE, "known consumers: none").await;
+    consume(&db, "shipping", &[]).await;
+    consume(&db, "billing", &[]).await;
+    for command in quarantine_commands() {
+        assert_fails(&db, &command, USAGE, "pass --consumer NAME; known consumers: billing, shipping").await;
+    }
+    assert_eq!(run_json(&db, "quarantine list --consumer billing").await, json!([]));
+    assert_fails(&db, "events list", USAGE, "connect to the producer's database").await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn outbox_only_database_rejects_consumer_flag(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    run_json(&db, "migrate --part outbox").await;
+    assert_fails(&db, "quarantine list --consumer billing", USAGE, "requires the consumer's database").await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn misspelt_consumer_fails_but_idle_consumer_succeeds(db: TestDb) {
+    consume(&db, "billing", &[]).await;
+    consume(&db, "shipping", &[]).await;
+    let message = "unknown consumer `biling`; known consumers: billing, shipping";
+    for command in quarantine_commands().into_iter().chain([format!("quarantine accept-gap {ID} {AUDIT}")]) {
+        assert_fails(&db, &format!("{command} --consumer biling"), FAILURE, message).await;
+    }
+    assert_eq!(run_json(&db, "quarantine list --consumer billing").await, json!([]));
+    assert_eq!(run_json(&db, "quarantine retry --all --consumer billing").await["events"], 0);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn misspelt_aggregate_type_fails_but_type_without_events_succeeds(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 2, 2).await;
+    let commands =
+        ["events list", "quarantine retry --all", "quarantine retry --all --dry-run", "replay --to bus --dry-run"];
+    let message = "unknown aggregate type `odrer`; known aggregate types: order\n";
+    for command in commands.into_iter().chain(["replay --as history --to bus --yes"]) {
+        assert_fails(&db, &format!("{command} --aggregate-type odrer"), FAILURE, message).await;
+    }
+
+    db.run("DELETE FROM outbox_pending").await;
+    db.run("DELETE FROM outbox_events").await;
+    for command in commands {
+        let output = run_json(&db, &format!("{command} --aggregate-type order")).await;
+        assert!(output == json!([]) || output["events"] == 0, "{command}: {output}");
     }
 }
 
-each_database! {
-    async fn outbox_only_database_rejects_consumer_flag(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        run_json(&db, "migrate --part outbox").await;
-        assert_fails(&db, "quarantine list --consumer billing", USAGE, "requires the consumer's database").await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn consumer_retry_accepts_only_known_aggregate_types(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    make_ledger(&db.conn).await;
+    save_orders(&db, 1, 1).await;
+    let mut parked = event("b", 2);
+    parked.context.aggregate_type = "wallet".into();
+    consume(&db, "billing", &[event("a", 1), parked]).await;
+    let retry = "quarantine retry --all --consumer billing --aggregate-type";
+    assert_fails(&db, &format!("{retry} legder"), FAILURE, "known aggregate types: ledger, order, wallet").await;
+    for name in ["ledger", "order", "wallet"] {
+        assert_eq!(run_json(&db, &format!("{retry} {name}")).await["events"], 0);
     }
 }
 
-each_database! {
-    async fn misspelt_consumer_fails_but_idle_consumer_succeeds(db: TestDb) {
-        consume(&db, "billing", &[]).await;
-        consume(&db, "shipping", &[]).await;
-        let message = "unknown consumer `biling`; known consumers: billing, shipping";
-        for command in quarantine_commands().into_iter().chain([format!("quarantine accept-gap {ID} {AUDIT}")]) {
-            assert_fails(&db, &format!("{command} --consumer biling"), FAILURE, message).await;
+/// `invoice.paid` is not linked into this test, just as no event type is linked into the installed binary.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unlinked_event_is_replaced_using_locked_schemas(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 1, 1).await;
+    db.run("UPDATE outbox_events SET event_type = 'invoice.paid'").await;
+    let rejecting = Failing { recorder: Recorder::new(), decide: |_: &_| Err(PublishError::rejected("no")) };
+    let relay = fast_relay(&db.conn, rejecting).retries(RetryPolicy::default().max_attempts(1)).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    relay.stop().await.unwrap();
+    let listed = run_json(&db, "quarantine list").await;
+    let id = listed[0]["event_id"].as_str().unwrap();
+
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("new.json");
+    let valid = json!({ "days": 30, "total": { "minor": 5 } });
+    fs::write(&file, valid.to_string()).unwrap();
+    let replace = format!("quarantine replace {id} --payload '{}' {AUDIT}", file.display());
+    assert_fails(&db, &replace, USAGE, "pass --schemas DIR").await;
+    let wrong_directory = format!("{replace} --schemas '{}'", dir.path().display());
+    assert_fails(&db, &wrong_directory, FAILURE, "failed to read lock file").await;
+
+    let replace = format!("{replace} --schemas '{}/../examples/versioning/schemas'", env!("CARGO_MANIFEST_DIR"));
+    for (field, value, message) in [
+        // Valid in version 1 only.
+        ("total", json!(1), "payload/total"),
+        ("total", json!("hunter2"), "payload/total"),
+        ("total", json!({ "minor": u64::MAX }), "payload/total/minor"),
+        ("note", json!("[redacted]"), "`note` contains the placeholder"),
+    ] {
+        let mut invalid = valid.clone();
+        invalid[field] = value;
+        fs::write(&file, invalid.to_string()).unwrap();
+        for mode in ["", "--dry-run"] {
+            let error = assert_fails(&db, &format!("{replace} {mode}"), FAILURE, message).await;
+            assert!(!error.contains("hunter2"), "{error}");
         }
-        assert_eq!(run_json(&db, "quarantine list --consumer billing").await, json!([]));
-        assert_eq!(run_json(&db, "quarantine retry --all --consumer billing").await["events"], 0);
     }
+    fs::write(&file, valid.to_string()).unwrap();
+    db.run("UPDATE outbox_events SET schema_version = 4").await;
+    assert_fails(&db, &replace, FAILURE, "of version 4 with a version 3 payload").await;
+    db.run("UPDATE outbox_events SET schema_version = 1").await;
+    run_json(&db, &format!("{replace} --dry-run")).await;
+    assert_eq!(run_json(&db, "quarantine list").await, listed);
+
+    run_json(&db, &replace).await;
+    let shown = run_json(&db, &format!("quarantine show {id} --reveal")).await;
+    assert_eq!((&shown["schema_version"], &shown["payload"]), (&json!(3), &valid));
 }
 
-each_database! {
-    async fn misspelt_aggregate_type_fails_but_type_without_events_succeeds(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 2, 2).await;
-        let commands =
-            ["events list", "quarantine retry --all", "quarantine retry --all --dry-run", "replay --to bus --dry-run"];
-        let message = "unknown aggregate type `odrer`; known aggregate types: order\n";
-        for command in commands.into_iter().chain(["replay --as history --to bus --yes"]) {
-            assert_fails(&db, &format!("{command} --aggregate-type odrer"), FAILURE, message).await;
-        }
-
-        db.run("DELETE FROM outbox_pending").await;
-        db.run("DELETE FROM outbox_events").await;
-        for command in commands {
-            let output = run_json(&db, &format!("{command} --aggregate-type order")).await;
-            assert!(output == json!([]) || output["events"] == 0, "{command}: {output}");
-        }
-    }
-}
-
-each_database! {
-    async fn consumer_retry_accepts_only_known_aggregate_types(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        make_ledger(&db.conn).await;
-        save_orders(&db, 1, 1).await;
-        let mut parked = event("b", 2);
-        parked.context.aggregate_type = "wallet".into();
-        consume(&db, "billing", &[event("a", 1), parked]).await;
-        let retry = "quarantine retry --all --consumer billing --aggregate-type";
-        assert_fails(&db, &format!("{retry} legder"), FAILURE, "known aggregate types: ledger, order, wallet").await;
-        for name in ["ledger", "order", "wallet"] {
-            assert_eq!(run_json(&db, &format!("{retry} {name}")).await["events"], 0);
-        }
-    }
-}
-
-each_database! {
-    /// `invoice.paid` is not linked into this test, just as no event type is linked into the installed binary.
-    async fn unlinked_event_is_replaced_using_locked_schemas(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 1, 1).await;
-        db.run("UPDATE outbox_events SET event_type = 'invoice.paid'").await;
-        let rejecting = Failing { recorder: Recorder::new(), decide: |_: &_| Err(PublishError::rejected("no")) };
-        let relay =
-            fast_relay(&db.conn, rejecting).retries(RetryPolicy::default().max_attempts(1)).start().await.unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        relay.stop().await.unwrap();
-        let listed = run_json(&db, "quarantine list").await;
-        let id = listed[0]["event_id"].as_str().unwrap();
-
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("new.json");
-        let valid = json!({ "days": 30, "total": { "minor": 5 } });
-        fs::write(&file, valid.to_string()).unwrap();
-        let replace = format!("quarantine replace {id} --payload '{}' {AUDIT}", file.display());
-        assert_fails(&db, &replace, USAGE, "pass --schemas DIR").await;
-        let wrong_directory = format!("{replace} --schemas '{}'", dir.path().display());
-        assert_fails(&db, &wrong_directory, FAILURE, "failed to read lock file").await;
-
-        let replace = format!("{replace} --schemas '{}/../examples/versioning/schemas'", env!("CARGO_MANIFEST_DIR"));
-        for (field, value, message) in [
-            // Valid in version 1 only.
-            ("total", json!(1), "payload/total"),
-            ("total", json!("hunter2"), "payload/total"),
-            ("total", json!({ "minor": u64::MAX }), "payload/total/minor"),
-            ("note", json!("[redacted]"), "`note` contains the placeholder"),
-        ] {
-            let mut invalid = valid.clone();
-            invalid[field] = value;
-            fs::write(&file, invalid.to_string()).unwrap();
-            for mode in ["", "--dry-run"] {
-                let error = assert_fails(&db, &format!("{replace} {mode}"), FAILURE, message).await;
-                assert!(!error.contains("hunter2"), "{error}");
-            }
-        }
-        fs::write(&file, valid.to_string()).unwrap();
-        db.run("UPDATE outbox_events SET schema_version = 4").await;
-        assert_fails(&db, &replace, FAILURE, "of version 4 with a version 3 payload").await;
-        db.run("UPDATE outbox_events SET schema_version = 1").await;
-        run_json(&db, &format!("{replace} --dry-run")).await;
-        assert_eq!(run_json(&db, "quarantine list").await, listed);
-
-        run_json(&db, &replace).await;
-        let shown = run_json(&db, &format!("quarantine show {id} --reveal")).await;
-        assert_eq!((&shown["schema_version"], &shown["payload"]), (&json!(3), &valid));
-    }
-}
-
-each_database! {
-    async fn parked_event_is_replaced_using_locked_schemas(db: TestDb) {
-        let parked = event_of("ledger.added", 3, "a", 1);
-        let id = parked.context.event_id;
-        consume(&db, "billing", &[parked]).await;
-        let dir = tempfile::tempdir().unwrap();
-        let schemas = json!({ "9": { "required": ["amount"] }, "10": { "required": ["cents"] } });
-        fs::write(dir.path().join("ledger.added.json"), schemas.to_string()).unwrap();
-        fs::write(dir.path().join("new.json"), r#"{"cents": 7}"#).unwrap();
-        let files = format!("--payload '{0}/new.json' --schemas '{0}'", dir.path().display());
-        run_json(&db, &format!("quarantine replace {id} --consumer billing {files} {AUDIT}")).await;
-        let shown = run_json(&db, &format!("quarantine show {id} --consumer billing --reveal")).await;
-        assert_eq!((&shown["schema_version"], &shown["payload"]), (&json!(10), &json!({ "cents": 7 })));
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn parked_event_is_replaced_using_locked_schemas(db: TestDb) {
+    let parked = event_of("ledger.added", 3, "a", 1);
+    let id = parked.context.event_id;
+    consume(&db, "billing", &[parked]).await;
+    let dir = tempfile::tempdir().unwrap();
+    let schemas = json!({ "9": { "required": ["amount"] }, "10": { "required": ["cents"] } });
+    fs::write(dir.path().join("ledger.added.json"), schemas.to_string()).unwrap();
+    fs::write(dir.path().join("new.json"), r#"{"cents": 7}"#).unwrap();
+    let files = format!("--payload '{0}/new.json' --schemas '{0}'", dir.path().display());
+    run_json(&db, &format!("quarantine replace {id} --consumer billing {files} {AUDIT}")).await;
+    let shown = run_json(&db, &format!("quarantine show {id} --consumer billing --reveal")).await;
+    assert_eq!((&shown["schema_version"], &shown["payload"]), (&json!(10), &json!({ "cents": 7 })));
 }
 
 /// Returns the arguments of each `outbox` command in a line of shell, with sample values for variables.

@@ -8,31 +8,30 @@ use super::outbox::{outbox, outbox_ok};
 use crate::{
     fixtures,
     relay::save_orders,
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
-each_database! {
-    async fn unavailable_database_does_not_hide_the_others(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 3, 1).await;
-        let (other, empty) = (TestDb::new(db.kind).await, TestDb::empty(Kind::Sqlite).await);
-        let missing = if db.kind == Kind::Sqlite { empty.url.clone() } else { format!("{}_missing", db.url) };
-        let more = ["--database-url", missing.as_str(), "--database-url", other.url.as_str()];
+#[databases(sqlite, postgres, mariadb)]
+async fn unavailable_database_does_not_hide_the_others(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 3, 1).await;
+    let (other, empty) = (TestDb::new(db.kind).await, TestDb::empty(Kind::Sqlite).await);
+    let missing = if db.kind == Kind::Sqlite { empty.url.clone() } else { format!("{}_missing", db.url) };
+    let more = ["--database-url", missing.as_str(), "--database-url", other.url.as_str()];
 
-        let status = outbox(&db, &[&more[..], &["status", "--json"]].concat()).await;
-        let list = status.json();
-        assert_eq!(status.code, ExitCode::FAILURE, "{status:?}");
-        assert_eq!(list[0]["database"], admin::database_name(&db.conn));
-        assert_eq!(list[0]["result"]["pending"], 3);
-        assert!(list[1]["error"].is_string(), "{list}");
-        assert_eq!(list[2]["result"]["pending"], 0);
+    let status = outbox(&db, &[&more[..], &["status", "--json"]].concat()).await;
+    let list = status.json();
+    assert_eq!(status.code, ExitCode::FAILURE, "{status:?}");
+    assert_eq!(list[0]["database"], admin::database_name(&db.conn));
+    assert_eq!(list[0]["result"]["pending"], 3);
+    assert!(list[1]["error"].is_string(), "{list}");
+    assert_eq!(list[2]["result"]["pending"], 0);
 
-        let doctor = outbox(&db, &[&more[..], &["doctor"]].concat()).await;
-        assert_ne!(doctor.code, ExitCode::SUCCESS, "{doctor:?}");
-        let (_, last) = doctor.stdout.split_once(&format!("== {} ==", admin::database_name(&other.conn))).unwrap();
-        assert!(last.contains("FINDING"), "{doctor:?}");
-        outbox_ok(&db, &["--database-url", &other.url, "status"]).await;
-    }
+    let doctor = outbox(&db, &[&more[..], &["doctor"]].concat()).await;
+    assert_ne!(doctor.code, ExitCode::SUCCESS, "{doctor:?}");
+    let (_, last) = doctor.stdout.split_once(&format!("== {} ==", admin::database_name(&other.conn))).unwrap();
+    assert!(last.contains("FINDING"), "{doctor:?}");
+    outbox_ok(&db, &["--database-url", &other.url, "status"]).await;
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use crate::{
     consumer::fixture::{until, within},
     fixtures::{self, order::OrderEvent},
     relay::save_orders,
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 /// Publishes three events to `billing`, which is running, and to `retired`, which is not.
@@ -35,36 +35,36 @@ fn remove<'a>(consumer: &'a str, flag: &'a str) -> [&'a str; 9] {
     ["subscriptions", "remove", consumer, "--actor", "ada", "--reason", "obsolete", "--json", flag]
 }
 
-each_database! {
-    async fn stopped_subscription_is_listed_and_removed(db: TestDb) {
-        assert_eq!(outbox_ok(&db, &["subscriptions", "list"]).await.stdout.trim(), "No subscriptions.");
-        let service = start_billing(&db).await;
-        let list = outbox_ok(&db, &["subscriptions", "list", "--json"]).await.json();
-        let status = outbox_ok(&db, &["status", "--json"]).await.json();
-        for rows in [&list, &status["subscriptions"]] {
-            let summary = [0, 1].map(|row: usize| json!([rows[row]["consumer"], rows[row]["instances"], rows[row]["backlog"]]));
-            assert_eq!(summary, [json!(["billing", 1, 0]), json!(["retired", 0, 3])], "{rows}");
-        }
-        let status = outbox_ok(&db, &["status"]).await;
-        assert!(status.stdout.lines().any(|line| line.split_whitespace().take(3).eq(["retired", "0", "3"])), "{status:?}");
-
-        for flag in ["--dry-run", "--yes"] {
-            for (consumer, error) in [("billing", "it is running"), ("typo", "has no subscription")] {
-                let refused = outbox(&db, &remove(consumer, flag)).await;
-                assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains(error), "{refused:?}");
-            }
-        }
-        assert_eq!(outbox(&db, &remove("retired", "")[..8]).await.code, ExitCode::from(4));
-        assert_eq!(outbox_ok(&db, &remove("retired", "--dry-run")).await.json()["discarded"], 3);
-        assert_eq!(db.rows("outbox_subscriptions").await, 2);
-
-        let removed = outbox_ok(&db, &remove("retired", "--yes")).await.json();
-        assert_eq!(removed, json!({ "consumer": "retired", "discarded": 3, "dry_run": false }));
-        assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_deliveries").await), (1, 0));
-        let entry = admin::audit_log(&db.conn, None, 10).await.unwrap().remove(0);
-        assert_eq!([entry.kind, entry.actor, entry.reason], ["unsubscribe", "ada", "obsolete"]);
-        within(service.stop()).await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+async fn stopped_subscription_is_listed_and_removed(db: TestDb) {
+    assert_eq!(outbox_ok(&db, &["subscriptions", "list"]).await.stdout.trim(), "No subscriptions.");
+    let service = start_billing(&db).await;
+    let list = outbox_ok(&db, &["subscriptions", "list", "--json"]).await.json();
+    let status = outbox_ok(&db, &["status", "--json"]).await.json();
+    for rows in [&list, &status["subscriptions"]] {
+        let summary =
+            [0, 1].map(|row: usize| json!([rows[row]["consumer"], rows[row]["instances"], rows[row]["backlog"]]));
+        assert_eq!(summary, [json!(["billing", 1, 0]), json!(["retired", 0, 3])], "{rows}");
     }
+    let status = outbox_ok(&db, &["status"]).await;
+    assert!(status.stdout.lines().any(|line| line.split_whitespace().take(3).eq(["retired", "0", "3"])), "{status:?}");
+
+    for flag in ["--dry-run", "--yes"] {
+        for (consumer, error) in [("billing", "it is running"), ("typo", "has no subscription")] {
+            let refused = outbox(&db, &remove(consumer, flag)).await;
+            assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains(error), "{refused:?}");
+        }
+    }
+    assert_eq!(outbox(&db, &remove("retired", "")[..8]).await.code, ExitCode::from(4));
+    assert_eq!(outbox_ok(&db, &remove("retired", "--dry-run")).await.json()["discarded"], 3);
+    assert_eq!(db.rows("outbox_subscriptions").await, 2);
+
+    let removed = outbox_ok(&db, &remove("retired", "--yes")).await.json();
+    assert_eq!(removed, json!({ "consumer": "retired", "discarded": 3, "dry_run": false }));
+    assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_deliveries").await), (1, 0));
+    let entry = admin::audit_log(&db.conn, None, 10).await.unwrap().remove(0);
+    assert_eq!([entry.kind, entry.actor, entry.reason], ["unsubscribe", "ada", "obsolete"]);
+    within(service.stop()).await.unwrap();
 }
 
 #[tokio::test]
@@ -82,20 +82,18 @@ async fn replay_publishes_to_the_database_transport() {
     assert_eq!(backlogs, [3, 6]);
 }
 
-each_database! {
-    async fn replay_checks_its_recipient(db: TestDb) {
-        within(start_billing(&db).await.stop()).await.unwrap();
-        let replay = |to: &'static str, name: &'static str| {
-            ["replay", "--as", "history", "--to", to, "--consumer", name, "--yes"]
-        };
-        let refused = outbox(&db, &replay("database", "biling")).await;
-        assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("billing, retired"), "{refused:?}");
-        assert_eq!(db.rows("outbox_replays").await, 0);
-        // A broker's consumer may use another database.
-        for (to, name, warns) in [("database", "retired", false), ("bus", "billing", false), ("bus", "biling", true)] {
-            let output = outbox_ok(&db, &replay(to, name)).await;
-            assert_eq!(output.stderr.contains("cannot check"), warns, "{output:?}");
-        }
+#[databases(sqlite, postgres, mariadb)]
+async fn replay_checks_its_recipient(db: TestDb) {
+    within(start_billing(&db).await.stop()).await.unwrap();
+    let replay =
+        |to: &'static str, name: &'static str| ["replay", "--as", "history", "--to", to, "--consumer", name, "--yes"];
+    let refused = outbox(&db, &replay("database", "biling")).await;
+    assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("billing, retired"), "{refused:?}");
+    assert_eq!(db.rows("outbox_replays").await, 0);
+    // A broker's consumer may use another database.
+    for (to, name, warns) in [("database", "retired", false), ("bus", "billing", false), ("bus", "biling", true)] {
+        let output = outbox_ok(&db, &replay(to, name)).await;
+        assert_eq!(output.stderr.contains("cannot check"), warns, "{output:?}");
     }
 }
 

@@ -19,7 +19,7 @@ use super::{fixture::*, shop::publish};
 use crate::{
     fixtures::{self, order::Order},
     saga::fixture::{envelope, find, placed, saga},
-    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 type Log = Arc<Mutex<Vec<String>>>;
@@ -61,216 +61,212 @@ fn counts(log: &Log) -> HashMap<String, usize> {
     counts
 }
 
-each_database! {
-    async fn batch_commits_in_one_transaction_before_acknowledging(db: TestDb) {
-        let db = with_patient_batches(db).await;
-        make_ledger(&db.conn).await;
-        let mut events: Vec<_> = (1..=4).flat_map(|sequence| ["b", "a", "c"].map(|id| event(id, sequence))).collect();
-        // A duplicate within the batch.
-        events.push(events[4].clone());
-        let (log, outside) = (Log::default(), db.connect().await);
-        let source = prefilled_source(&events, &log).await;
-        let seen = Arc::clone(&log);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(50).on(
-            async move |event: Added, delivery: Delivery, tx: &Tx| {
-                record(&seen, &delivery);
-                add(event, delivery, tx).await?;
-                let count = Statement::from_string(outside.get_database_backend(), "SELECT count(*) FROM ledger");
-                let row = outside.query_one_raw(count).await?.ok_or_else(|| anyhow::anyhow!("no row"))?;
-                let committed: i64 = row.try_get_by_index(0)?;
-                assert_eq!(committed, 0, "part of the batch was committed early");
-                Ok(())
-            },
-        );
-        let status = consumer.status();
-        within(consumer.run(source)).await.unwrap();
-        for aggregate in ["a", "b", "c"] {
-            assert_eq!(effects(&db.conn, aggregate).await, [1, 2, 3, 4]);
-            assert_eq!(last_sequence(&db.conn, aggregate).await, Some(4));
-        }
-        assert_eq!((status.borrow().applied, status.borrow().duplicates, inbox_rows(&db.conn).await), (12, 1, 12));
-        let log = log.lock().unwrap();
-        assert_eq!(log.iter().position(|line| line.starts_with("ack")), Some(12), "{log:?}");
-        assert_eq!(log.len(), 25);
-    }
-}
-
-each_database! {
-    async fn failed_batch_falls_back_to_individual_deliveries(db: TestDb) {
-        let db = with_patient_batches(db).await;
-        make_ledger(&db.conn).await;
-        let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
-        let log = Log::default();
-        let source = prefilled_source(&events, &log).await;
-        let seen = Arc::clone(&log);
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .retries(fast_retries().max_attempts(1))
-            .concurrency(1)
-            .batch_size(50)
-            .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
-                record(&seen, &delivery);
-                let fails = delivery.aggregate_id() == "b" && delivery.aggregate_sequence() == 2;
-                add(event, delivery, tx).await?;
-                assert!(!fails, "injected panic");
-                Ok(())
-            });
-        let status = consumer.status();
-        within(consumer.run(source)).await.unwrap();
-        assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1]));
-        assert_eq!(parked(&db.conn, "b").await, ["2 quarantined 1", "3 behind_parked 0"]);
-        assert_eq!((status.borrow().applied, status.borrow().failures), (4, 1));
-        let counts = counts(&log);
-        assert_eq!((counts["a1"], counts["b2"]), (2, 2), "expected one batched and one single attempt: {counts:?}");
-        assert!(events.iter().all(|event| counts[&format!("ack {}", name(event))] == 1));
-    }
-}
-
-each_database! {
-    async fn permanent_error_in_batch_quarantines_only_its_event(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
-        let source = prefilled_source(&events, &Log::default()).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(50).on(
-            async |event: Added, delivery: Delivery, tx: &Tx| {
-                let fails = delivery.aggregate_id() == "b" && delivery.aggregate_sequence() == 2;
-                add(event, delivery, tx).await?;
-                if fails { Err(permanent("invalid").context("billing failed")) } else { Ok(()) }
-            },
-        );
-        within(consumer.run(source)).await.unwrap();
-        assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1]));
-        assert_eq!(parked(&db.conn, "b").await, ["2 quarantined 1", "3 behind_parked 0"]);
-    }
-}
-
-each_database! {
-    async fn batch_handles_duplicates_and_gaps_individually(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let log = Log::default();
-        let old = [event("old", 1), event("old", 2)];
-        let run = |events: Vec<Envelope>| {
-            let (db, log) = (db.conn.clone(), Arc::clone(&log));
-            async move {
-                let source = prefilled_source(&events, &log).await;
-                let consumer = Consumer::builder(db, "billing").concurrency(1).batch_size(50).on(add::<1>);
-                let status = consumer.status();
-                within(consumer.run(source)).await.unwrap();
-                *status.borrow()
-            }
-        };
-        run(old.to_vec()).await;
-        let status = run(vec![
-            old[0].clone(),
-            event("gap", 1),
-            event("gap", 3),
-            old[1].clone(),
-            event("old", 3),
-            event("plain", 1),
-            event("gap", 4),
-            event("plain", 2),
-        ])
-        .await;
-        assert_eq!((status.applied, status.duplicates, status.parked), (4, 2, 2));
-        assert_eq!(parked(&db.conn, "gap").await, ["3 gap 0", "4 behind_parked 0"]);
-        let status = run(vec![event("plain", 3), event("gap", 2), event("gap", 5), event("plain", 4)]).await;
-        assert!(status.applied >= 3, "{status:?}");
-        assert_eq!(effects(&db.conn, "old").await, [1, 2, 3]);
-        assert_eq!(effects(&db.conn, "plain").await, [1, 2, 3, 4]);
-        assert_eq!(effects(&db.conn, "gap").await, [1, 2, 3, 4, 5]);
-    }
-}
-
-each_database! {
-    async fn competing_batches_apply_each_event_once_in_order(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let aggregates = ["a", "b", "c", "d", "e"];
-        let mut events: Vec<_> = (1..=8).flat_map(|sequence| aggregates.map(|id| event(id, sequence))).collect();
-        let mut runs = Vec::new();
-        for _ in 0..2 {
-            let source = prefilled_source(&events, &Log::default()).await;
-            let consumer = Consumer::builder(db.connect().await, "billing").batch_size(7).concurrency(3).on(
-                async |event: Added, delivery: Delivery, tx: &Tx| {
-                    // Lock contended rows in event order.
-                    let aggregate = delivery.aggregate_id().to_owned();
-                    add(event, delivery, tx).await?;
-                    tx.execute_unprepared(&format!("UPDATE total SET count = count + 1 WHERE id = '{aggregate}'"))
-                        .await?;
-                    tx.execute_unprepared("UPDATE total SET count = count + 1 WHERE id = 'all'").await?;
-                    Ok(())
-                },
-            );
-            runs.push((consumer, source));
-            // The second instance receives the aggregates in reverse order.
-            events.sort_by_key(|event| {
-                (event.context.aggregate_sequence, std::cmp::Reverse(event.context.aggregate_id.clone()))
-            });
-        }
-        db.run("CREATE TABLE total (id varchar(9) PRIMARY KEY, count bigint NOT NULL)").await;
-        for id in aggregates.into_iter().chain(["all"]) {
-            db.run(&format!("INSERT INTO total VALUES ('{id}', 0)")).await;
-        }
-        let runs: Vec<_> = runs.into_iter().map(|(consumer, source)| tokio::spawn(consumer.run(source))).collect();
-        for run in runs {
-            within(run).await.unwrap().unwrap();
-        }
-        for aggregate in aggregates {
-            assert_eq!(effects(&db.conn, aggregate).await, (1..=8).collect::<Vec<_>>());
-        }
-        assert_eq!(db.count("SELECT count FROM total WHERE id = 'all'").await, 40);
-        assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
-    }
-}
-
-each_database! {
-    async fn cancelled_batch_acknowledges_nothing(db: TestDb) {
-        let db = with_patient_batches(db).await;
-        make_ledger(&db.conn).await;
-        let events: Vec<_> = (1..=3).map(|sequence| event("a", sequence)).collect();
-        let log = Log::default();
-        let source = prefilled_source(&events, &log).await;
-        let (entered, inside) = oneshot::channel();
-        let entered = Arc::new(Mutex::new(Some(entered)));
-        let consumer = Consumer::builder(db.connect().await, "billing").concurrency(1).batch_size(9).on(
-            async move |event: Added, delivery: Delivery, tx: &Tx| {
-                let is_last = delivery.aggregate_sequence() == 3;
-                add(event, delivery, tx).await?;
-                if is_last {
-                    entered.lock().unwrap().take().map(|entered| entered.send(()));
-                    std::future::pending::<()>().await;
-                }
-                Ok(())
-            },
-        );
-        let run = tokio::spawn(consumer.run(source));
-        within(inside).await.unwrap();
-        run.abort();
-        assert!(within(run).await.expect_err("aborted").is_cancelled());
-        assert!(log.lock().unwrap().is_empty());
-        let source = prefilled_source(&events, &log).await;
-        within(Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(9).on(add::<1>).run(source)).await.unwrap();
-        assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
-        assert_eq!(*log.lock().unwrap(), ["ack a1", "ack a2", "ack a3"]);
-    }
-}
-
-each_database! {
-    async fn batching_consumer_runs_external_effects(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
-        let source = prefilled_source(&events, &Log::default()).await;
-        let call = async |event: Added, _: Delivery, effects: Effects| {
-            effects.idempotent("count", async |_| Ok(event.amount)).await?;
+#[databases(sqlite, postgres, mariadb)]
+async fn batch_commits_in_one_transaction_before_acknowledging(db: TestDb) {
+    let db = with_patient_batches(db).await;
+    make_ledger(&db.conn).await;
+    let mut events: Vec<_> = (1..=4).flat_map(|sequence| ["b", "a", "c"].map(|id| event(id, sequence))).collect();
+    // A duplicate within the batch.
+    events.push(events[4].clone());
+    let (log, outside) = (Log::default(), db.connect().await);
+    let source = prefilled_source(&events, &log).await;
+    let seen = Arc::clone(&log);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(50).on(
+        async move |event: Added, delivery: Delivery, tx: &Tx| {
+            record(&seen, &delivery);
+            add(event, delivery, tx).await?;
+            let count = Statement::from_string(outside.get_database_backend(), "SELECT count(*) FROM ledger");
+            let row = outside.query_one_raw(count).await?.ok_or_else(|| anyhow::anyhow!("no row"))?;
+            let committed: i64 = row.try_get_by_index(0)?;
+            assert_eq!(committed, 0, "part of the batch was committed early");
             Ok(())
-        };
-        let check = async |event: Added, delivery: Delivery, tx: &Tx| {
-            assert_eq!(delivery.response("count")?, Some(event.amount));
-            add(event, delivery, tx).await
-        };
-        within(Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(9).effects(call).on(check).run(source))
-            .await
-            .unwrap();
-        assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1, 2, 3]));
+        },
+    );
+    let status = consumer.status();
+    within(consumer.run(source)).await.unwrap();
+    for aggregate in ["a", "b", "c"] {
+        assert_eq!(effects(&db.conn, aggregate).await, [1, 2, 3, 4]);
+        assert_eq!(last_sequence(&db.conn, aggregate).await, Some(4));
     }
+    assert_eq!((status.borrow().applied, status.borrow().duplicates, inbox_rows(&db.conn).await), (12, 1, 12));
+    let log = log.lock().unwrap();
+    assert_eq!(log.iter().position(|line| line.starts_with("ack")), Some(12), "{log:?}");
+    assert_eq!(log.len(), 25);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn failed_batch_falls_back_to_individual_deliveries(db: TestDb) {
+    let db = with_patient_batches(db).await;
+    make_ledger(&db.conn).await;
+    let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
+    let log = Log::default();
+    let source = prefilled_source(&events, &log).await;
+    let seen = Arc::clone(&log);
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .retries(fast_retries().max_attempts(1))
+        .concurrency(1)
+        .batch_size(50)
+        .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
+            record(&seen, &delivery);
+            let fails = delivery.aggregate_id() == "b" && delivery.aggregate_sequence() == 2;
+            add(event, delivery, tx).await?;
+            assert!(!fails, "injected panic");
+            Ok(())
+        });
+    let status = consumer.status();
+    within(consumer.run(source)).await.unwrap();
+    assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1]));
+    assert_eq!(parked(&db.conn, "b").await, ["2 quarantined 1", "3 behind_parked 0"]);
+    assert_eq!((status.borrow().applied, status.borrow().failures), (4, 1));
+    let counts = counts(&log);
+    assert_eq!((counts["a1"], counts["b2"]), (2, 2), "expected one batched and one single attempt: {counts:?}");
+    assert!(events.iter().all(|event| counts[&format!("ack {}", name(event))] == 1));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn permanent_error_in_batch_quarantines_only_its_event(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
+    let source = prefilled_source(&events, &Log::default()).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(50).on(
+        async |event: Added, delivery: Delivery, tx: &Tx| {
+            let fails = delivery.aggregate_id() == "b" && delivery.aggregate_sequence() == 2;
+            add(event, delivery, tx).await?;
+            if fails { Err(permanent("invalid").context("billing failed")) } else { Ok(()) }
+        },
+    );
+    within(consumer.run(source)).await.unwrap();
+    assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1]));
+    assert_eq!(parked(&db.conn, "b").await, ["2 quarantined 1", "3 behind_parked 0"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn batch_handles_duplicates_and_gaps_individually(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let log = Log::default();
+    let old = [event("old", 1), event("old", 2)];
+    let run = |events: Vec<Envelope>| {
+        let (db, log) = (db.conn.clone(), Arc::clone(&log));
+        async move {
+            let source = prefilled_source(&events, &log).await;
+            let consumer = Consumer::builder(db, "billing").concurrency(1).batch_size(50).on(add::<1>);
+            let status = consumer.status();
+            within(consumer.run(source)).await.unwrap();
+            *status.borrow()
+        }
+    };
+    run(old.to_vec()).await;
+    let status = run(vec![
+        old[0].clone(),
+        event("gap", 1),
+        event("gap", 3),
+        old[1].clone(),
+        event("old", 3),
+        event("plain", 1),
+        event("gap", 4),
+        event("plain", 2),
+    ])
+    .await;
+    assert_eq!((status.applied, status.duplicates, status.parked), (4, 2, 2));
+    assert_eq!(parked(&db.conn, "gap").await, ["3 gap 0", "4 behind_parked 0"]);
+    let status = run(vec![event("plain", 3), event("gap", 2), event("gap", 5), event("plain", 4)]).await;
+    assert!(status.applied >= 3, "{status:?}");
+    assert_eq!(effects(&db.conn, "old").await, [1, 2, 3]);
+    assert_eq!(effects(&db.conn, "plain").await, [1, 2, 3, 4]);
+    assert_eq!(effects(&db.conn, "gap").await, [1, 2, 3, 4, 5]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn competing_batches_apply_each_event_once_in_order(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let aggregates = ["a", "b", "c", "d", "e"];
+    let mut events: Vec<_> = (1..=8).flat_map(|sequence| aggregates.map(|id| event(id, sequence))).collect();
+    let mut runs = Vec::new();
+    for _ in 0..2 {
+        let source = prefilled_source(&events, &Log::default()).await;
+        let consumer = Consumer::builder(db.connect().await, "billing").batch_size(7).concurrency(3).on(
+            async |event: Added, delivery: Delivery, tx: &Tx| {
+                // Lock contended rows in event order.
+                let aggregate = delivery.aggregate_id().to_owned();
+                add(event, delivery, tx).await?;
+                tx.execute_unprepared(&format!("UPDATE total SET count = count + 1 WHERE id = '{aggregate}'")).await?;
+                tx.execute_unprepared("UPDATE total SET count = count + 1 WHERE id = 'all'").await?;
+                Ok(())
+            },
+        );
+        runs.push((consumer, source));
+        // The second instance receives the aggregates in reverse order.
+        events.sort_by_key(|event| {
+            (event.context.aggregate_sequence, std::cmp::Reverse(event.context.aggregate_id.clone()))
+        });
+    }
+    db.run("CREATE TABLE total (id varchar(9) PRIMARY KEY, count bigint NOT NULL)").await;
+    for id in aggregates.into_iter().chain(["all"]) {
+        db.run(&format!("INSERT INTO total VALUES ('{id}', 0)")).await;
+    }
+    let runs: Vec<_> = runs.into_iter().map(|(consumer, source)| tokio::spawn(consumer.run(source))).collect();
+    for run in runs {
+        within(run).await.unwrap().unwrap();
+    }
+    for aggregate in aggregates {
+        assert_eq!(effects(&db.conn, aggregate).await, (1..=8).collect::<Vec<_>>());
+    }
+    assert_eq!(db.count("SELECT count FROM total WHERE id = 'all'").await, 40);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn cancelled_batch_acknowledges_nothing(db: TestDb) {
+    let db = with_patient_batches(db).await;
+    make_ledger(&db.conn).await;
+    let events: Vec<_> = (1..=3).map(|sequence| event("a", sequence)).collect();
+    let log = Log::default();
+    let source = prefilled_source(&events, &log).await;
+    let (entered, inside) = oneshot::channel();
+    let entered = Arc::new(Mutex::new(Some(entered)));
+    let consumer = Consumer::builder(db.connect().await, "billing").concurrency(1).batch_size(9).on(
+        async move |event: Added, delivery: Delivery, tx: &Tx| {
+            let is_last = delivery.aggregate_sequence() == 3;
+            add(event, delivery, tx).await?;
+            if is_last {
+                entered.lock().unwrap().take().map(|entered| entered.send(()));
+                std::future::pending::<()>().await;
+            }
+            Ok(())
+        },
+    );
+    let run = tokio::spawn(consumer.run(source));
+    within(inside).await.unwrap();
+    run.abort();
+    assert!(within(run).await.expect_err("aborted").is_cancelled());
+    assert!(log.lock().unwrap().is_empty());
+    let source = prefilled_source(&events, &log).await;
+    within(Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(9).on(add::<1>).run(source))
+        .await
+        .unwrap();
+    assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
+    assert_eq!(*log.lock().unwrap(), ["ack a1", "ack a2", "ack a3"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn batching_consumer_runs_external_effects(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
+    let source = prefilled_source(&events, &Log::default()).await;
+    let call = async |event: Added, _: Delivery, effects: Effects| {
+        effects.idempotent("count", async |_| Ok(event.amount)).await?;
+        Ok(())
+    };
+    let check = async |event: Added, delivery: Delivery, tx: &Tx| {
+        assert_eq!(delivery.response("count")?, Some(event.amount));
+        add(event, delivery, tx).await
+    };
+    within(
+        Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(9).effects(call).on(check).run(source),
+    )
+    .await
+    .unwrap();
+    assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1, 2, 3]));
 }
 
 /// Returns the number of transactions, and the number of those that applied events of both tenants.
@@ -286,6 +282,7 @@ async fn count_transactions(configure: impl FnOnce(ConsumerBuilder) -> ConsumerB
     (count(1).await, count(2).await)
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn batching_is_opt_in_and_respects_the_key() {
@@ -303,30 +300,29 @@ async fn batching_is_opt_in_and_respects_the_key() {
     );
 }
 
-each_database! {
-    async fn hanging_handler_costs_the_rest_of_its_batch_no_attempt(db: TestDb) {
-        let db = with_patient_batches(db).await;
-        make_ledger(&db.conn).await;
-        let events = ["a", "b", "c", "d"].map(|id| event(id, 1));
-        let (log, source) = (Log::default(), prefilled_source(&events, &Log::default()).await);
-        let seen = Arc::clone(&log);
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .retries(fast_retries().max_attempts(1))
-            .handler_timeout(Duration::from_secs(3))
-            .concurrency(1)
-            .batch_size(4)
-            .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
-                record(&seen, &delivery);
-                if delivery.aggregate_id() == "c" {
-                    std::future::pending::<()>().await;
-                }
-                add(event, delivery, tx).await
-            });
-        let status = consumer.status();
-        within(consumer.run(source)).await.unwrap();
-        assert_eq!(parked(&db.conn, "c").await, ["1 quarantined 1"]);
-        assert_eq!((db.rows("ledger").await, status.borrow().failures, counts(&log)["c1"]), (3, 1, 2));
-    }
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn hanging_handler_costs_the_rest_of_its_batch_no_attempt(db: TestDb) {
+    let db = with_patient_batches(db).await;
+    make_ledger(&db.conn).await;
+    let events = ["a", "b", "c", "d"].map(|id| event(id, 1));
+    let (log, source) = (Log::default(), prefilled_source(&events, &Log::default()).await);
+    let seen = Arc::clone(&log);
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .retries(fast_retries().max_attempts(1))
+        .handler_timeout(Duration::from_secs(3))
+        .concurrency(1)
+        .batch_size(4)
+        .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
+            record(&seen, &delivery);
+            if delivery.aggregate_id() == "c" {
+                std::future::pending::<()>().await;
+            }
+            add(event, delivery, tx).await
+        });
+    let status = consumer.status();
+    within(consumer.run(source)).await.unwrap();
+    assert_eq!(parked(&db.conn, "c").await, ["1 quarantined 1"]);
+    assert_eq!((db.rows("ledger").await, status.borrow().failures, counts(&log)["c1"]), (3, 1, 2));
 }
 
 #[tokio::test]
@@ -467,55 +463,52 @@ fn projection(db: &TestDb, calls: &Log) -> ConsumerBuilder {
     )
 }
 
-each_database! {
-    async fn batch_handler_receives_its_events_together_and_in_order(db: TestDb) {
-        let db = with_patient_batches(db).await;
-        make_ledger(&db.conn).await;
-        let types = ["ledger.added", "ledger.unknown", "ledger.added_twice", "ledger.nothing", "ledger.added"];
-        let events: Vec<_> =
-            (1..).zip(types).flat_map(|(sequence, ty)| ["b", "a"].map(|id| event_of(ty, 1, id, sequence))).collect();
-        let calls = Log::default();
-        let consumer = projection(&db, &calls);
-        let status = consumer.status();
-        within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
-        assert_eq!(*calls.lock().unwrap(), ["a1 a3 a3 a5 b1 b3 b3 b5"]);
-        assert_eq!((db.rows("ledger").await, inbox_rows(&db.conn).await), (8, 10));
-        assert_eq!((status.borrow().applied, status.borrow().ignored), (8, 2));
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn batch_handler_receives_its_events_together_and_in_order(db: TestDb) {
+    let db = with_patient_batches(db).await;
+    make_ledger(&db.conn).await;
+    let types = ["ledger.added", "ledger.unknown", "ledger.added_twice", "ledger.nothing", "ledger.added"];
+    let events: Vec<_> =
+        (1..).zip(types).flat_map(|(sequence, ty)| ["b", "a"].map(|id| event_of(ty, 1, id, sequence))).collect();
+    let calls = Log::default();
+    let consumer = projection(&db, &calls);
+    let status = consumer.status();
+    within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
+    assert_eq!(*calls.lock().unwrap(), ["a1 a3 a3 a5 b1 b3 b3 b5"]);
+    assert_eq!((db.rows("ledger").await, inbox_rows(&db.conn).await), (8, 10));
+    assert_eq!((status.borrow().applied, status.borrow().ignored), (8, 2));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failed_batch_handler_parks_only_the_event_at_fault(db: TestDb) {
+    make_ledger(&db.conn).await;
+    for (healthy, faulty) in [("a", "bad"), ("b", "worse")] {
+        let events: Vec<_> = (1..=3).flat_map(|sequence| [healthy, faulty].map(|id| event(id, sequence))).collect();
+        let source = prefilled_source(&events, &Log::default()).await;
+        within(projection(&db, &Log::default()).run(source)).await.unwrap();
+        assert_eq!((effects(&db.conn, healthy).await, effects(&db.conn, faulty).await), (vec![1, 2, 3], vec![1]));
+        assert_eq!(parked(&db.conn, faulty).await, ["2 quarantined 1", "3 behind_parked 0"]);
     }
 }
 
-each_database! {
-    async fn failed_batch_handler_parks_only_the_event_at_fault(db: TestDb) {
-        make_ledger(&db.conn).await;
-        for (healthy, faulty) in [("a", "bad"), ("b", "worse")] {
-            let events: Vec<_> = (1..=3).flat_map(|sequence| [healthy, faulty].map(|id| event(id, sequence))).collect();
-            let source = prefilled_source(&events, &Log::default()).await;
-            within(projection(&db, &Log::default()).run(source)).await.unwrap();
-            assert_eq!((effects(&db.conn, healthy).await, effects(&db.conn, faulty).await), (vec![1, 2, 3], vec![1]));
-            assert_eq!(parked(&db.conn, faulty).await, ["2 quarantined 1", "3 behind_parked 0"]);
-        }
-    }
-}
-
-each_database! {
-    async fn batch_handler_keeps_the_order_of_an_aggregate_across_handlers(db: TestDb) {
-        let db = with_patient_batches(db).await;
-        make_ledger(&db.conn).await;
-        let mut events: Vec<_> = (1..=5).map(|sequence| event("a", sequence)).collect();
-        events.extend([event("b", 1), event("b", 2), event("b", 3)]);
-        // Only the second handler accepts `a3`, and both accept `b2`.
-        events[2].event_type = "ledger.audited".into();
-        events[2].payload["is_audited"] = true.into();
-        events[6].payload["is_audited"] = true.into();
-        let calls = Log::default();
-        let seen = Arc::clone(&calls);
-        let consumer = projection(&db, &calls).on(async move |_: Audited, delivery: Delivery, _: &Tx| {
-            seen.lock().unwrap().push(format!("audit {}", delivery.aggregate_sequence()));
-            Ok(())
-        });
-        within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
-        assert_eq!(*calls.lock().unwrap(), ["a1 a2", "audit 3", "a4 a5 b1", "b2", "audit 2", "b3"]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn batch_handler_keeps_the_order_of_an_aggregate_across_handlers(db: TestDb) {
+    let db = with_patient_batches(db).await;
+    make_ledger(&db.conn).await;
+    let mut events: Vec<_> = (1..=5).map(|sequence| event("a", sequence)).collect();
+    events.extend([event("b", 1), event("b", 2), event("b", 3)]);
+    // Only the second handler accepts `a3`, and both accept `b2`.
+    events[2].event_type = "ledger.audited".into();
+    events[2].payload["is_audited"] = true.into();
+    events[6].payload["is_audited"] = true.into();
+    let calls = Log::default();
+    let seen = Arc::clone(&calls);
+    let consumer = projection(&db, &calls).on(async move |_: Audited, delivery: Delivery, _: &Tx| {
+        seen.lock().unwrap().push(format!("audit {}", delivery.aggregate_sequence()));
+        Ok(())
+    });
+    within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
+    assert_eq!(*calls.lock().unwrap(), ["a1 a2", "audit 3", "a4 a5 b1", "b2", "audit 2", "b3"]);
 }
 
 /// Any event that has `is_audited` in its payload.
@@ -528,69 +521,65 @@ impl EventSet for Audited {
     }
 }
 
-each_database! {
-    async fn batch_handler_receives_history_and_parked_events_separately(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let mut history = event_of("ledger.added_twice", 1, "a", 1);
-        history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
-        let source = prefilled_source(&[history, event("a", 3), event("a", 2)], &Log::default()).await;
-        let calls = Log::default();
-        within(projection(&db, &calls).run(source)).await.unwrap();
-        assert_eq!(*calls.lock().unwrap(), ["a1 a1", "a2", "a3"]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn batch_handler_receives_history_and_parked_events_separately(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let mut history = event_of("ledger.added_twice", 1, "a", 1);
+    history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
+    let source = prefilled_source(&[history, event("a", 3), event("a", 2)], &Log::default()).await;
+    let calls = Log::default();
+    within(projection(&db, &calls).run(source)).await.unwrap();
+    assert_eq!(*calls.lock().unwrap(), ["a1 a1", "a2", "a3"]);
 }
 
-each_database! {
-    async fn batch_handler_receives_the_responses_of_effects(db: TestDb) {
-        let source = prefilled_source(&[event("a", 1), event("a", 2)], &Log::default()).await;
-        let call = async |event: Added, _: Delivery, effects: Effects| {
-            effects.idempotent("count", async |_| Ok(event.amount)).await?;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn batch_handler_receives_the_responses_of_effects(db: TestDb) {
+    let source = prefilled_source(&[event("a", 1), event("a", 2)], &Log::default()).await;
+    let call = async |event: Added, _: Delivery, effects: Effects| {
+        effects.idempotent("count", async |_| Ok(event.amount)).await?;
+        Ok(())
+    };
+    let consumer = Consumer::builder(db.conn.clone(), "billing").effects(call).on_batch(
+        async |events: Vec<(Added, Delivery)>, _: &Tx| {
+            for (event, delivery) in events {
+                assert_eq!(delivery.response("count")?, Some(event.amount));
+            }
             Ok(())
-        };
-        let consumer = Consumer::builder(db.conn.clone(), "billing").effects(call).on_batch(
-            async |events: Vec<(Added, Delivery)>, _: &Tx| {
-                for (event, delivery) in events {
-                    assert_eq!(delivery.response("count")?, Some(event.amount));
-                }
-                Ok(())
-            },
-        );
-        let status = consumer.status();
-        within(consumer.run(source)).await.unwrap();
-        assert_eq!((status.borrow().applied, status.borrow().failures), (2, 0));
-    }
+        },
+    );
+    let status = consumer.status();
+    within(consumer.run(source)).await.unwrap();
+    assert_eq!((status.borrow().applied, status.borrow().failures), (2, 0));
 }
 
-each_database! {
-    async fn events_emitted_by_a_batch_handler_name_their_own_cause(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let events: Vec<_> = (1..=3).map(|sequence| event("a", sequence)).collect();
-        let consumer =
-            Consumer::builder(db.conn.clone(), "billing").on_batch(async |events: Vec<(Added, Delivery)>, tx: &Tx| {
-                for (event, _) in events {
-                    Order::place(event.amount).save(tx).await?;
-                }
-                Ok(())
-            });
-        within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
-        let mut emitted = publish(&db).await;
-        emitted.sort_by_key(|event| event.payload["total_cents"].as_i64());
-        let causes: Vec<_> = emitted.iter().map(|event| event.context.headers[CAUSATION_HEADER].clone()).collect();
-        assert_eq!(causes, events.iter().map(|event| event.context.event_id.to_string()).collect::<Vec<_>>());
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn events_emitted_by_a_batch_handler_name_their_own_cause(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let events: Vec<_> = (1..=3).map(|sequence| event("a", sequence)).collect();
+    let consumer =
+        Consumer::builder(db.conn.clone(), "billing").on_batch(async |events: Vec<(Added, Delivery)>, tx: &Tx| {
+            for (event, _) in events {
+                Order::place(event.amount).save(tx).await?;
+            }
+            Ok(())
+        });
+    within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
+    let mut emitted = publish(&db).await;
+    emitted.sort_by_key(|event| event.payload["total_cents"].as_i64());
+    let causes: Vec<_> = emitted.iter().map(|event| event.context.headers[CAUSATION_HEADER].clone()).collect();
+    assert_eq!(causes, events.iter().map(|event| event.context.event_id.to_string()).collect::<Vec<_>>());
 }
 
-each_database! {
-    async fn saga_receives_the_events_that_a_batch_handler_accepts(db: TestDb) {
-        let source = prefilled_source(&[envelope(&placed(1)), envelope(&placed(2))], &Log::default()).await;
-        let consumer = Consumer::builder(db.conn.clone(), "shop")
-            .concurrency(1)
-            .saga(saga())
-            .on_batch(async |_: Vec<(Envelope, Delivery)>, _: &Tx| Ok(()));
-        within(consumer.run(source)).await.unwrap();
-        for order in [1, 2] {
-            find(&db.conn, order).await;
-        }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn saga_receives_the_events_that_a_batch_handler_accepts(db: TestDb) {
+    let source = prefilled_source(&[envelope(&placed(1)), envelope(&placed(2))], &Log::default()).await;
+    let consumer = Consumer::builder(db.conn.clone(), "shop")
+        .concurrency(1)
+        .saga(saga())
+        .on_batch(async |_: Vec<(Envelope, Delivery)>, _: &Tx| Ok(()));
+    within(consumer.run(source)).await.unwrap();
+    for order in [1, 2] {
+        find(&db.conn, order).await;
     }
 }
 

@@ -8,45 +8,43 @@ use sea_orm::{ConnectionTrait, TransactionTrait as _};
 use uuid::Uuid;
 
 use super::{fixture::*, shop::Gate};
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database, proxy::Wiretap};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, proxy::Wiretap};
 
-each_database! {
-    /// The parked event stays locked while its handler runs.
-    async fn slow_handler_does_not_block_startup_of_other_instance(db: TestDb) {
-        if db.kind == Kind::Sqlite {
-            // On SQLite, the handler's transaction blocks all other writers.
-            return;
-        }
-        make_ledger(&db.conn).await;
-        let old = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(old.run(source));
-        broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
-        drop(broker);
-        within(run).await.expect("task panicked").expect("consumer failed");
+/// The parked event stays locked while its handler runs.
+/// On SQLite, the handler's transaction blocks all other writers.
+#[databases(postgres, mariadb)]
+async fn slow_handler_does_not_block_startup_of_other_instance(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let old = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(old.run(source));
+    broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
+    drop(broker);
+    within(run).await.expect("task panicked").expect("consumer failed");
 
-        let gate = Gate::new(|_| true);
-        let handler_gate = gate.clone();
-        let slow = Consumer::builder(db.conn.clone(), "billing").on(
-            async move |event: Added<2>, delivery: Delivery, tx: &Tx| {
-                handler_gate.pass(&delivery).await;
-                add(event, delivery, tx).await
-            },
-        );
-        let (_slow_broker, source) = Broker::new();
-        tokio::spawn(slow.run(source));
-        gate.wait_for_arrivals(1).await;
+    let gate = Gate::new(|_| true);
+    let handler_gate = gate.clone();
+    let slow =
+        Consumer::builder(db.conn.clone(), "billing").on(async move |event: Added<2>, delivery: Delivery, tx: &Tx| {
+            handler_gate.pass(&delivery).await;
+            add(event, delivery, tx).await
+        });
+    let (_slow_broker, source) = Broker::new();
+    tokio::spawn(slow.run(source));
+    gate.wait_for_arrivals(1).await;
 
-        let second = Consumer::builder(db.conn.clone(), "billing").on(add::<2>);
-        let mut status = second.status();
-        let (_second_broker, source) = Broker::new();
-        tokio::spawn(second.run(source));
-        until(&mut status, |status| status.running).await;
-        let all = RepairFilter::default();
-        assert_eq!(within(repair::retry_all(&db.conn, Target::Consumer("billing"), &all, crate::support::RETRY)).await.unwrap(), 0);
-        gate.open();
-        db.until("SELECT count(*) FROM ledger", 1).await;
-    }
+    let second = Consumer::builder(db.conn.clone(), "billing").on(add::<2>);
+    let mut status = second.status();
+    let (_second_broker, source) = Broker::new();
+    tokio::spawn(second.run(source));
+    until(&mut status, |status| status.running).await;
+    let all = RepairFilter::default();
+    assert_eq!(
+        within(repair::retry_all(&db.conn, Target::Consumer("billing"), &all, crate::support::RETRY)).await.unwrap(),
+        0
+    );
+    gate.open();
+    db.until("SELECT count(*) FROM ledger", 1).await;
 }
 
 /// While a rebuild is requested, events are parked without locking their aggregate.
@@ -79,32 +77,32 @@ async fn request_rebuild(db: &TestDb, rebuild: Uuid) {
     db.run(&format!("INSERT INTO consumer_rebuilds (consumer_name, replay_id) VALUES ('billing', '{rebuild}')")).await;
 }
 
-each_database! {
-    async fn status_reports_blocking_rebuild(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let abandoned = Uuid::now_v7();
-        request_rebuild(&db, abandoned).await;
-        broker.settle(&event("a", 1)).await;
-        until(&mut status, |status| status.blocked_by_rebuild == Some(abandoned)).await;
-        db.run("DELETE FROM consumer_rebuilds").await;
-        let seen = until(&mut status, |status| status.applied == 1).await;
-        assert_eq!(seen.blocked_by_rebuild, None);
+#[databases(sqlite, postgres, mariadb)]
+async fn status_reports_blocking_rebuild(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let abandoned = Uuid::now_v7();
+    request_rebuild(&db, abandoned).await;
+    broker.settle(&event("a", 1)).await;
+    until(&mut status, |status| status.blocked_by_rebuild == Some(abandoned)).await;
+    db.run("DELETE FROM consumer_rebuilds").await;
+    let seen = until(&mut status, |status| status.applied == 1).await;
+    assert_eq!(seen.blocked_by_rebuild, None);
 
-        // The status must also clear if the rebuild applied the parked events, leaving nothing to retry.
-        request_rebuild(&db, abandoned).await;
-        broker.settle(&event("a", 2)).await;
-        until(&mut status, |status| status.blocked_by_rebuild == Some(abandoned)).await;
-        db.run("DELETE FROM consumer_parked").await;
-        db.run("DELETE FROM consumer_rebuilds").await;
-        until(&mut status, |status| status.blocked_by_rebuild.is_none()).await;
-    }
+    // The status must also clear if the rebuild applied the parked events, leaving nothing to retry.
+    request_rebuild(&db, abandoned).await;
+    broker.settle(&event("a", 2)).await;
+    until(&mut status, |status| status.blocked_by_rebuild == Some(abandoned)).await;
+    db.run("DELETE FROM consumer_parked").await;
+    db.run("DELETE FROM consumer_rebuilds").await;
+    until(&mut status, |status| status.blocked_by_rebuild.is_none()).await;
 }
 
 /// After a long rebuild, thousands of parked events may be due at once.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn next_retry_time_is_queried_only_when_nothing_is_due() {
@@ -136,54 +134,46 @@ async fn next_retry_time_is_queried_only_when_nothing_is_due() {
     assert!(polls >= 4 && deadline_queries * 2 <= polls, "{polls} polls, {deadline_queries} deadline queries");
 }
 
-each_database! {
-    /// The delivery starts before another instance parks the next event, and gets the lock afterwards.
-    async fn successor_parked_during_lock_wait_is_applied(db: TestDb) {
-        if db.kind == Kind::Sqlite {
-            // SQLite serializes write transactions, so this race cannot occur.
-            return;
-        }
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
+/// The delivery starts before another instance parks the next event, and gets the lock afterwards.
+/// SQLite serializes write transactions, so this race cannot occur.
+#[databases(postgres, mariadb)]
+async fn successor_parked_during_lock_wait_is_applied(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
 
-        let other = db.connect_with(1).await.begin().await.expect("a transaction");
-        other.execute_unprepared("UPDATE consumer_positions SET last_sequence = 1").await.expect("locked");
-        broker.deliver(&event("a", 2)).await;
-        wait_until_blocked(&db).await;
-        park(&other, &event("a", 3)).await;
-        other.commit().await.expect("committed");
-        until(&mut status, |status| status.applied == 3).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
-    }
+    let other = db.connect_with(1).await.begin().await.expect("a transaction");
+    other.execute_unprepared("UPDATE consumer_positions SET last_sequence = 1").await.expect("locked");
+    broker.deliver(&event("a", 2)).await;
+    wait_until_blocked(&db).await;
+    park(&other, &event("a", 3)).await;
+    other.commit().await.expect("committed");
+    until(&mut status, |status| status.applied == 3).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
 }
 
-each_database! {
-    /// Another instance handles the aggregate's first event, fails and parks it.
-    async fn first_event_parked_during_lock_wait_blocks_successor(db: TestDb) {
-        if db.kind == Kind::Sqlite {
-            return;
-        }
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
+/// Another instance handles the aggregate's first event, fails and parks it.
+#[databases(postgres, mariadb)]
+async fn first_event_parked_during_lock_wait_blocks_successor(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
 
-        let other = db.connect_with(1).await.begin().await.expect("a transaction");
-        let first = "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence) \
-            VALUES ('billing', '/ledger/b', 1)";
-        other.execute_unprepared(first).await.expect("written");
-        broker.deliver(&event("b", 2)).await;
-        wait_until_blocked(&db).await;
-        park(&db.conn, &event("b", 1)).await;
-        other.rollback().await.expect("rolled back");
-        db.until("SELECT count(*) FROM consumer_parked WHERE aggregate_id = 'b' AND aggregate_sequence = 2", 1).await;
-        assert!(effects(&db.conn, "b").await.is_empty());
-    }
+    let other = db.connect_with(1).await.begin().await.expect("a transaction");
+    let first = "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence) \
+        VALUES ('billing', '/ledger/b', 1)";
+    other.execute_unprepared(first).await.expect("written");
+    broker.deliver(&event("b", 2)).await;
+    wait_until_blocked(&db).await;
+    park(&db.conn, &event("b", 1)).await;
+    other.rollback().await.expect("rolled back");
+    db.until("SELECT count(*) FROM consumer_parked WHERE aggregate_id = 'b' AND aggregate_sequence = 2", 1).await;
+    assert!(effects(&db.conn, "b").await.is_empty());
 }
 
 /// Waits until a transaction is blocked on a lock.

@@ -16,7 +16,7 @@ use crate::{
         cart::{Cart, CartId, LineAdded},
         tally::{Opened, Paid, Tally},
     },
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 async fn open_account(event: Opened, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
@@ -43,51 +43,48 @@ fn payments(db: &TestDb) -> ConsumerBuilder {
     Consumer::builder(db.conn.clone(), "payments").on(pay_tally)
 }
 
-each_database! {
-    async fn events_emitted_by_handlers_are_delivered_too(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for id in [1, 2] {
-            Tally::open(id, 5).save(&db.conn).await.unwrap();
-            // `Opened`, `Credited` and `Paid`.
-            assert_eq!(deliver_pending(&db.conn, [payments(&db), accounts(&db)]).await.unwrap(), 3);
-            assert_eq!(db.count("SELECT count(*) FROM tallies WHERE paid").await, id);
-            assert_eq!(db.rows("outbox_pending").await, 0);
-        }
-        assert_eq!(deliver_pending(&db.conn, [payments(&db), accounts(&db)]).await.unwrap(), 0);
+#[databases(sqlite, postgres, mariadb)]
+async fn events_emitted_by_handlers_are_delivered_too(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for id in [1, 2] {
+        Tally::open(id, 5).save(&db.conn).await.unwrap();
+        // `Opened`, `Credited` and `Paid`.
+        assert_eq!(deliver_pending(&db.conn, [payments(&db), accounts(&db)]).await.unwrap(), 3);
+        assert_eq!(db.count("SELECT count(*) FROM tallies WHERE paid").await, id);
+        assert_eq!(db.rows("outbox_pending").await, 0);
     }
+    assert_eq!(deliver_pending(&db.conn, [payments(&db), accounts(&db)]).await.unwrap(), 0);
 }
 
-each_database! {
-    async fn scheduled_event_holds_only_its_aggregate_until_due(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut tally = Tally::open(1, 5);
-        tally.emit_at(Utc::now() + TimeDelta::hours(1), Paid { total: 5 });
-        tally.raise(1);
-        tally.save(&db.conn).await.unwrap();
-        Tally::open(2, 5).save(&db.conn).await.unwrap();
-        assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 2);
-        assert_eq!(db.rows("outbox_pending").await, 2);
-        advance_clock(&db.conn, Duration::from_hours(2)).await.unwrap();
-        assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 2);
-        assert_eq!((db.rows("outbox_pending").await, db.rows("consumer_parked").await), (0, 0));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn scheduled_event_holds_only_its_aggregate_until_due(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut tally = Tally::open(1, 5);
+    tally.emit_at(Utc::now() + TimeDelta::hours(1), Paid { total: 5 });
+    tally.raise(1);
+    tally.save(&db.conn).await.unwrap();
+    Tally::open(2, 5).save(&db.conn).await.unwrap();
+    assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 2);
+    assert_eq!(db.rows("outbox_pending").await, 2);
+    advance_clock(&db.conn, Duration::from_hours(2)).await.unwrap();
+    assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 2);
+    assert_eq!((db.rows("outbox_pending").await, db.rows("consumer_parked").await), (0, 0));
 }
 
-each_database! {
-    async fn failure_is_returned_and_the_event_stays_pending(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 5).save(&db.conn).await.unwrap();
-        // The second consumer inserts the same account.
-        let twin = Consumer::builder(db.conn.clone(), "twin").on(open_account);
-        let error = deliver_pending(&db.conn, [accounts(&db), twin]).await.unwrap_err();
-        let DeliverError::Event { consumer, event_type, source, .. } = &error else { panic!("{error:?}") };
-        assert_eq!((consumer.as_str(), event_type.as_str()), ("twin", "tally.opened"));
-        assert!(source.to_string().contains("failed to save aggregate `account`"), "{source}");
-        assert_eq!((db.rows("outbox_pending").await, db.rows("consumer_parked").await), (2, 0));
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failure_is_returned_and_the_event_stays_pending(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 5).save(&db.conn).await.unwrap();
+    // The second consumer inserts the same account.
+    let twin = Consumer::builder(db.conn.clone(), "twin").on(open_account);
+    let error = deliver_pending(&db.conn, [accounts(&db), twin]).await.unwrap_err();
+    let DeliverError::Event { consumer, event_type, source, .. } = &error else { panic!("{error:?}") };
+    assert_eq!((consumer.as_str(), event_type.as_str()), ("twin", "tally.opened"));
+    assert!(source.to_string().contains("failed to save aggregate `account`"), "{source}");
+    assert_eq!((db.rows("outbox_pending").await, db.rows("consumer_parked").await), (2, 0));
 
-        assert_eq!(deliver_pending(&db.conn, [accounts(&db)]).await.unwrap(), 2);
-        assert_eq!(db.rows("accounts").await, 1);
-    }
+    assert_eq!(deliver_pending(&db.conn, [accounts(&db)]).await.unwrap(), 2);
+    assert_eq!(db.rows("accounts").await, 1);
 }
 
 #[tokio::test]
@@ -131,24 +128,23 @@ async fn fill_cart(tx: &Tx, sku: &'static str) -> Result<(), HandlerError> {
     Ok(())
 }
 
-each_database! {
-    async fn refused_payload_rolls_back_children_and_scheduled_events(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Cart::open("c", "ana").save(&db.conn).await.unwrap();
-        Tally::open(1, 5).save(&db.conn).await.unwrap();
-        let carts = |sku: &'static str| {
-            Consumer::builder(db.conn.clone(), "carts")
-                .on(async move |_: Opened, _: Delivery, tx: &Tx| Box::pin(fill_cart(tx, sku)).await)
-        };
-        let error = deliver_pending(&db.conn, [carts("\0")]).await.unwrap_err();
-        let DeliverError::Event { source, .. } = &error else { panic!("{error:?}") };
-        assert!(source.to_string().contains("invalid payload"), "{source}");
-        assert_eq!((db.rows("cart_lines").await, db.rows("outbox_pending").await), (0, 1));
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn refused_payload_rolls_back_children_and_scheduled_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Cart::open("c", "ana").save(&db.conn).await.unwrap();
+    Tally::open(1, 5).save(&db.conn).await.unwrap();
+    let carts = |sku: &'static str| {
+        Consumer::builder(db.conn.clone(), "carts")
+            .on(async move |_: Opened, _: Delivery, tx: &Tx| Box::pin(fill_cart(tx, sku)).await)
+    };
+    let error = deliver_pending(&db.conn, [carts("\0")]).await.unwrap_err();
+    let DeliverError::Event { source, .. } = &error else { panic!("{error:?}") };
+    assert!(source.to_string().contains("invalid payload"), "{source}");
+    assert_eq!((db.rows("cart_lines").await, db.rows("outbox_pending").await), (0, 1));
 
-        assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 2);
-        assert_eq!(db.rows("outbox_pending").await, 2);
-        advance_clock(&db.conn, Duration::from_hours(2)).await.unwrap();
-        assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 2);
-        assert_eq!((db.rows("cart_lines").await, db.rows("outbox_pending").await), (1, 0));
-    }
+    assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 2);
+    assert_eq!(db.rows("outbox_pending").await, 2);
+    advance_clock(&db.conn, Duration::from_hours(2)).await.unwrap();
+    assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 2);
+    assert_eq!((db.rows("cart_lines").await, db.rows("outbox_pending").await), (1, 0));
 }

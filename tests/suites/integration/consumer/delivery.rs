@@ -6,221 +6,210 @@ use outbox_runtime::{
 };
 
 use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, TestDb};
 
-each_database! {
-    async fn duplicate_is_applied_once(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let mut status = consumer.status();
+#[databases(sqlite, postgres, mariadb)]
+async fn duplicate_is_applied_once(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let (one, two) = (event("a", 1), event("a", 2));
+    for delivery in [&one, &one, &two, &one, &two] {
+        broker.settle(delivery).await;
+    }
+    let status = until(&mut status, |status| status.duplicates == 3).await;
+    assert_eq!((status.applied, status.parked), (2, 0));
+    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
+    assert_eq!((inbox_rows(&db.conn).await, last_sequence(&db.conn, "a").await), (2, Some(2)));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn duplicate_after_restart_is_applied_once(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let one = event("a", 1);
+    for _ in 0..2 {
         let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let (one, two) = (event("a", 1), event("a", 2));
-        for delivery in [&one, &one, &two, &one, &two] {
-            broker.settle(delivery).await;
-        }
-        let status = until(&mut status, |status| status.duplicates == 3).await;
-        assert_eq!((status.applied, status.parked), (2, 0));
-        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        assert_eq!((inbox_rows(&db.conn).await, last_sequence(&db.conn, "a").await), (2, Some(2)));
-    }
-}
-
-each_database! {
-    async fn duplicate_after_restart_is_applied_once(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let one = event("a", 1);
-        for _ in 0..2 {
-            let (mut broker, source) = Broker::new();
-            let run = tokio::spawn(Consumer::builder(db.connect().await, "billing").on(add::<1>).run(source));
-            broker.settle(&one).await;
-            drop(broker);
-            within(run).await.expect("task panicked").expect("consumer failed");
-        }
-        assert_eq!(effects(&db.conn, "a").await, [1]);
-    }
-}
-
-each_database! {
-    async fn each_consumer_name_has_its_own_inbox(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let one = event("a", 1);
-        for name in ["billing", "loyalty"] {
-            let (mut broker, source) = Broker::new();
-            tokio::spawn(Consumer::builder(db.conn.clone(), name).on(add::<1>).run(source));
-            broker.settle(&one).await;
-        }
-        assert_eq!(effects(&db.conn, "a").await, [1, 1]);
-    }
-}
-
-each_database! {
-    async fn events_after_gap_are_parked_until_it_is_filled(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        for sequence in [7, 10, 9, 11] {
-            broker.settle(&event("a", sequence)).await;
-        }
-        assert_eq!(effects(&db.conn, "a").await, [7], "the first event should set the position");
-        assert_eq!(parked(&db.conn, "a").await, ["9 gap 0", "10 gap 0", "11 behind_parked 0"]);
-        broker.settle(&event("a", 8)).await;
-        until(&mut status, |status| status.applied == 5).await;
-        assert_eq!(effects(&db.conn, "a").await, [7, 8, 9, 10, 11]);
-        assert!(parked(&db.conn, "a").await.is_empty());
-        assert_eq!(last_sequence(&db.conn, "a").await, Some(11));
-    }
-}
-
-each_database! {
-    async fn overdue_gap_alerts_once_and_keeps_waiting(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (mut broker, source) = Broker::new();
-        let consumer = Consumer::builder(db.conn.clone(), "ledger")
-            .gap_alert_after(std::time::Duration::from_millis(20))
-            .on(add::<1>);
-        let mut status = consumer.status();
-        let run = tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
-        broker.settle(&event("a", 3)).await;
-        within(status.wait_for(|status| status.overdue_gaps == 1)).await.unwrap();
-        assert_eq!(parked(&db.conn, "a").await, ["3 gap 0"]);
-        broker.settle(&event("a", 2)).await;
-        within(status.wait_for(|status| status.applied == 3)).await.unwrap();
-        assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
-        assert_eq!(status.borrow().overdue_gaps, 1);
+        let run = tokio::spawn(Consumer::builder(db.connect().await, "billing").on(add::<1>).run(source));
+        broker.settle(&one).await;
         drop(broker);
-        within(run).await.unwrap().unwrap();
+        within(run).await.expect("task panicked").expect("consumer failed");
     }
+    assert_eq!(effects(&db.conn, "a").await, [1]);
 }
 
-each_database! {
-    async fn redelivered_parked_event_is_duplicate(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let mut status = consumer.status();
+#[databases(sqlite, postgres, mariadb)]
+async fn each_consumer_name_has_its_own_inbox(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let one = event("a", 1);
+    for name in ["billing", "loyalty"] {
         let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let (one, three, four) = (event("a", 1), event("a", 3), event("a", 4));
-        for delivery in [&one, &three, &four, &three, &four, &one] {
-            broker.settle(delivery).await;
-        }
-        until(&mut status, |status| status.duplicates == 3).await;
-        assert_eq!(parked(&db.conn, "a").await, ["3 gap 0", "4 behind_parked 0"]);
+        tokio::spawn(Consumer::builder(db.conn.clone(), name).on(add::<1>).run(source));
+        broker.settle(&one).await;
     }
+    assert_eq!(effects(&db.conn, "a").await, [1, 1]);
 }
 
-each_database! {
-    async fn reused_sequence_is_parked_as_conflict(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let (one, two, conflicting) = (event("a", 1), event("a", 2), event("a", 1));
-        for delivery in [&one, &two, &conflicting, &conflicting, &two, &event("a", 3)] {
-            broker.settle(delivery).await;
-        }
-        until(&mut status, |status| status.conflicts == 1 && status.duplicates == 2).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0"]);
+#[databases(sqlite, postgres, mariadb)]
+async fn events_after_gap_are_parked_until_it_is_filled(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    for sequence in [7, 10, 9, 11] {
+        broker.settle(&event("a", sequence)).await;
     }
+    assert_eq!(effects(&db.conn, "a").await, [7], "the first event should set the position");
+    assert_eq!(parked(&db.conn, "a").await, ["9 gap 0", "10 gap 0", "11 behind_parked 0"]);
+    broker.settle(&event("a", 8)).await;
+    until(&mut status, |status| status.applied == 5).await;
+    assert_eq!(effects(&db.conn, "a").await, [7, 8, 9, 10, 11]);
+    assert!(parked(&db.conn, "a").await.is_empty());
+    assert_eq!(last_sequence(&db.conn, "a").await, Some(11));
 }
 
-each_database! {
-    async fn skipping_conflict_releases_blocked_events(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let conflicting = event("a", 1);
-        for delivery in [&event("a", 1), &event("a", 2), &conflicting, &event("a", 3), &event("a", 4)] {
-            broker.settle(delivery).await;
-        }
-        assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0", "4 behind_parked 0"]);
-        let audit = Audit::new("ada", "restored");
-        repair::apply(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, None, Change::Skip, audit).await.unwrap();
-        until(&mut status, |status| status.applied == 4).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn overdue_gap_alerts_once_and_keeps_waiting(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (mut broker, source) = Broker::new();
+    let consumer =
+        Consumer::builder(db.conn.clone(), "ledger").gap_alert_after(std::time::Duration::from_millis(20)).on(add::<1>);
+    let mut status = consumer.status();
+    let run = tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    broker.settle(&event("a", 3)).await;
+    within(status.wait_for(|status| status.overdue_gaps == 1)).await.unwrap();
+    assert_eq!(parked(&db.conn, "a").await, ["3 gap 0"]);
+    broker.settle(&event("a", 2)).await;
+    within(status.wait_for(|status| status.applied == 3)).await.unwrap();
+    assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
+    assert_eq!(status.borrow().overdue_gaps, 1);
+    drop(broker);
+    within(run).await.unwrap().unwrap();
 }
 
-each_database! {
-    async fn gap_behind_parked_event_is_reported_and_can_be_accepted(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let alert_after = std::time::Duration::from_millis(20);
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .join_mid_stream(true)
-            .gap_alert_after(alert_after)
-            .on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let late = event("a", 11);
-        for delivery in [&event("a", 7), &event("a", 9), &late, &event("a", 8)] {
-            broker.settle(delivery).await;
-        }
-        until(&mut status, |status| status.applied == 3 && status.overdue_gaps >= 1).await;
-        db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
-        let audit = Audit::new("ada", "lost");
-        repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, audit).await.unwrap();
-        until(&mut status, |status| status.applied == 4).await;
-        assert_eq!(effects(&db.conn, "a").await, [7, 8, 9, 11]);
+#[databases(sqlite, postgres, mariadb)]
+async fn redelivered_parked_event_is_duplicate(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let (one, three, four) = (event("a", 1), event("a", 3), event("a", 4));
+    for delivery in [&one, &three, &four, &three, &four, &one] {
+        broker.settle(delivery).await;
     }
+    until(&mut status, |status| status.duplicates == 3).await;
+    assert_eq!(parked(&db.conn, "a").await, ["3 gap 0", "4 behind_parked 0"]);
 }
 
-each_database! {
-    async fn conflict_behind_parked_event_is_reported(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        for sequence in [3, 5, 6, 6, 7, 4] {
-            broker.settle(&event("a", sequence)).await;
-        }
-        until(&mut status, |status| status.applied == 4 && status.conflicts == 1).await;
-        assert_eq!(parked(&db.conn, "a").await, ["6 sequence_conflict 0", "7 behind_parked 0"]);
-        assert_eq!(repair::list(&db.conn, Target::Consumer("billing"), None, 9).await.unwrap().len(), 1);
+#[databases(sqlite, postgres, mariadb)]
+async fn reused_sequence_is_parked_as_conflict(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let (one, two, conflicting) = (event("a", 1), event("a", 2), event("a", 1));
+    for delivery in [&one, &two, &conflicting, &conflicting, &two, &event("a", 3)] {
+        broker.settle(delivery).await;
     }
+    until(&mut status, |status| status.conflicts == 1 && status.duplicates == 2).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
+    assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0"]);
 }
 
-each_database! {
-    async fn unknown_and_empty_events_advance_position(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event_of("unknown.type", 9, "a", 1)).await;
-        broker.settle(&event_of("ledger.nothing", 1, "a", 2)).await;
-        broker.settle(&event_of("ledger.added_twice", 1, "a", 3)).await;
-        until(&mut status, |status| status.ignored == 1 && status.applied == 2).await;
-        assert_eq!(effects(&db.conn, "a").await, [3, 3]);
-        assert_eq!(last_sequence(&db.conn, "a").await, Some(3));
+#[databases(sqlite, postgres, mariadb)]
+async fn skipping_conflict_releases_blocked_events(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let conflicting = event("a", 1);
+    for delivery in [&event("a", 1), &event("a", 2), &conflicting, &event("a", 3), &event("a", 4)] {
+        broker.settle(delivery).await;
     }
+    assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0", "4 behind_parked 0"]);
+    let audit = Audit::new("ada", "restored");
+    repair::apply(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, None, Change::Skip, audit)
+        .await
+        .unwrap();
+    until(&mut status, |status| status.applied == 4).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4]);
 }
 
-each_database! {
-    async fn matching_handlers_share_one_transaction(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .retries(fast_retries().max_attempts(1))
-            .on(add::<1>)
-            .on(async |event: Added<2>, _: Delivery, _: &Tx| {
-                if event.amount == 2 {
-                    anyhow::bail!("second handler failed");
-                }
-                Ok(())
-            });
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
-        broker.settle(&event("a", 2)).await;
-        assert_eq!(effects(&db.conn, "a").await, [1], "the first handler's write should be rolled back");
-        assert_eq!(parked(&db.conn, "a").await, ["2 quarantined 1"]);
+#[databases(sqlite, postgres, mariadb)]
+async fn gap_behind_parked_event_is_reported_and_can_be_accepted(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let alert_after = std::time::Duration::from_millis(20);
+    let consumer =
+        Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).gap_alert_after(alert_after).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let late = event("a", 11);
+    for delivery in [&event("a", 7), &event("a", 9), &late, &event("a", 8)] {
+        broker.settle(delivery).await;
     }
+    until(&mut status, |status| status.applied == 3 && status.overdue_gaps >= 1).await;
+    db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
+    let audit = Audit::new("ada", "lost");
+    repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, audit)
+        .await
+        .unwrap();
+    until(&mut status, |status| status.applied == 4).await;
+    assert_eq!(effects(&db.conn, "a").await, [7, 8, 9, 11]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn conflict_behind_parked_event_is_reported(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    for sequence in [3, 5, 6, 6, 7, 4] {
+        broker.settle(&event("a", sequence)).await;
+    }
+    until(&mut status, |status| status.applied == 4 && status.conflicts == 1).await;
+    assert_eq!(parked(&db.conn, "a").await, ["6 sequence_conflict 0", "7 behind_parked 0"]);
+    assert_eq!(repair::list(&db.conn, Target::Consumer("billing"), None, 9).await.unwrap().len(), 1);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn unknown_and_empty_events_advance_position(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event_of("unknown.type", 9, "a", 1)).await;
+    broker.settle(&event_of("ledger.nothing", 1, "a", 2)).await;
+    broker.settle(&event_of("ledger.added_twice", 1, "a", 3)).await;
+    until(&mut status, |status| status.ignored == 1 && status.applied == 2).await;
+    assert_eq!(effects(&db.conn, "a").await, [3, 3]);
+    assert_eq!(last_sequence(&db.conn, "a").await, Some(3));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn matching_handlers_share_one_transaction(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .retries(fast_retries().max_attempts(1))
+        .on(add::<1>)
+        .on(async |event: Added<2>, _: Delivery, _: &Tx| {
+            if event.amount == 2 {
+                anyhow::bail!("second handler failed");
+            }
+            Ok(())
+        });
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    broker.settle(&event("a", 2)).await;
+    assert_eq!(effects(&db.conn, "a").await, [1], "the first handler's write should be rolled back");
+    assert_eq!(parked(&db.conn, "a").await, ["2 quarantined 1"]);
 }

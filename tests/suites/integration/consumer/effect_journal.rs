@@ -24,83 +24,81 @@ use super::{
 use crate::{
     relay::age,
     support::{
-        ConsumerBuilderExt as _, Kind, TestDb, each_database,
+        ConsumerBuilderExt as _, Kind, TestDb,
         gateway::{Gateway, Receipt},
     },
 };
 
-each_database! {
-    async fn oversized_response_is_not_stored_and_call_is_not_repeated(db: TestDb) {
-        let calls = Arc::new(Mutex::new(Vec::new()));
-        let count = Arc::clone(&calls);
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .retries(fast_retries())
-            .effects(async move |event: Added, _: Delivery, effects: Effects| {
-                let call = async |_| {
-                    count.lock().unwrap().push(event.amount);
-                    // JSON adds two quotes, so event 1 is exactly at the limit and event 2 exceeds it.
-                    Ok("x".repeat(MAX_EFFECT_RESPONSE - 3 + usize::try_from(event.amount).unwrap()))
-                };
-                effects.idempotent("mail", call).await?;
-                Ok(())
-            })
-            .on(async |_: Added, delivery: Delivery, _: &Tx| {
-                let response: Option<String> = delivery.response("mail")?;
-                if delivery.attempt() < 3 {
-                    anyhow::bail!("retry");
-                }
-                assert_eq!(response.map(|response| response.len()), Some(MAX_EFFECT_RESPONSE - 2));
-                Ok(())
-            });
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
-        until(&mut status, |status| status.applied == 1).await;
-        broker.settle(&event("a", 2)).await;
-        until(&mut status, |status| status.quarantined == 1).await;
-        assert_eq!(*calls.lock().unwrap(), [1, 2]);
-        let error = last_errors(&db.conn, "a").await.remove(0);
-        assert!(error.contains("`mail` succeeded and will not be repeated"), "{error}");
-        assert!(error.contains("65537 bytes"), "{error}");
-        assert_eq!(states(&db).await, ["succeeded", "succeeded"]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn oversized_response_is_not_stored_and_call_is_not_repeated(db: TestDb) {
+    let calls = Arc::new(Mutex::new(Vec::new()));
+    let count = Arc::clone(&calls);
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .retries(fast_retries())
+        .effects(async move |event: Added, _: Delivery, effects: Effects| {
+            let call = async |_| {
+                count.lock().unwrap().push(event.amount);
+                // JSON adds two quotes, so event 1 is exactly at the limit and event 2 exceeds it.
+                Ok("x".repeat(MAX_EFFECT_RESPONSE - 3 + usize::try_from(event.amount).unwrap()))
+            };
+            effects.idempotent("mail", call).await?;
+            Ok(())
+        })
+        .on(async |_: Added, delivery: Delivery, _: &Tx| {
+            let response: Option<String> = delivery.response("mail")?;
+            if delivery.attempt() < 3 {
+                anyhow::bail!("retry");
+            }
+            assert_eq!(response.map(|response| response.len()), Some(MAX_EFFECT_RESPONSE - 2));
+            Ok(())
+        });
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    until(&mut status, |status| status.applied == 1).await;
+    broker.settle(&event("a", 2)).await;
+    until(&mut status, |status| status.quarantined == 1).await;
+    assert_eq!(*calls.lock().unwrap(), [1, 2]);
+    let error = last_errors(&db.conn, "a").await.remove(0);
+    assert!(error.contains("`mail` succeeded and will not be repeated"), "{error}");
+    assert!(error.contains("65537 bytes"), "{error}");
+    assert_eq!(states(&db).await, ["succeeded", "succeeded"]);
 }
 
-each_database! {
-    async fn response_rejected_by_database_does_not_repeat_call(db: TestDb) {
-        db.run(match db.kind {
-            Kind::Sqlite => {
-                "CREATE TRIGGER no_ink BEFORE UPDATE ON consumer_effects WHEN NEW.response LIKE '%ink%' \
-                 BEGIN SELECT RAISE(ABORT, 'no ink'); END"
+#[databases(sqlite, postgres, mariadb)]
+async fn response_rejected_by_database_does_not_repeat_call(db: TestDb) {
+    db.run(match db.kind {
+        Kind::Sqlite => {
+            "CREATE TRIGGER no_ink BEFORE UPDATE ON consumer_effects WHEN NEW.response LIKE '%ink%' \
+             BEGIN SELECT RAISE(ABORT, 'no ink'); END"
+        }
+        Kind::Postgres | Kind::MariaDb => {
+            "ALTER TABLE consumer_effects ADD CONSTRAINT no_ink CHECK (response NOT LIKE '%ink%')"
+        }
+    })
+    .await;
+    let calls = Arc::new(Mutex::new(0));
+    let count = Arc::clone(&calls);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).effects(
+        async move |_: Added, _: Delivery, effects: Effects| {
+            let print = async || {
+                *count.lock().unwrap() += 1;
+                Ok("out of ink".to_owned())
+            };
+            match effects.at_least_once("print", print).await {
+                Err(EffectError::ResponseNotStored { reason, .. }) if reason.contains("rejected") => Ok(()),
+                other => Err(anyhow::anyhow!("{other:?}")),
             }
-            Kind::Postgres | Kind::MariaDb => {
-                "ALTER TABLE consumer_effects ADD CONSTRAINT no_ink CHECK (response NOT LIKE '%ink%')"
-            }
-        })
-        .await;
-        let calls = Arc::new(Mutex::new(0));
-        let count = Arc::clone(&calls);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).effects(
-            async move |_: Added, _: Delivery, effects: Effects| {
-                let print = async || {
-                    *count.lock().unwrap() += 1;
-                    Ok("out of ink".to_owned())
-                };
-                match effects.at_least_once("print", print).await {
-                    Err(EffectError::ResponseNotStored { reason, .. }) if reason.contains("rejected") => Ok(()),
-                    other => Err(anyhow::anyhow!("{other:?}")),
-                }
-            },
-        );
-        let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
-        drop(broker);
-        within(run).await.unwrap().unwrap();
-        assert_eq!(*calls.lock().unwrap(), 1);
-        assert_eq!(states(&db).await, ["succeeded"]);
-    }
+        },
+    );
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    drop(broker);
+    within(run).await.unwrap().unwrap();
+    assert_eq!(*calls.lock().unwrap(), 1);
+    assert_eq!(states(&db).await, ["succeeded"]);
 }
 
 /// A cancelled statement does not mean that the response cannot be stored.
@@ -141,106 +139,101 @@ async fn cancelled_journal_write_is_retried_without_repeating_call() {
     assert_eq!((*calls.lock().unwrap(), status.failures), (1, 0));
 }
 
-each_database! {
-    async fn replay_uses_stored_responses_and_makes_no_calls(db: TestDb) {
-        let gateway = Gateway::start().await;
-        let responses = Arc::new(Mutex::new(Vec::new()));
-        for round in 0..2 {
-            let (client, responses) = (gateway.client(), Arc::clone(&responses));
-            let call = async move |event: Added, _: Delivery, effects: Effects| {
-                effects.idempotent("charge", async |key| client.charge(key, event.amount).await).await?;
-                Ok(())
-            };
-            let record = async move |_: Added, delivery: Delivery, _: &Tx| {
-                let receipt: Option<Receipt> = delivery.response("charge")?;
-                responses.lock().unwrap().push(receipt.map(|receipt| receipt.cents));
-                Ok(())
-            };
-            let (mut broker, source) = Broker::new();
-            let consumer = Consumer::builder(db.conn.clone(), "billing");
-            tokio::spawn(consumer.effects(call).on(record).run(source));
-            // The first event is charged live. The second is only ever replayed.
-            for sequence in 1..=2 {
-                let mut event = event("a", sequence);
-                event.context.event_id = Uuid::from_u128(u128::from(sequence.unsigned_abs()));
-                if round > 0 || sequence == 2 {
-                    event.context.headers.insert(REPLAY_HEADER.into(), "7".into());
-                }
-                broker.settle(&event).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replay_uses_stored_responses_and_makes_no_calls(db: TestDb) {
+    let gateway = Gateway::start().await;
+    let responses = Arc::new(Mutex::new(Vec::new()));
+    for round in 0..2 {
+        let (client, responses) = (gateway.client(), Arc::clone(&responses));
+        let call = async move |event: Added, _: Delivery, effects: Effects| {
+            effects.idempotent("charge", async |key| client.charge(key, event.amount).await).await?;
+            Ok(())
+        };
+        let record = async move |_: Added, delivery: Delivery, _: &Tx| {
+            let receipt: Option<Receipt> = delivery.response("charge")?;
+            responses.lock().unwrap().push(receipt.map(|receipt| receipt.cents));
+            Ok(())
+        };
+        let (mut broker, source) = Broker::new();
+        let consumer = Consumer::builder(db.conn.clone(), "billing");
+        tokio::spawn(consumer.effects(call).on(record).run(source));
+        // The first event is charged live. The second is only ever replayed.
+        for sequence in 1..=2 {
+            let mut event = event("a", sequence);
+            event.context.event_id = Uuid::from_u128(u128::from(sequence.unsigned_abs()));
+            if round > 0 || sequence == 2 {
+                event.context.headers.insert(REPLAY_HEADER.into(), "7".into());
             }
-            db.run("DELETE FROM processed_events").await;
-            db.run("DELETE FROM consumer_positions").await;
+            broker.settle(&event).await;
         }
-        assert_eq!(*responses.lock().unwrap(), [Some(1), None, Some(1), None]);
-        assert_eq!((gateway.total(), gateway.request_counts()), (1, (1, 0)));
+        db.run("DELETE FROM processed_events").await;
+        db.run("DELETE FROM consumer_positions").await;
     }
+    assert_eq!(*responses.lock().unwrap(), [Some(1), None, Some(1), None]);
+    assert_eq!((gateway.total(), gateway.request_counts()), (1, (1, 0)));
 }
 
-each_database! {
-    async fn step_names_must_be_unique_and_each_part_has_its_own_key(db: TestDb) {
-        let keys = Arc::new(Mutex::new(Vec::new()));
-        let recorded = Arc::clone(&keys);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).effects(
-            async move |event: Added, delivery: Delivery, effects: Effects| {
-                let respond = |key: Uuid| {
-                    recorded.lock().unwrap().push(key);
-                    event.amount
-                };
-                assert_eq!(effects.idempotent("one", async |key| Ok(respond(key))).await?, event.amount);
-                let second_step = if delivery.aggregate_id() == "a" { "two" } else { "one" };
-                effects.idempotent(second_step, async |key| Ok(respond(key))).await?;
-                Ok(())
-            },
-        );
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event_of("ledger.added_twice", 1, "a", 1)).await;
-        broker.settle(&event("b", 1)).await;
-        let status = until(&mut status, |status| status.quarantined == 1).await;
-        assert_eq!(status.applied, 1);
-        assert!(last_errors(&db.conn, "b").await[0].contains("already used by another step"));
-        let mut keys = keys.lock().unwrap().clone();
-        keys.sort();
-        keys.dedup();
-        assert_eq!(keys.len(), 5);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn step_names_must_be_unique_and_each_part_has_its_own_key(db: TestDb) {
+    let keys = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&keys);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).effects(
+        async move |event: Added, delivery: Delivery, effects: Effects| {
+            let respond = |key: Uuid| {
+                recorded.lock().unwrap().push(key);
+                event.amount
+            };
+            assert_eq!(effects.idempotent("one", async |key| Ok(respond(key))).await?, event.amount);
+            let second_step = if delivery.aggregate_id() == "a" { "two" } else { "one" };
+            effects.idempotent(second_step, async |key| Ok(respond(key))).await?;
+            Ok(())
+        },
+    );
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event_of("ledger.added_twice", 1, "a", 1)).await;
+    broker.settle(&event("b", 1)).await;
+    let status = until(&mut status, |status| status.quarantined == 1).await;
+    assert_eq!(status.applied, 1);
+    assert!(last_errors(&db.conn, "b").await[0].contains("already used by another step"));
+    let mut keys = keys.lock().unwrap().clone();
+    keys.sort();
+    keys.dedup();
+    assert_eq!(keys.len(), 5);
 }
 
-each_database! {
-    async fn journal_rows_are_deleted_with_their_inbox_row(db: TestDb) {
-        let gateway = Gateway::start().await;
-        make_ledger(&db.conn).await;
-        let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
-        let events = [event("a", 1), event("b", 1), event("c", 1)];
-        for event in &events {
-            broker.settle(event).await;
-        }
-        drop(broker);
-        within(run).await.unwrap().unwrap();
-        let id = |nth: usize| events[nth].context.event_id;
-        age(&db, "processed_events", "processed_at", 3, &format!("event_id <> '{}'", id(2))).await;
-        db.run(&format!(
-            "INSERT INTO consumer_parked \
-             (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, \
-              envelope, reason) \
-             VALUES ('billing', '{}', '/ledger/b', 'ledger', 'b', 1, '{{}}', 'quarantined')",
-            id(1)
-        ))
-        .await;
-        let hour = std::time::Duration::from_hours(1);
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .redelivery_window(hour)
-            .inbox_retention(2 * hour)
-            .on(add::<1>);
-        let mut status = consumer.status();
-        let (_broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        until(&mut status, |status| status.cleaned == 1).await;
-        let remaining = db.texts("SELECT CAST(event_id AS text) FROM consumer_effects ORDER BY event_id").await;
-        assert_eq!(remaining, [id(1).to_string(), id(2).to_string()]);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn journal_rows_are_deleted_with_their_inbox_row(db: TestDb) {
+    let gateway = Gateway::start().await;
+    make_ledger(&db.conn).await;
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
+    let events = [event("a", 1), event("b", 1), event("c", 1)];
+    for event in &events {
+        broker.settle(event).await;
     }
+    drop(broker);
+    within(run).await.unwrap().unwrap();
+    let id = |nth: usize| events[nth].context.event_id;
+    age(&db, "processed_events", "processed_at", 3, &format!("event_id <> '{}'", id(2))).await;
+    db.run(&format!(
+        "INSERT INTO consumer_parked \
+         (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, \
+          envelope, reason) \
+         VALUES ('billing', '{}', '/ledger/b', 'ledger', 'b', 1, '{{}}', 'quarantined')",
+        id(1)
+    ))
+    .await;
+    let hour = std::time::Duration::from_hours(1);
+    let consumer =
+        Consumer::builder(db.conn.clone(), "billing").redelivery_window(hour).inbox_retention(2 * hour).on(add::<1>);
+    let mut status = consumer.status();
+    let (_broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    until(&mut status, |status| status.cleaned == 1).await;
+    let remaining = db.texts("SELECT CAST(event_id AS text) FROM consumer_effects ORDER BY event_id").await;
+    assert_eq!(remaining, [id(1).to_string(), id(2).to_string()]);
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::fixture::*;
 use crate::support::{
-    ConsumerBuilderExt as _, TestDb, each_database,
+    ConsumerBuilderExt as _, TestDb,
     gateway::{Client, Fault, Gateway, Receipt},
 };
 
@@ -94,91 +94,87 @@ pub async fn states(db: &TestDb) -> Vec<String> {
     db.texts("SELECT state FROM consumer_effects ORDER BY event_id, part, step").await
 }
 
-each_database! {
-    async fn interruption_at_any_point_charges_once(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gateway = Gateway::start().await;
-        let mut requests = 0;
-        for (point, state, new_requests) in [
-            (Point::Call, "started", 1),
-            // The gateway has charged, but the response is not in the journal.
-            (Point::Response, "started", 2),
-            (Point::Handler, "succeeded", 1),
-            (Point::Commit, "succeeded", 1),
-        ] {
-            let (event, breakpoint) = (event(&format!("{point:?}"), 1), Breakpoint::new(point));
-            let (mut broker, source) = Broker::new();
-            let run = tokio::spawn(billing(db.connect().await, gateway.client(), breakpoint.clone(), source));
-            broker.deliver(&event).await;
-            breakpoint.reached().await;
-            run.abort();
-            assert!(within(run).await.expect_err("aborted").is_cancelled());
-            assert!(broker.no_more_acks());
-            assert_eq!(states(&db).await.pop().as_deref(), Some(state), "{point:?}");
+#[databases(sqlite, postgres, mariadb)]
+async fn interruption_at_any_point_charges_once(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gateway = Gateway::start().await;
+    let mut requests = 0;
+    for (point, state, new_requests) in [
+        (Point::Call, "started", 1),
+        // The gateway has charged, but the response is not in the journal.
+        (Point::Response, "started", 2),
+        (Point::Handler, "succeeded", 1),
+        (Point::Commit, "succeeded", 1),
+    ] {
+        let (event, breakpoint) = (event(&format!("{point:?}"), 1), Breakpoint::new(point));
+        let (mut broker, source) = Broker::new();
+        let run = tokio::spawn(billing(db.connect().await, gateway.client(), breakpoint.clone(), source));
+        broker.deliver(&event).await;
+        breakpoint.reached().await;
+        run.abort();
+        assert!(within(run).await.expect_err("aborted").is_cancelled());
+        assert!(broker.no_more_acks());
+        assert_eq!(states(&db).await.pop().as_deref(), Some(state), "{point:?}");
 
-            let (mut broker, source) = Broker::new();
-            let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
-            broker.settle(&event).await;
-            broker.settle(&event).await;
-            drop(broker);
-            within(run).await.unwrap().unwrap();
-            assert_eq!(effects(&db.conn, &format!("{point:?}")).await, [1]);
-            assert_eq!(gateway.charges(key_of(&event)), 1, "{point:?}");
-            requests += new_requests;
-            assert_eq!(gateway.request_counts().0, requests, "{point:?}");
-        }
+        let (mut broker, source) = Broker::new();
+        let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
+        broker.settle(&event).await;
+        broker.settle(&event).await;
+        drop(broker);
+        within(run).await.unwrap().unwrap();
+        assert_eq!(effects(&db.conn, &format!("{point:?}")).await, [1]);
+        assert_eq!(gateway.charges(key_of(&event)), 1, "{point:?}");
+        requests += new_requests;
+        assert_eq!(gateway.request_counts().0, requests, "{point:?}");
     }
 }
 
-each_database! {
-    async fn lost_response_is_retried_with_same_key(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gateway = Gateway::start().await;
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
-        gateway.inject(Fault::Disconnects);
-        let one = event("a", 1);
-        broker.settle(&one).await;
-        db.until("SELECT count(*) FROM ledger", 1).await;
-        assert_eq!((gateway.charges(key_of(&one)), gateway.request_counts()), (1, (2, 0)));
-        assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM consumer_effects").await, 2);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn lost_response_is_retried_with_same_key(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gateway = Gateway::start().await;
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
+    gateway.inject(Fault::Disconnects);
+    let one = event("a", 1);
+    broker.settle(&one).await;
+    db.until("SELECT count(*) FROM ledger", 1).await;
+    assert_eq!((gateway.charges(key_of(&one)), gateway.request_counts()), (1, (2, 0)));
+    assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM consumer_effects").await, 2);
 }
 
-each_database! {
-    async fn rejected_call_quarantines_event_without_charging(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gateway = Gateway::start().await;
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
-        (0..3).for_each(|_| gateway.inject(Fault::Declines));
-        broker.settle(&event("a", 1)).await;
-        broker.settle(&event("a", 2)).await;
-        db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
-        broker.settle(&event("b", 1)).await;
-        assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 3", "2 behind_parked 0"]);
-        assert!(last_errors(&db.conn, "a").await[0].contains("`charge` was rejected"));
-        // The blocked event is not charged. The other aggregate is unaffected.
-        assert_eq!((gateway.total(), effects(&db.conn, "b").await), (1, vec![1]));
-        assert!(states(&db).await.contains(&"failed".to_owned()));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn rejected_call_quarantines_event_without_charging(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gateway = Gateway::start().await;
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
+    (0..3).for_each(|_| gateway.inject(Fault::Declines));
+    broker.settle(&event("a", 1)).await;
+    broker.settle(&event("a", 2)).await;
+    db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
+    broker.settle(&event("b", 1)).await;
+    assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 3", "2 behind_parked 0"]);
+    assert!(last_errors(&db.conn, "a").await[0].contains("`charge` was rejected"));
+    // The blocked event is not charged. The other aggregate is unaffected.
+    assert_eq!((gateway.total(), effects(&db.conn, "b").await), (1, vec![1]));
+    assert!(states(&db).await.contains(&"failed".to_owned()));
 }
 
-each_database! {
-    async fn duplicates_and_events_after_gap_make_no_calls(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gateway = Gateway::start().await;
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
-        let (one, three) = (event("a", 1), event("a", 3));
-        for event in [&one, &one, &three, &three] {
-            broker.settle(event).await;
-        }
-        assert_eq!(gateway.request_counts(), (1, 0));
-        broker.settle(&event("a", 2)).await;
-        db.until("SELECT count(*) FROM ledger", 3).await;
-        assert_eq!((gateway.total(), gateway.request_counts()), (3, (3, 0)));
+#[databases(sqlite, postgres, mariadb)]
+async fn duplicates_and_events_after_gap_make_no_calls(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gateway = Gateway::start().await;
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
+    let (one, three) = (event("a", 1), event("a", 3));
+    for event in [&one, &one, &three, &three] {
+        broker.settle(event).await;
     }
+    assert_eq!(gateway.request_counts(), (1, 0));
+    broker.settle(&event("a", 2)).await;
+    db.until("SELECT count(*) FROM ledger", 3).await;
+    assert_eq!((gateway.total(), gateway.request_counts()), (3, (3, 0)));
 }
 
 /// Runs a consumer against an endpoint that does not deduplicate charges but can look them up.
@@ -201,89 +197,85 @@ fn reconciling_billing(
         .run(source)
 }
 
-each_database! {
-    async fn reconciled_effect_looks_up_result_before_retrying(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gateway = Gateway::start().await;
-        let (one, entered) = (event("a", 1), watch::Sender::new(0));
-        gateway.inject(Fault::Hangs);
+#[databases(sqlite, postgres, mariadb)]
+async fn reconciled_effect_looks_up_result_before_retrying(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gateway = Gateway::start().await;
+    let (one, entered) = (event("a", 1), watch::Sender::new(0));
+    gateway.inject(Fault::Hangs);
+    let (broker, source) = Broker::new();
+    let first = tokio::spawn(reconciling_billing(db.connect().await, gateway.client(), entered.clone(), source));
+    broker.deliver(&one).await;
+    within(gateway.wait_for_requests(1)).await;
+
+    // Simulate a rebalance while the first call is still in flight.
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(reconciling_billing(db.conn.clone(), gateway.client(), entered.clone(), source));
+    broker.deliver(&one).await;
+    within(entered.subscribe().wait_for(|times| *times >= 3)).await.unwrap();
+    assert!(broker.no_more_acks());
+    assert_eq!(gateway.request_counts(), (1, 0));
+
+    first.abort();
+    assert!(within(first).await.expect_err("aborted").is_cancelled());
+    // Expire the first instance's claim on the step.
+    db.run("UPDATE consumer_effects SET busy_until = started_at").await;
+    assert_eq!(broker.acknowledged().await, one.context.event_id);
+    assert_eq!((gateway.charges(key_of(&one)), gateway.request_counts()), (1, (1, 1)));
+    assert_eq!(effects(&db.conn, "a").await, [1]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn competing_instances_charge_once(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gateway = Gateway::start().await;
+    let (one, entered) = (event("a", 1), watch::Sender::new(0));
+    gateway.inject(Fault::Hangs);
+    let mut brokers = Vec::new();
+    for _ in 0..2 {
         let (broker, source) = Broker::new();
-        let first = tokio::spawn(reconciling_billing(db.connect().await, gateway.client(), entered.clone(), source));
+        tokio::spawn(reconciling_billing(db.connect().await, gateway.client(), entered.clone(), source));
         broker.deliver(&one).await;
-        within(gateway.wait_for_requests(1)).await;
-
-        // Simulate a rebalance while the first call is still in flight.
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(reconciling_billing(db.conn.clone(), gateway.client(), entered.clone(), source));
-        broker.deliver(&one).await;
-        within(entered.subscribe().wait_for(|times| *times >= 3)).await.unwrap();
-        assert!(broker.no_more_acks());
-        assert_eq!(gateway.request_counts(), (1, 0));
-
-        first.abort();
-        assert!(within(first).await.expect_err("aborted").is_cancelled());
-        // Expire the first instance's claim on the step.
-        db.run("UPDATE consumer_effects SET busy_until = started_at").await;
+        brokers.push(broker);
+    }
+    within(entered.subscribe().wait_for(|times| *times >= 3)).await.unwrap();
+    gateway.release();
+    for broker in &mut brokers {
         assert_eq!(broker.acknowledged().await, one.context.event_id);
-        assert_eq!((gateway.charges(key_of(&one)), gateway.request_counts()), (1, (1, 1)));
-        assert_eq!(effects(&db.conn, "a").await, [1]);
     }
+    assert_eq!((gateway.total(), gateway.request_counts()), (1, (1, 0)));
+    assert_eq!(effects(&db.conn, "a").await, [1]);
 }
 
-each_database! {
-    async fn competing_instances_charge_once(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gateway = Gateway::start().await;
-        let (one, entered) = (event("a", 1), watch::Sender::new(0));
-        gateway.inject(Fault::Hangs);
-        let mut brokers = Vec::new();
-        for _ in 0..2 {
-            let (broker, source) = Broker::new();
-            tokio::spawn(reconciling_billing(db.connect().await, gateway.client(), entered.clone(), source));
-            broker.deliver(&one).await;
-            brokers.push(broker);
-        }
-        within(entered.subscribe().wait_for(|times| *times >= 3)).await.unwrap();
-        gateway.release();
-        for broker in &mut brokers {
-            assert_eq!(broker.acknowledged().await, one.context.event_id);
-        }
-        assert_eq!((gateway.total(), gateway.request_counts()), (1, (1, 0)));
-        assert_eq!(effects(&db.conn, "a").await, [1]);
-    }
-}
-
-each_database! {
-    async fn at_least_once_call_is_repeated_after_timeout(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gateway = Gateway::start().await;
-        let client = gateway.client();
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let outcomes = Arc::clone(&seen);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).effects(
-            async move |event: Added, _: Delivery, effects: Effects| {
-                // Only the first call hangs, so the second keeps the default timeout.
-                let is_first = outcomes.lock().unwrap().is_empty();
-                let effects = if is_first { effects.timeout(std::time::Duration::from_secs(2)) } else { effects };
-                let key = effects.key("mail");
-                let outcome =
-                    effects.at_least_once("mail", async || client.charge_always(key, event.amount).await).await;
-                outcomes.lock().unwrap().push(match &outcome {
-                    Ok(receipt) => format!("{}", receipt.cents),
-                    Err(EffectError::Unknown { source, .. }) => source.to_string(),
-                    Err(other) => panic!("{other}"),
-                });
-                outcome?;
-                Ok(())
-            },
-        );
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        gateway.inject(Fault::Hangs);
-        broker.settle(&event("a", 1)).await;
-        until(&mut status, |status| status.applied == 1).await;
-        assert_eq!(*seen.lock().unwrap(), ["call timed out after 2s", "1"]);
-        assert_eq!(gateway.total(), 2, "both calls should have charged");
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn at_least_once_call_is_repeated_after_timeout(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gateway = Gateway::start().await;
+    let client = gateway.client();
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let outcomes = Arc::clone(&seen);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).effects(
+        async move |event: Added, _: Delivery, effects: Effects| {
+            // Only the first call hangs, so the second keeps the default timeout.
+            let is_first = outcomes.lock().unwrap().is_empty();
+            let effects = if is_first { effects.timeout(std::time::Duration::from_secs(2)) } else { effects };
+            let key = effects.key("mail");
+            let outcome = effects.at_least_once("mail", async || client.charge_always(key, event.amount).await).await;
+            outcomes.lock().unwrap().push(match &outcome {
+                Ok(receipt) => format!("{}", receipt.cents),
+                Err(EffectError::Unknown { source, .. }) => source.to_string(),
+                Err(other) => panic!("{other}"),
+            });
+            outcome?;
+            Ok(())
+        },
+    );
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    gateway.inject(Fault::Hangs);
+    broker.settle(&event("a", 1)).await;
+    until(&mut status, |status| status.applied == 1).await;
+    assert_eq!(*seen.lock().unwrap(), ["call timed out after 2s", "1"]);
+    assert_eq!(gateway.total(), 2, "both calls should have charged");
 }

@@ -13,7 +13,7 @@ use tokio::{sync::watch, time::sleep};
 use super::fixture::*;
 use crate::{
     saga::fixture::{envelope, placed, saga},
-    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 const SERVERS: [Kind; 2] = [Kind::Postgres, Kind::MariaDb];
@@ -81,6 +81,7 @@ async fn assert_no_error_is_swallowed(kind: Kind, rows: u32) {
     }
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn trigger_that_ignores_errors_counts_every_event_on_postgres() {
@@ -89,6 +90,7 @@ async fn trigger_that_ignores_errors_counts_every_event_on_postgres() {
     }
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn procedure_that_ignores_errors_counts_every_event_on_mariadb() {
@@ -145,6 +147,7 @@ async fn handler_with_a_session_lock_survives_a_locked_row_on_postgres() {
     assert_session_lock_is_released(Kind::Postgres).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn handler_with_a_session_lock_survives_a_locked_row_on_mariadb() {
@@ -152,6 +155,7 @@ async fn handler_with_a_session_lock_survives_a_locked_row_on_mariadb() {
 }
 
 /// The second attempt runs in a savepoint, whose transaction commits the failure.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn connection_of_an_interrupted_handler_is_closed() {
@@ -208,20 +212,19 @@ async fn local_setting_does_not_reach_other_events() {
     assert_eq!((db.count(&format!("{with_tenant} 0")).await, db.count(&format!("{with_tenant} 1")).await), (50, 0));
 }
 
-each_database! {
-    async fn each_event_has_its_own_transaction_by_default(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let outside = std::sync::Arc::new(db.share());
-        let consumer = Consumer::builder(db.connect().await, "billing").concurrency(1).on(
-            async move |event: Added, delivery: Delivery, tx: &Tx| {
-                assert_eq!(outside.rows("ledger").await.to_string(), delivery.aggregate_id());
-                add(event, delivery, tx).await
-            },
-        );
-        let ((broker, source), mut status) = (Broker::new(), consumer.status());
-        tokio::spawn(consumer.run(source));
-        assert_eq!(deliver_backlog(&broker, &mut status).await.failures, 0);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn each_event_has_its_own_transaction_by_default(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let outside = std::sync::Arc::new(db.share());
+    let consumer = Consumer::builder(db.connect().await, "billing").concurrency(1).on(
+        async move |event: Added, delivery: Delivery, tx: &Tx| {
+            assert_eq!(outside.rows("ledger").await.to_string(), delivery.aggregate_id());
+            add(event, delivery, tx).await
+        },
+    );
+    let ((broker, source), mut status) = (Broker::new(), consumer.status());
+    tokio::spawn(consumer.run(source));
+    assert_eq!(deliver_backlog(&broker, &mut status).await.failures, 0);
 }
 
 const TO_TENANT: &str = "SET LOCAL search_path = tenant";

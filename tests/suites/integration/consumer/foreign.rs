@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     cli::outbox::{outbox, outbox_ok},
-    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 const BILLING: Target<'static> = Target::Consumer("billing");
@@ -95,73 +95,69 @@ fn damaged_outbox_event_is_not_foreign() {
     }
 }
 
-each_database! {
-    async fn foreign_events_are_independent_while_others_stay_ordered(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
-        broker.settle(&event("a", 2)).await;
-        for id in ["broken 1", "broken 2", "flaky", "1", "2", "1", "broken 1"] {
-            broker.settle(&foreign(id)).await;
-        }
-        broker.settle(&event("a", 1)).await;
-        let status = until(&mut status, |status| status.applied == 5 && status.quarantined == 2).await;
-        assert_eq!((status.duplicates, status.conflicts, status.out_of_order), (2, 0, 0));
-        assert_eq!(effects(&db.conn, "f").await.len(), 3);
-        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        assert_eq!(db.count("SELECT count(*) FROM consumer_positions").await, 2);
+#[databases(sqlite, postgres, mariadb)]
+async fn foreign_events_are_independent_while_others_stay_ordered(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
+    broker.settle(&event("a", 2)).await;
+    for id in ["broken 1", "broken 2", "flaky", "1", "2", "1", "broken 1"] {
+        broker.settle(&foreign(id)).await;
     }
+    broker.settle(&event("a", 1)).await;
+    let status = until(&mut status, |status| status.applied == 5 && status.quarantined == 2).await;
+    assert_eq!((status.duplicates, status.conflicts, status.out_of_order), (2, 0, 0));
+    assert_eq!(effects(&db.conn, "f").await.len(), 3);
+    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_positions").await, 2);
 }
 
-each_database! {
-    async fn concurrent_instances_apply_a_foreign_event_once(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (mut first, _) = start(&db, OrderPolicy::Reject);
-        let (mut second, _) = start(&db, OrderPolicy::Ignore);
-        for event in ["1", "2", "3"].map(foreign) {
-            tokio::join!(first.settle(&event), second.settle(&event));
-        }
-        assert_eq!(effects(&db.conn, "f").await.len(), 3);
+#[databases(sqlite, postgres, mariadb)]
+async fn concurrent_instances_apply_a_foreign_event_once(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (mut first, _) = start(&db, OrderPolicy::Reject);
+    let (mut second, _) = start(&db, OrderPolicy::Ignore);
+    for event in ["1", "2", "3"].map(foreign) {
+        tokio::join!(first.settle(&event), second.settle(&event));
     }
+    assert_eq!(effects(&db.conn, "f").await.len(), 3);
 }
 
-each_database! {
-    async fn events_quarantined_before_the_opt_in_can_be_retried(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (mut broker, source) = Broker::new();
-        let running = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
-        let skipped = foreign("skipped");
-        broker.settle(&skipped).await;
-        let audit = Audit::new("ada", "sent by mistake");
-        repair::apply(&db.conn, BILLING, skipped.context.event_id, None, Change::Skip, audit).await.unwrap();
-        for id in ["1", "2", "1", "skipped"] {
-            broker.settle(&foreign(id)).await;
-        }
-        drop(broker);
-        within(running).await.unwrap().unwrap();
-        assert_eq!(parked(&db.conn, "f").await, ["1 quarantined 1"; 2]);
-        assert!(last_errors(&db.conn, "f").await[0].contains("accept_foreign_events"));
-        // A position would prevent rebuilds.
-        assert_eq!(db.count("SELECT count(*) FROM consumer_positions WHERE last_sequence > 0").await, 0);
-
-        assert_eq!(repair::retry_all(&db.conn, BILLING, &RepairFilter::default(), crate::support::RETRY).await.unwrap(), 2);
-        let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
-        until(&mut status, |status| status.applied == 2).await;
-        broker.settle(&foreign("1")).await;
-        assert_eq!(effects(&db.conn, "f").await.len(), 2);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn events_quarantined_before_the_opt_in_can_be_retried(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (mut broker, source) = Broker::new();
+    let running = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
+    let skipped = foreign("skipped");
+    broker.settle(&skipped).await;
+    let audit = Audit::new("ada", "sent by mistake");
+    repair::apply(&db.conn, BILLING, skipped.context.event_id, None, Change::Skip, audit).await.unwrap();
+    for id in ["1", "2", "1", "skipped"] {
+        broker.settle(&foreign(id)).await;
     }
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+    assert_eq!(parked(&db.conn, "f").await, ["1 quarantined 1"; 2]);
+    assert!(last_errors(&db.conn, "f").await[0].contains("accept_foreign_events"));
+    // A position would prevent rebuilds.
+    assert_eq!(db.count("SELECT count(*) FROM consumer_positions WHERE last_sequence > 0").await, 0);
+
+    assert_eq!(repair::retry_all(&db.conn, BILLING, &RepairFilter::default(), crate::support::RETRY).await.unwrap(), 2);
+    let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
+    until(&mut status, |status| status.applied == 2).await;
+    broker.settle(&foreign("1")).await;
+    assert_eq!(effects(&db.conn, "f").await.len(), 2);
 }
 
-each_database! {
-    async fn rebuild_is_refused_even_after_inbox_rows_expire(db: TestDb) {
-        shop(&db, 1, 1).await;
-        let (mut broker, _) = start(&db, OrderPolicy::Ordered);
-        broker.settle(&foreign("1")).await;
-        db.run("DELETE FROM processed_events").await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>).on(book);
-        let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
-        let Err(ReplayError::OtherProducer { producer_id, .. }) = &result else { panic!("{result:?}") };
-        assert_eq!(producer_id, "outbox:foreign");
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn rebuild_is_refused_even_after_inbox_rows_expire(db: TestDb) {
+    shop(&db, 1, 1).await;
+    let (mut broker, _) = start(&db, OrderPolicy::Ordered);
+    broker.settle(&foreign("1")).await;
+    db.run("DELETE FROM processed_events").await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>).on(book);
+    let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
+    let Err(ReplayError::OtherProducer { producer_id, .. }) = &result else { panic!("{result:?}") };
+    assert_eq!(producer_id, "outbox:foreign");
 }
 
 #[derive(Debug, serde::Serialize, serde::Deserialize, schemars::JsonSchema, DomainEvent)]
@@ -170,28 +166,27 @@ struct Uploaded {
     bytes: Option<u32>,
 }
 
-each_database! {
-    async fn cli_shows_the_attributes_and_replaces_an_event_with_a_foreign_type_name(db: TestDb) {
-        let (mut broker, source) = Broker::new();
-        let running = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
-        let event = decode(&json!({ "type": "s3:Put/x" })).unwrap();
-        broker.settle(&event).await;
-        drop(broker);
-        within(running).await.unwrap().unwrap();
-        let id = event.context.event_id.to_string();
-        let shown = outbox_ok(&db, &["quarantine", "show", &id, "--consumer=billing", "--json"]).await.json();
-        assert_eq!(shown["headers"]["source"], "/bank");
-        assert_eq!(shown["headers"]["id"], "A234-1234-1234");
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn cli_shows_the_attributes_and_replaces_an_event_with_a_foreign_type_name(db: TestDb) {
+    let (mut broker, source) = Broker::new();
+    let running = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
+    let event = decode(&json!({ "type": "s3:Put/x" })).unwrap();
+    broker.settle(&event).await;
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+    let id = event.context.event_id.to_string();
+    let shown = outbox_ok(&db, &["quarantine", "show", &id, "--consumer=billing", "--json"]).await.json();
+    assert_eq!(shown["headers"]["source"], "/bank");
+    assert_eq!(shown["headers"]["id"], "A234-1234-1234");
 
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), "{}").unwrap();
-        let mut args = vec!["quarantine", "replace", &id, "--consumer=billing", "--actor=ada", "--reason=fix", "--yes"];
-        args.extend(["--payload", file.path().to_str().unwrap(), "--schemas=."]);
-        let refused = outbox(&db, &args).await;
-        assert!(refused.stderr.contains("omit --schemas"), "{refused:?}");
-        args.pop();
-        outbox_ok(&db, &args).await;
-    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "{}").unwrap();
+    let mut args = vec!["quarantine", "replace", &id, "--consumer=billing", "--actor=ada", "--reason=fix", "--yes"];
+    args.extend(["--payload", file.path().to_str().unwrap(), "--schemas=."]);
+    let refused = outbox(&db, &args).await;
+    assert!(refused.stderr.contains("omit --schemas"), "{refused:?}");
+    args.pop();
+    outbox_ok(&db, &args).await;
 }
 
 #[tokio::test]
@@ -206,19 +201,18 @@ async fn quarantine_log_does_not_report_a_blocked_aggregate() {
     assert!(text.contains("foreign event quarantined") && !text.contains("aggregate is blocked"), "{text}");
 }
 
-each_database! {
-    async fn concurrent_duplicates_with_different_subjects_are_not_write_errors(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (mut broker, status) = start(&db, OrderPolicy::Ordered);
-        for id in 0..20 {
-            for subject in ["a", "b"] {
-                let event = json!({ "id": id.to_string(), "subject": subject, "data": { "amount": 1 } });
-                broker.deliver(&decode(&event).unwrap()).await;
-            }
-            broker.acknowledged().await;
-            broker.acknowledged().await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn concurrent_duplicates_with_different_subjects_are_not_write_errors(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (mut broker, status) = start(&db, OrderPolicy::Ordered);
+    for id in 0..20 {
+        for subject in ["a", "b"] {
+            let event = json!({ "id": id.to_string(), "subject": subject, "data": { "amount": 1 } });
+            broker.deliver(&decode(&event).unwrap()).await;
         }
-        let status = *status.borrow();
-        assert_eq!((status.applied, status.duplicates, status.write_errors), (20, 20, 0));
+        broker.acknowledged().await;
+        broker.acknowledged().await;
     }
+    let status = *status.borrow();
+    assert_eq!((status.applied, status.duplicates, status.write_errors), (20, 20, 0));
 }

@@ -14,7 +14,7 @@ use sea_orm::TransactionTrait as _;
 use serde_json::json;
 
 use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 /// Belongs to no aggregate and no enum.
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -27,18 +27,17 @@ async fn add_tip(tipped: Tipped, delivery: Delivery, tx: &Tx) -> anyhow::Result<
     add::<1>(Added { amount: tipped.amount }, delivery, tx).await.context("failed to add tip")
 }
 
-each_database! {
-    async fn handler_takes_single_event_and_returns_anyhow_result(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "tips").on(add_tip);
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(async move { consumer.run(source).await });
-        broker.settle(&event("a", 1)).await;
-        broker.settle(&event_of("ledger.tipped", 1, "a", 2)).await;
-        broker.settle(&event_of("ledger.tipped", 2, "a", 3)).await;
-        assert_eq!(effects(&db.conn, "a").await, [2]);
-        assert_eq!(parked(&db.conn, "a").await, ["3 newer_version 0"]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn handler_takes_single_event_and_returns_anyhow_result(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "tips").on(add_tip);
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(async move { consumer.run(source).await });
+    broker.settle(&event("a", 1)).await;
+    broker.settle(&event_of("ledger.tipped", 1, "a", 2)).await;
+    broker.settle(&event_of("ledger.tipped", 2, "a", 3)).await;
+    assert_eq!(effects(&db.conn, "a").await, [2]);
+    assert_eq!(parked(&db.conn, "a").await, ["3 newer_version 0"]);
 }
 
 #[test]
@@ -48,22 +47,21 @@ fn repair_validates_event_that_is_in_no_enum() {
     assert!(matches!(result, Err(outbox_runtime::admin::AdminError::Undecodable(_))), "{result:?}");
 }
 
-each_database! {
-    async fn raw_handler_receives_everything_except_skip_markers(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer =
-            Consumer::builder(db.conn.clone(), "audit").on(async |raw: Envelope, delivery: Delivery, tx: &Tx| {
-                let amount = raw.payload["amount"].as_i64().context("no amount")?;
-                add::<1>(Added { amount }, delivery, tx).await?;
-                Ok(())
-            });
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(async move { consumer.run(source).await });
-        broker.settle(&event("a", 1)).await;
-        broker.settle(&event_of(SKIPPED_EVENT, 1, "a", 2)).await;
-        broker.settle(&event_of("ledger.unknown", 9, "a", 3)).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 3]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn raw_handler_receives_everything_except_skip_markers(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer =
+        Consumer::builder(db.conn.clone(), "audit").on(async |raw: Envelope, delivery: Delivery, tx: &Tx| {
+            let amount = raw.payload["amount"].as_i64().context("no amount")?;
+            add::<1>(Added { amount }, delivery, tx).await?;
+            Ok(())
+        });
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(async move { consumer.run(source).await });
+    broker.settle(&event("a", 1)).await;
+    broker.settle(&event_of(SKIPPED_EVENT, 1, "a", 2)).await;
+    broker.settle(&event_of("ledger.unknown", 9, "a", 3)).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 3]);
 }
 
 async fn reject(event: Added, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
@@ -72,21 +70,20 @@ async fn reject(event: Added, delivery: Delivery, tx: &Tx) -> anyhow::Result<()>
     Err(permanent("invalid amount").context("billing failed"))
 }
 
-each_database! {
-    async fn permanent_error_quarantines_without_further_attempts(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(reject);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
-        broker.settle(&event("retried", 1)).await;
-        until(&mut status, |status| status.quarantined == 2).await;
-        assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
-        assert_eq!(parked(&db.conn, "retried").await, ["1 quarantined 2"]);
-        assert_eq!(last_errors(&db.conn, "a").await, ["billing failed: permanent error: invalid amount"]);
-        assert_eq!(db.count("SELECT count(*) FROM ledger").await, 0);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn permanent_error_quarantines_without_further_attempts(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(reject);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    broker.settle(&event("retried", 1)).await;
+    until(&mut status, |status| status.quarantined == 2).await;
+    assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
+    assert_eq!(parked(&db.conn, "retried").await, ["1 quarantined 2"]);
+    assert_eq!(last_errors(&db.conn, "a").await, ["billing failed: permanent error: invalid amount"]);
+    assert_eq!(db.count("SELECT count(*) FROM ledger").await, 0);
 }
 
 async fn charge(_: Added, delivery: Delivery, effects: Effects) -> anyhow::Result<()> {
@@ -98,15 +95,14 @@ async fn charge(_: Added, delivery: Delivery, effects: Effects) -> anyhow::Resul
     effects.idempotent("charge", async move |_| Err::<(), _>(error)).await.context("charge failed")
 }
 
-each_database! {
-    async fn permanent_error_in_effects_quarantines_immediately(db: TestDb) {
-        let consumer = Consumer::builder(db.conn.clone(), "billing").effects(charge);
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        for aggregate in ["closure", "rejected", "unknown"] {
-            broker.settle(&event(aggregate, 1)).await;
-            assert_eq!(parked(&db.conn, aggregate).await, ["1 quarantined 1"], "{aggregate}");
-        }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn permanent_error_in_effects_quarantines_immediately(db: TestDb) {
+    let consumer = Consumer::builder(db.conn.clone(), "billing").effects(charge);
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    for aggregate in ["closure", "rejected", "unknown"] {
+        broker.settle(&event(aggregate, 1)).await;
+        assert_eq!(parked(&db.conn, aggregate).await, ["1 quarantined 1"], "{aggregate}");
     }
 }
 
@@ -127,27 +123,26 @@ fn only_for<E: Send + 'static>(aggregate: &'static str, handler: impl Handler<E>
     }
 }
 
-each_database! {
-    async fn middleware_wraps_all_handlers_of_accepted_events(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let trace = Trace::default();
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .on(add::<1>)
-            .middleware(traced("outer", Arc::clone(&trace)))
-            .middleware(traced("inner", Arc::clone(&trace)))
-            .on(only_for("b", reject));
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let first = event("a", 1);
-        for event in [first.clone(), first, event_of("ledger.unknown", 1, "a", 2), event("b", 1)] {
-            broker.settle(&event).await;
-        }
-        let expected = "outer a, inner a, inner true, outer true, outer b, inner b, inner false, outer false";
-        assert_eq!(trace.lock().unwrap().join(", "), expected);
-        assert_eq!(db.count("SELECT count(*) FROM ledger").await, 1);
-        assert_eq!(parked(&db.conn, "b").await, ["1 quarantined 1"]);
-        assert_eq!(last_errors(&db.conn, "b").await, ["outer: inner: billing failed: permanent error: invalid amount"]);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn middleware_wraps_all_handlers_of_accepted_events(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let trace = Trace::default();
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .on(add::<1>)
+        .middleware(traced("outer", Arc::clone(&trace)))
+        .middleware(traced("inner", Arc::clone(&trace)))
+        .on(only_for("b", reject));
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let first = event("a", 1);
+    for event in [first.clone(), first, event_of("ledger.unknown", 1, "a", 2), event("b", 1)] {
+        broker.settle(&event).await;
     }
+    let expected = "outer a, inner a, inner true, outer true, outer b, inner b, inner false, outer false";
+    assert_eq!(trace.lock().unwrap().join(", "), expected);
+    assert_eq!(db.count("SELECT count(*) FROM ledger").await, 1);
+    assert_eq!(parked(&db.conn, "b").await, ["1 quarantined 1"]);
+    assert_eq!(last_errors(&db.conn, "b").await, ["outer: inner: billing failed: permanent error: invalid amount"]);
 }
 
 #[tokio::test]

@@ -33,6 +33,7 @@ async fn consumer_is_live_until_stopped_and_ready_while_queries_succeed() {
     until(&mut status, |status| !status.health().live).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn health_reports_unresponsive_database() {
@@ -50,6 +51,7 @@ async fn health_reports_unresponsive_database() {
 }
 
 /// With one connection, the poll for parked events notices the statement. With more, the handler timeout does.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn slow_statement_is_not_reported_as_database_outage() {

@@ -15,7 +15,7 @@ use super::fixture::*;
 use crate::{
     cli::outbox::{outbox, outbox_ok},
     relay::age,
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 pub const AUDIT: Audit<'static> = Audit::new("ada", "maintenance");
@@ -57,50 +57,48 @@ impl Source for Lagging {
     }
 }
 
-each_database! {
-    async fn stopped_consumer_is_reported_until_it_is_retired(db: TestDb) {
-        let ((_first, old), (_second, new)) = (start(&db).await, start(&db).await);
-        until_health(&db, |health| health.ready_instances() == 2).await;
-        within(old.stop()).await.unwrap();
-        let health = until_health(&db, |health| health.instances.len() == 1).await;
-        assert_eq!((health.state, health.stopped_for), (ConsumerState::Running, None));
-        let refused = admin::retire_consumer(&db.conn, "billing", AUDIT).await;
-        assert!(matches!(refused, Err(AdminError::ConsumerRunning(_))), "{refused:?}");
+#[databases(sqlite, postgres, mariadb)]
+async fn stopped_consumer_is_reported_until_it_is_retired(db: TestDb) {
+    let ((_first, old), (_second, new)) = (start(&db).await, start(&db).await);
+    until_health(&db, |health| health.ready_instances() == 2).await;
+    within(old.stop()).await.unwrap();
+    let health = until_health(&db, |health| health.instances.len() == 1).await;
+    assert_eq!((health.state, health.stopped_for), (ConsumerState::Running, None));
+    let refused = admin::retire_consumer(&db.conn, "billing", AUDIT).await;
+    assert!(matches!(refused, Err(AdminError::ConsumerRunning(_))), "{refused:?}");
 
-        within(new.stop()).await.unwrap();
-        until_health(&db, |health| health.state == ConsumerState::Stopped).await;
-        age(&db, "consumer_instances", "heartbeat_at", 2, "1 = 1").await;
-        assert!(findings(&db, Severity::Problem).await.concat().contains("`billing` has been stopped"));
-        assert_eq!(outbox(&db, &["doctor"]).await.code, ExitCode::from(3));
-        assert!(outbox_ok(&db, &["status"]).await.stdout.contains("stopped for 2h"));
+    within(new.stop()).await.unwrap();
+    until_health(&db, |health| health.state == ConsumerState::Stopped).await;
+    age(&db, "consumer_instances", "heartbeat_at", 2, "1 = 1").await;
+    assert!(findings(&db, Severity::Problem).await.concat().contains("`billing` has been stopped"));
+    assert_eq!(outbox(&db, &["doctor"]).await.code, ExitCode::from(3));
+    assert!(outbox_ok(&db, &["status"]).await.stdout.contains("stopped for 2h"));
 
-        let retire = |flag| ["consumers", "retire", "billing", "--actor", "ada", "--reason", "obsolete", flag];
-        outbox_ok(&db, &retire("--dry-run")).await;
-        assert_eq!(db.rows("consumer_instances").await, 2);
-        outbox_ok(&db, &retire("--yes")).await;
-        assert!(findings(&db, Severity::Problem).await.is_empty());
-        assert!(outbox(&db, &retire("--yes")).await.stderr.contains("unknown consumer `billing`"));
-        let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
-        assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["retire"]);
-    }
+    let retire = |flag| ["consumers", "retire", "billing", "--actor", "ada", "--reason", "obsolete", flag];
+    outbox_ok(&db, &retire("--dry-run")).await;
+    assert_eq!(db.rows("consumer_instances").await, 2);
+    outbox_ok(&db, &retire("--yes")).await;
+    assert!(findings(&db, Severity::Problem).await.is_empty());
+    assert!(outbox(&db, &retire("--yes")).await.stderr.contains("unknown consumer `billing`"));
+    let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
+    assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["retire"]);
 }
 
-each_database! {
-    async fn heartbeat_has_the_lag_progress_and_last_error(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (mut broker, source) = Broker::new();
-        let builder = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let _consumer = within(builder.start(Lagging(source, Lag::new(2_000, true)))).await.unwrap();
-        broker.settle(&event("a", 1)).await;
-        let newer = event_of("ledger.added", 2, "b", 1);
-        broker.settle(&newer).await;
-        let health = until_health(&db, |health| health.last_progress.is_some() && health.last_error.is_some()).await;
-        assert_eq!((health.state, health.lag, health.has_lost_messages), (ConsumerState::Running, Some(2_000), true));
-        assert!(health.last_error.unwrap().1.contains(&newer.context.event_id.to_string()));
-        let warnings = findings(&db, Severity::Warning).await.concat();
-        assert!(warnings.contains("2000 events behind") && warnings.contains("broker dropped"), "{warnings}");
-        assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["consumers"][0]["lag"], 2_000);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn heartbeat_has_the_lag_progress_and_last_error(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (mut broker, source) = Broker::new();
+    let builder = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let _consumer = within(builder.start(Lagging(source, Lag::new(2_000, true)))).await.unwrap();
+    broker.settle(&event("a", 1)).await;
+    let newer = event_of("ledger.added", 2, "b", 1);
+    broker.settle(&newer).await;
+    let health = until_health(&db, |health| health.last_progress.is_some() && health.last_error.is_some()).await;
+    assert_eq!((health.state, health.lag, health.has_lost_messages), (ConsumerState::Running, Some(2_000), true));
+    assert!(health.last_error.unwrap().1.contains(&newer.context.event_id.to_string()));
+    let warnings = findings(&db, Severity::Warning).await.concat();
+    assert!(warnings.contains("2000 events behind") && warnings.contains("broker dropped"), "{warnings}");
+    assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["consumers"][0]["lag"], 2_000);
 }
 
 #[tokio::test]

@@ -29,6 +29,7 @@ async fn idle_until_disconnected(db: &TestDb, tx: &Tx) -> Result<(), HandlerErro
 }
 
 /// MariaDB gives no reason for the disconnect. A handler that always causes one must not be retried forever.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn repeated_disconnect_before_commit_counts_as_failed_attempt() {
@@ -50,6 +51,7 @@ async fn repeated_disconnect_before_commit_counts_as_failed_attempt() {
     assert_eq!(effects(&db.conn, "a").await, [1]);
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn repeated_disconnect_during_reconciliation_counts_as_failed_attempt() {
@@ -75,6 +77,7 @@ async fn repeated_disconnect_during_reconciliation_counts_as_failed_attempt() {
 }
 
 /// Live events are blocked until the rebuild ends, so it must not retry forever.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn repeated_disconnect_during_reset_fails_rebuild() {

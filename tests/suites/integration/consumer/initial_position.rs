@@ -16,7 +16,7 @@ use outbox_runtime::{
 use sea_orm::ConnectionTrait as _;
 
 use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, TestDb};
 
 /// Deletes the position of an aggregate with a parked event, like a rebuild that finds none of its events in the log.
 async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
@@ -51,124 +51,116 @@ async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
 }
 
-each_database! {
-    async fn initial_position_precedes_parked_events(db: TestDb) {
-        assert_resumes_from_parked_event(db, 1).await;
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn initial_position_precedes_parked_events(db: TestDb) {
+    assert_resumes_from_parked_event(db, 1).await;
 }
 
-each_database! {
-    async fn initial_position_in_batch_precedes_parked_events(db: TestDb) {
-        assert_resumes_from_parked_event(db, 50).await;
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn initial_position_in_batch_precedes_parked_events(db: TestDb) {
+    assert_resumes_from_parked_event(db, 50).await;
 }
 
-each_database! {
-    async fn reconciliation_is_rolled_back_if_event_waits(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let order = OrderPolicy::reconcile(|_, tx| {
-            Box::pin(async move {
-                let row = "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('billing', 'a', 99, 1)";
-                tx.execute_unprepared(row).await?;
-                Ok(GapAction::Wait)
-            })
-        });
-        let consumer = Consumer::builder(db.conn.clone(), "billing").order(order).on(add::<1>);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn reconciliation_is_rolled_back_if_event_waits(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let order = OrderPolicy::reconcile(|_, tx| {
+        Box::pin(async move {
+            let row = "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('billing', 'a', 99, 1)";
+            tx.execute_unprepared(row).await?;
+            Ok(GapAction::Wait)
+        })
+    });
+    let consumer = Consumer::builder(db.conn.clone(), "billing").order(order).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    for sequence in [1, 3, 2] {
+        broker.settle(&event("a", sequence)).await;
+    }
+    until(&mut status, |status| status.applied == 3).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn first_deliveries_are_reordered(db: TestDb) {
+    make_ledger(&db.conn).await;
+    for (name, batch) in [("single", 1), ("batched", 50)] {
+        let consumer = Consumer::builder(db.conn.clone(), name).batch_size(batch).on(add::<1>);
         let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
+        let (broker, source) = Broker::new();
+        for sequence in [2, 1, 3] {
+            broker.deliver(&event(name, sequence)).await;
+        }
         tokio::spawn(consumer.run(source));
-        for sequence in [1, 3, 2] {
-            broker.settle(&event("a", sequence)).await;
-        }
-        until(&mut status, |status| status.applied == 3).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
-    }
-}
-
-each_database! {
-    async fn first_deliveries_are_reordered(db: TestDb) {
-        make_ledger(&db.conn).await;
-        for (name, batch) in [("single", 1), ("batched", 50)] {
-            let consumer = Consumer::builder(db.conn.clone(), name).batch_size(batch).on(add::<1>);
-            let mut status = consumer.status();
-            let (broker, source) = Broker::new();
-            for sequence in [2, 1, 3] {
-                broker.deliver(&event(name, sequence)).await;
-            }
-            tokio::spawn(consumer.run(source));
-            let status = until(&mut status, |status| status.applied == 3).await;
-            assert_eq!((status.conflicts, status.joined_mid_stream), (0, 0));
-            assert_eq!(effects(&db.conn, name).await, [1, 2, 3]);
-        }
-    }
-}
-
-each_database! {
-    async fn effects_and_unhandled_events_wait_for_the_first_event(db: TestDb) {
-        let calls = Arc::new(Mutex::new(Vec::new()));
-        let recorded = Arc::clone(&calls);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").effects(
-            async move |_: Added, delivery: Delivery, _: Effects| {
-                recorded.lock().unwrap().push(delivery.aggregate_sequence());
-                Ok(())
-            },
-        );
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        for event in [event("a", 3), event_of("unknown.type", 1, "a", 2), event("a", 1)] {
-            broker.settle(&event).await;
-        }
-        until(&mut status, |status| status.applied + status.ignored == 3).await;
-        assert_eq!(*calls.lock().unwrap(), [1, 3]);
-    }
-}
-
-each_database! {
-    async fn joining_later_releases_only_initial_gaps(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(Duration::ZERO).on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(consumer.run(source));
-        for event in [event("a", 7), event("a", 8), event("b", 1), event("b", 3)] {
-            broker.settle(&event).await;
-        }
-        until(&mut status, |status| status.overdue_gaps == 2).await;
-        drop(broker);
-        within(run).await.unwrap().unwrap();
-
-        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event_of("unknown.type", 1, "c", 4)).await;
-        broker.settle(&event("c", 5)).await;
         let status = until(&mut status, |status| status.applied == 3).await;
-        assert_eq!((status.joined_mid_stream, status.out_of_order, status.overdue_gaps), (2, 0, 0));
-        assert_eq!(effects(&db.conn, "a").await, [7, 8]);
-        assert_eq!(parked(&db.conn, "b").await, ["3 gap 0"]);
+        assert_eq!((status.conflicts, status.joined_mid_stream), (0, 0));
+        assert_eq!(effects(&db.conn, name).await, [1, 2, 3]);
     }
 }
 
-each_database! {
-    async fn failed_first_event_is_retried_and_joins_once(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).retries(fast_retries()).on(
-            async |event: Added, delivery: Delivery, tx: &Tx| {
-                if delivery.aggregate_sequence() == 7 && delivery.attempt() < 3 {
-                    anyhow::bail!("not yet");
-                }
-                add(event, delivery, tx).await
-            },
-        );
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 7)).await;
-        broker.settle(&event("a", 8)).await;
-        let status = until(&mut status, |status| status.applied == 2).await;
-        assert_eq!((status.joined_mid_stream, status.failures), (1, 2));
-        assert_eq!(effects(&db.conn, "a").await, [7, 8]);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn effects_and_unhandled_events_wait_for_the_first_event(db: TestDb) {
+    let calls = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&calls);
+    let consumer =
+        Consumer::builder(db.conn.clone(), "billing").effects(async move |_: Added, delivery: Delivery, _: Effects| {
+            recorded.lock().unwrap().push(delivery.aggregate_sequence());
+            Ok(())
+        });
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    for event in [event("a", 3), event_of("unknown.type", 1, "a", 2), event("a", 1)] {
+        broker.settle(&event).await;
     }
+    until(&mut status, |status| status.applied + status.ignored == 3).await;
+    assert_eq!(*calls.lock().unwrap(), [1, 3]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn joining_later_releases_only_initial_gaps(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(Duration::ZERO).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(consumer.run(source));
+    for event in [event("a", 7), event("a", 8), event("b", 1), event("b", 3)] {
+        broker.settle(&event).await;
+    }
+    until(&mut status, |status| status.overdue_gaps == 2).await;
+    drop(broker);
+    within(run).await.unwrap().unwrap();
+
+    let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event_of("unknown.type", 1, "c", 4)).await;
+    broker.settle(&event("c", 5)).await;
+    let status = until(&mut status, |status| status.applied == 3).await;
+    assert_eq!((status.joined_mid_stream, status.out_of_order, status.overdue_gaps), (2, 0, 0));
+    assert_eq!(effects(&db.conn, "a").await, [7, 8]);
+    assert_eq!(parked(&db.conn, "b").await, ["3 gap 0"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failed_first_event_is_retried_and_joins_once(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).retries(fast_retries()).on(
+        async |event: Added, delivery: Delivery, tx: &Tx| {
+            if delivery.aggregate_sequence() == 7 && delivery.attempt() < 3 {
+                anyhow::bail!("not yet");
+            }
+            add(event, delivery, tx).await
+        },
+    );
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 7)).await;
+    broker.settle(&event("a", 8)).await;
+    let status = until(&mut status, |status| status.applied == 2).await;
+    assert_eq!((status.joined_mid_stream, status.failures), (1, 2));
+    assert_eq!(effects(&db.conn, "a").await, [7, 8]);
 }

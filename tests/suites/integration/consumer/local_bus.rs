@@ -12,7 +12,7 @@ use outbox_runtime::{
 };
 
 use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, TestDb};
 
 #[test]
 fn bus_validates_consumer_names() {
@@ -85,39 +85,38 @@ async fn cancelled_publish_leaves_no_queued_copy() {
     within(publishing).await.expect("task panicked").expect("published");
 }
 
-each_database! {
-    async fn failing_consumer_does_not_affect_others(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let bus = LocalBus::new(["billing", "loyalty"]).expect("bus");
-        let billing = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let fails = Arc::new(AtomicBool::new(true));
-        let failing = Arc::clone(&fails);
-        let loyalty = Consumer::builder(db.conn.clone(), "loyalty").retries(fast_retries().max_attempts(100)).on(
-            async move |event: Added, delivery: Delivery, tx: &Tx| {
-                if failing.load(Ordering::SeqCst) {
-                    anyhow::bail!("not yet");
-                }
-                add(event, delivery, tx).await
-            },
-        );
-        let (mut first, mut second) = (billing.status(), loyalty.status());
-        let runs = [
-            tokio::spawn(billing.run(bus.source("billing").expect("source"))),
-            tokio::spawn(loyalty.run(bus.source("loyalty").expect("source"))),
-        ];
-        within(bus.ready()).await;
-        for sequence in 1..=3 {
-            within(bus.publish(&event("a", sequence))).await.expect("committed or parked by both");
-        }
-        let status = until(&mut first, |status| status.applied == 3).await;
-        assert_eq!(status.duplicates, 0);
-        until(&mut second, |status| status.failures > 0).await;
-        fails.store(false, Ordering::SeqCst);
-        until(&mut second, |status| status.applied == 3).await;
-        drop(bus);
-        for run in runs {
-            within(run).await.expect("task panicked").expect("consumer failed");
-        }
-        assert_eq!(effects(&db.conn, "a").await.len(), 6);
+#[databases(sqlite, postgres, mariadb)]
+async fn failing_consumer_does_not_affect_others(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let bus = LocalBus::new(["billing", "loyalty"]).expect("bus");
+    let billing = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let fails = Arc::new(AtomicBool::new(true));
+    let failing = Arc::clone(&fails);
+    let loyalty = Consumer::builder(db.conn.clone(), "loyalty").retries(fast_retries().max_attempts(100)).on(
+        async move |event: Added, delivery: Delivery, tx: &Tx| {
+            if failing.load(Ordering::SeqCst) {
+                anyhow::bail!("not yet");
+            }
+            add(event, delivery, tx).await
+        },
+    );
+    let (mut first, mut second) = (billing.status(), loyalty.status());
+    let runs = [
+        tokio::spawn(billing.run(bus.source("billing").expect("source"))),
+        tokio::spawn(loyalty.run(bus.source("loyalty").expect("source"))),
+    ];
+    within(bus.ready()).await;
+    for sequence in 1..=3 {
+        within(bus.publish(&event("a", sequence))).await.expect("committed or parked by both");
     }
+    let status = until(&mut first, |status| status.applied == 3).await;
+    assert_eq!(status.duplicates, 0);
+    until(&mut second, |status| status.failures > 0).await;
+    fails.store(false, Ordering::SeqCst);
+    until(&mut second, |status| status.applied == 3).await;
+    drop(bus);
+    for run in runs {
+        within(run).await.expect("task panicked").expect("consumer failed");
+    }
+    assert_eq!(effects(&db.conn, "a").await.len(), 6);
 }

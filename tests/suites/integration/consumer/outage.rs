@@ -15,58 +15,55 @@ use outbox_runtime::{
 use sea_orm::ConnectionTrait;
 
 use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 const TERMINATE_CONNECTIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
     WHERE datname = current_database() AND pid <> pg_backend_pid()";
 
-each_database! {
-    async fn missing_table_error_mentions_migrate(db: TestDb) {
-        db.conn.execute_unprepared("DROP TABLE consumer_parked").await.expect("dropped");
-        let (_broker, source) = Broker::new();
-        let result = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await;
-        assert!(matches!(&result, Err(error @ ConsumerError::Tables(_)) if error.to_string().contains("::migrate")));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn missing_table_error_mentions_migrate(db: TestDb) {
+    db.conn.execute_unprepared("DROP TABLE consumer_parked").await.expect("dropped");
+    let (_broker, source) = Broker::new();
+    let result = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await;
+    assert!(matches!(&result, Err(error @ ConsumerError::Tables(_)) if error.to_string().contains("::migrate")));
 }
 
-each_database! {
-    async fn closed_pool_stops_consumer_without_acknowledging(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let pool = db.connect().await;
-        let consumer = Consumer::builder(pool.clone(), "billing").on(add::<1>);
-        let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
-        pool.close().await.expect("closed");
-        broker.deliver(&event("a", 2)).await;
-        let result = within(run).await.expect("task panicked");
-        assert!(matches!(result, Err(ConsumerError::Closed(_))), "{result:?}");
-        assert!(broker.no_more_acks());
-        assert_eq!(effects(&db.conn, "a").await, [1]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn closed_pool_stops_consumer_without_acknowledging(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let pool = db.connect().await;
+    let consumer = Consumer::builder(pool.clone(), "billing").on(add::<1>);
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    pool.close().await.expect("closed");
+    broker.deliver(&event("a", 2)).await;
+    let result = within(run).await.expect("task panicked");
+    assert!(matches!(result, Err(ConsumerError::Closed(_))), "{result:?}");
+    assert!(broker.no_more_acks());
+    assert_eq!(effects(&db.conn, "a").await, [1]);
 }
 
-each_database! {
-    async fn temporary_statement_errors_do_not_count_as_attempts(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer =
-            Consumer::builder(db.connect().await, "billing").retries(fast_retries().max_attempts(1)).on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        until(&mut status, |status| status.running).await;
-        db.conn.execute_unprepared("ALTER TABLE consumer_positions RENAME TO hidden_table").await.expect("renamed");
-        let one = event("a", 1);
-        broker.deliver(&one).await;
-        broker.deliver(&event("b", 1)).await;
-        until(&mut status, |status| status.write_errors > 0).await;
-        assert!(broker.no_more_acks());
-        db.conn.execute_unprepared("ALTER TABLE hidden_table RENAME TO consumer_positions").await.expect("renamed");
-        until(&mut status, |status| status.applied == 2).await;
-        broker.acknowledged().await;
-        broker.acknowledged().await;
-        assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1], vec![1]));
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn temporary_statement_errors_do_not_count_as_attempts(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer =
+        Consumer::builder(db.connect().await, "billing").retries(fast_retries().max_attempts(1)).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    until(&mut status, |status| status.running).await;
+    db.conn.execute_unprepared("ALTER TABLE consumer_positions RENAME TO hidden_table").await.expect("renamed");
+    let one = event("a", 1);
+    broker.deliver(&one).await;
+    broker.deliver(&event("b", 1)).await;
+    until(&mut status, |status| status.write_errors > 0).await;
+    assert!(broker.no_more_acks());
+    db.conn.execute_unprepared("ALTER TABLE hidden_table RENAME TO consumer_positions").await.expect("renamed");
+    until(&mut status, |status| status.applied == 2).await;
+    broker.acknowledged().await;
+    broker.acknowledged().await;
+    assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1], vec![1]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -167,6 +164,7 @@ async fn consumer_started_on_standby_waits_for_primary() {
 }
 
 /// The timeout starts only after the start of the step is recorded in the journal.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn outage_does_not_consume_effect_timeout() {

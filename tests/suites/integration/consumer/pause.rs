@@ -16,7 +16,7 @@ use super::{
 use crate::{
     cli::outbox::outbox_ok,
     saga::fixture::{self as saga, HOUR, Orchestrator},
-    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 /// Waits for the heartbeat that follows a pause or a start, by which time a running instance would have done its work.
@@ -24,58 +24,56 @@ async fn until_paused(db: &TestDb) {
     until_health(db, |health| health.state == ConsumerState::Paused).await;
 }
 
-each_database! {
-    async fn pause_survives_a_restart_and_loses_nothing(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let unknown = admin::pause_consumer(&db.conn, "billing", AUDIT).await;
-        assert!(matches!(unknown, Err(AdminError::UnknownConsumer(_))), "{unknown:?}");
-        let (mut broker, source) = Broker::new();
-        let old = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).start(source)).await.unwrap();
-        broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
-        let command = |verb| ["consumers", verb, "billing", "--actor", "ada", "--reason", "migration", "--yes"];
-        outbox_ok(&db, &command("pause")).await;
-        assert!(!admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap());
-        until(&mut old.status(), |status| status.paused).await;
-        within(old.stop()).await.unwrap();
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn pause_survives_a_restart_and_loses_nothing(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let unknown = admin::pause_consumer(&db.conn, "billing", AUDIT).await;
+    assert!(matches!(unknown, Err(AdminError::UnknownConsumer(_))), "{unknown:?}");
+    let (mut broker, source) = Broker::new();
+    let old = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).start(source)).await.unwrap();
+    broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
+    let command = |verb| ["consumers", verb, "billing", "--actor", "ada", "--reason", "migration", "--yes"];
+    outbox_ok(&db, &command("pause")).await;
+    assert!(!admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap());
+    until(&mut old.status(), |status| status.paused).await;
+    within(old.stop()).await.unwrap();
 
-        // This version could apply the parked event immediately.
-        let (mut broker, source) = Broker::new();
-        let waiting = event("b", 1);
-        broker.deliver(&waiting).await;
-        let new = within(Consumer::builder(db.conn.clone(), "billing").on(add::<2>).start(source)).await.unwrap();
-        let mut status = new.status();
-        assert!(status.borrow().paused);
-        until_health(&db, |health| matches!(&*health.instances, [only] if only.state == ConsumerState::Paused)).await;
-        assert!(db.rows("ledger").await == 0 && broker.no_more_acks());
+    // This version could apply the parked event immediately.
+    let (mut broker, source) = Broker::new();
+    let waiting = event("b", 1);
+    broker.deliver(&waiting).await;
+    let new = within(Consumer::builder(db.conn.clone(), "billing").on(add::<2>).start(source)).await.unwrap();
+    let mut status = new.status();
+    assert!(status.borrow().paused);
+    until_health(&db, |health| matches!(&*health.instances, [only] if only.state == ConsumerState::Paused)).await;
+    assert!(db.rows("ledger").await == 0 && broker.no_more_acks());
 
-        outbox_ok(&db, &command("resume")).await;
-        assert_eq!(broker.acknowledged().await, waiting.context.event_id);
-        until(&mut status, |status| status.applied == 2).await;
-        let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
-        assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["resume", "pause"]);
-    }
+    outbox_ok(&db, &command("resume")).await;
+    assert_eq!(broker.acknowledged().await, waiting.context.event_id);
+    until(&mut status, |status| status.applied == 2).await;
+    let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
+    assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["resume", "pause"]);
 }
 
-each_database! {
-    async fn reply_that_arrives_during_a_pause_precedes_its_deadline(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga::saga()).await;
-        for order in [1, 2] {
-            shop.send(saga::placed(order)).await;
-        }
-        admin::pause_consumer(&db.conn, "shop", AUDIT).await.unwrap();
-        until_paused(&db).await;
-        let reply = shop.reply(&StockReserved { order: 1 }).await;
-        shop.broker.deliver(&reply).await;
-        advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-        // Deadlines would otherwise start after two idle seconds.
-        tokio::time::sleep(std::time::Duration::from_secs(3)).await;
-        saga::wait_for(&db.conn, 2, "running reserve").await;
-
-        admin::resume_consumer(&db.conn, "shop", AUDIT).await.unwrap();
-        saga::wait_for(&db.conn, 2, "compensating reserve").await;
-        saga::wait_for(&db.conn, 1, "running charge").await;
-        shop.stop().await;
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn reply_that_arrives_during_a_pause_precedes_its_deadline(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga::saga()).await;
+    for order in [1, 2] {
+        shop.send(saga::placed(order)).await;
     }
+    admin::pause_consumer(&db.conn, "shop", AUDIT).await.unwrap();
+    until_paused(&db).await;
+    let reply = shop.reply(&StockReserved { order: 1 }).await;
+    shop.broker.deliver(&reply).await;
+    advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+    // Deadlines would otherwise start after two idle seconds.
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    saga::wait_for(&db.conn, 2, "running reserve").await;
+
+    admin::resume_consumer(&db.conn, "shop", AUDIT).await.unwrap();
+    saga::wait_for(&db.conn, 2, "compensating reserve").await;
+    saga::wait_for(&db.conn, 1, "running charge").await;
+    shop.stop().await;
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use outbox_runtime::{
 };
 
 use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, TestDb};
 
 fn event_from(producer: &str, aggregate: &str, sequence: i64) -> Envelope {
     let mut event = event(aggregate, sequence);
@@ -14,38 +14,37 @@ fn event_from(producer: &str, aggregate: &str, sequence: i64) -> Envelope {
     event
 }
 
-each_database! {
-    async fn events_of_other_producers_are_quarantined_until_skipped_or_accepted(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let billing = || Consumer::builder(db.conn.clone(), "billing").batch_size(8).on(add::<1>);
-        let consumer = billing().accept_producers(["shop"]);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        let running = tokio::spawn(consumer.run(source));
-        let (first, late) = (event_from("staging", "b", 1), event_from("staging", "c", 7));
-        let events = [event_from("shop", "a", 1), first.clone(), late.clone(), event_from("shop", "a", 2)];
-        for event in &events {
-            broker.deliver(event).await;
-        }
-        for _ in &events {
-            broker.acknowledged().await;
-        }
-        until(&mut status, |status| status.applied == 2 && status.quarantined == 2).await;
-        for aggregate in ["b", "c"] {
-            assert!(last_errors(&db.conn, aggregate).await[0].contains("does not accept producer `staging`"));
-        }
-
-        let (target, audit) = (Target::Consumer("billing"), Audit::new("ada", "sent by staging"));
-        repair::apply(&db.conn, target, late.context.event_id, None, Change::Skip, audit).await.unwrap();
-        db.until("SELECT count(*) FROM consumer_parked", 1).await;
-        drop(broker);
-        within(running).await.unwrap().unwrap();
-        assert_eq!(db.rows("ledger").await, 2);
-
-        repair::apply(&db.conn, target, first.context.event_id, None, Change::Retry, audit).await.unwrap();
-        let (_broker, source) = Broker::new();
-        tokio::spawn(billing().accept_producers(["shop", "staging"]).run(source));
-        db.until("SELECT count(*) FROM consumer_parked", 0).await;
-        assert_eq!(effects(&db.conn, "b").await, [1]);
+#[databases(sqlite, postgres, mariadb)]
+async fn events_of_other_producers_are_quarantined_until_skipped_or_accepted(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let billing = || Consumer::builder(db.conn.clone(), "billing").batch_size(8).on(add::<1>);
+    let consumer = billing().accept_producers(["shop"]);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    let running = tokio::spawn(consumer.run(source));
+    let (first, late) = (event_from("staging", "b", 1), event_from("staging", "c", 7));
+    let events = [event_from("shop", "a", 1), first.clone(), late.clone(), event_from("shop", "a", 2)];
+    for event in &events {
+        broker.deliver(event).await;
     }
+    for _ in &events {
+        broker.acknowledged().await;
+    }
+    until(&mut status, |status| status.applied == 2 && status.quarantined == 2).await;
+    for aggregate in ["b", "c"] {
+        assert!(last_errors(&db.conn, aggregate).await[0].contains("does not accept producer `staging`"));
+    }
+
+    let (target, audit) = (Target::Consumer("billing"), Audit::new("ada", "sent by staging"));
+    repair::apply(&db.conn, target, late.context.event_id, None, Change::Skip, audit).await.unwrap();
+    db.until("SELECT count(*) FROM consumer_parked", 1).await;
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+    assert_eq!(db.rows("ledger").await, 2);
+
+    repair::apply(&db.conn, target, first.context.event_id, None, Change::Retry, audit).await.unwrap();
+    let (_broker, source) = Broker::new();
+    tokio::spawn(billing().accept_producers(["shop", "staging"]).run(source));
+    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    assert_eq!(effects(&db.conn, "b").await, [1]);
 }

@@ -7,7 +7,7 @@ use sea_orm::ConnectionTrait as _;
 use tokio::time::timeout;
 
 use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 /// Spans two polls for parked events, which succeed and must not restore readiness.
 const TWO_POLLS: Duration = Duration::from_millis(2_500);
@@ -42,48 +42,46 @@ async fn assert_not_ready_between(db: &TestDb, block: &str, unblock: &str) {
     within(run).await.unwrap().unwrap();
 }
 
-each_database! {
-    async fn consumer_is_not_ready_while_database_is_read_only(db: TestDb) {
-        let (block, unblock) = match db.kind {
-            Kind::Sqlite => ("PRAGMA query_only = ON", "PRAGMA query_only = OFF"),
-            Kind::Postgres => ("SET default_transaction_read_only = on", "SET default_transaction_read_only = off"),
-            Kind::MariaDb => ("SET SESSION TRANSACTION READ ONLY", "SET SESSION TRANSACTION READ WRITE"),
-        };
-        assert_not_ready_between(&db, block, unblock).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn consumer_is_not_ready_while_database_is_read_only(db: TestDb) {
+    let (block, unblock) = match db.kind {
+        Kind::Sqlite => ("PRAGMA query_only = ON", "PRAGMA query_only = OFF"),
+        Kind::Postgres => ("SET default_transaction_read_only = on", "SET default_transaction_read_only = off"),
+        Kind::MariaDb => ("SET SESSION TRANSACTION READ ONLY", "SET SESSION TRANSACTION READ WRITE"),
+    };
+    assert_not_ready_between(&db, block, unblock).await;
 }
 
-each_database! {
-    /// The servers are shared with other tests, so triggers raise their error codes for a full disk.
-    async fn consumer_is_not_ready_while_database_is_full(db: TestDb) {
-        let (block, unblock) = match db.kind {
-            Kind::Sqlite => {
-                // Make every event allocate new pages. SQLite raises the limit of 1 to the current page count.
-                db.run("CREATE TABLE ballast (data blob)").await;
-                db.run(
-                    "CREATE TRIGGER grow AFTER INSERT ON processed_events \
-                     BEGIN INSERT INTO ballast VALUES (zeroblob(1000000)); END",
-                )
-                .await;
-                ("PRAGMA max_page_count = 1", "PRAGMA max_page_count = 1000000")
-            }
-            Kind::Postgres => {
-                db.run(
-                    "CREATE FUNCTION disk_full() RETURNS trigger LANGUAGE plpgsql \
-                     AS $$ BEGIN RAISE EXCEPTION 'disk full' USING ERRCODE = '53100'; END $$",
-                )
-                .await;
-                (
-                    "CREATE TRIGGER disk_full BEFORE INSERT ON processed_events EXECUTE FUNCTION disk_full()",
-                    "DROP TRIGGER disk_full ON processed_events",
-                )
-            }
-            Kind::MariaDb => (
-                "CREATE TRIGGER disk_full BEFORE INSERT ON processed_events FOR EACH ROW \
-                 SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114, MESSAGE_TEXT = 'table is full'",
-                "DROP TRIGGER disk_full",
-            ),
-        };
-        assert_not_ready_between(&db, block, unblock).await;
-    }
+/// The servers are shared with other tests, so triggers raise their error codes for a full disk.
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn consumer_is_not_ready_while_database_is_full(db: TestDb) {
+    let (block, unblock) = match db.kind {
+        Kind::Sqlite => {
+            // Make every event allocate new pages. SQLite raises the limit of 1 to the current page count.
+            db.run("CREATE TABLE ballast (data blob)").await;
+            db.run(
+                "CREATE TRIGGER grow AFTER INSERT ON processed_events \
+                 BEGIN INSERT INTO ballast VALUES (zeroblob(1000000)); END",
+            )
+            .await;
+            ("PRAGMA max_page_count = 1", "PRAGMA max_page_count = 1000000")
+        }
+        Kind::Postgres => {
+            db.run(
+                "CREATE FUNCTION disk_full() RETURNS trigger LANGUAGE plpgsql \
+                 AS $$ BEGIN RAISE EXCEPTION 'disk full' USING ERRCODE = '53100'; END $$",
+            )
+            .await;
+            (
+                "CREATE TRIGGER disk_full BEFORE INSERT ON processed_events EXECUTE FUNCTION disk_full()",
+                "DROP TRIGGER disk_full ON processed_events",
+            )
+        }
+        Kind::MariaDb => (
+            "CREATE TRIGGER disk_full BEFORE INSERT ON processed_events FOR EACH ROW \
+             SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114, MESSAGE_TEXT = 'table is full'",
+            "DROP TRIGGER disk_full",
+        ),
+    };
+    assert_not_ready_between(&db, block, unblock).await;
 }

@@ -10,114 +10,107 @@ use sea_orm::{ConnectOptions, ConnectionTrait as _, Database};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::{fixture::*, shop::Gate};
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
-each_database! {
-    /// First attempts fail, so that retries compete for connections too.
-    async fn consumers_sharing_a_pool_leave_a_connection_free(db: TestDb) {
-        let pool = db.connect_with(4).await;
-        let mut running = Vec::new();
-        for name in ["billing", "loyalty"] {
-            let handler_pool = pool.clone();
-            let consumer = Consumer::builder(pool.clone(), name).retries(fast_retries()).on(
-                async move |_: Added, delivery: Delivery, _: &Tx| {
-                    handler_pool.execute_unprepared("SELECT 1").await?;
-                    if delivery.attempt() == 1 {
-                        anyhow::bail!("first attempt failed");
-                    }
-                    Ok(())
-                },
-            );
-            let (broker, source) = Broker::new();
-            for aggregate in 0..25 {
-                broker.deliver(&event(&aggregate.to_string(), 1)).await;
-            }
-            running.push((broker, consumer.status()));
-            tokio::spawn(consumer.run(source));
-        }
-        for (_, status) in &mut running {
-            assert_eq!(until(status, |status| status.applied == 25).await.failures, 25);
-        }
-    }
-}
-
-each_database! {
-    /// Either the handler timeout or the pool's timeout can expire first.
-    async fn error_with_pool_of_one_tells_handler_to_use_tx(db: TestDb) {
-        let mut options = ConnectOptions::new(db.url.as_str());
-        options.max_connections(1).acquire_timeout(Duration::from_secs(2)).connect_lazy(true).sqlx_logging(false);
-        let pool = Database::connect(options).await.unwrap();
-        for (name, limit) in [("short", Duration::from_millis(100)), ("long", Duration::MAX)] {
-            let handler_pool = pool.clone();
-            let consumer = Consumer::builder(pool.clone(), name)
-                .handler_timeout(limit)
-                .retries(fast_retries().max_attempts(1))
-                .on(async move |_: Added, _: Delivery, _: &Tx| {
-                    handler_pool.execute_unprepared("SELECT 1").await?;
-                    Ok(())
-                });
-            let (mut broker, source) = Broker::new();
-            tokio::spawn(consumer.run(source));
-            broker.settle(&event(name, 1)).await;
-            let errors = last_errors(&db.conn, name).await;
-            assert!(errors[0].contains("run queries on `tx` instead of the pool"), "{errors:?}");
-        }
-    }
-}
-
-each_database! {
-    async fn failure_is_recorded_before_queued_handlers_run(db: TestDb) {
-        let consumer = Consumer::builder(db.connect_with(1).await, "billing").handler_timeout(Duration::MAX).on(
-            async |_: Added, delivery: Delivery, _: &Tx| {
-                if delivery.aggregate_id() == "failing" {
-                    anyhow::bail!("handler failed");
-                }
-                std::future::pending::<()>().await;
-                Ok(())
-            },
-        );
-        let mut status = consumer.status();
-        let (broker, source) = Broker::new();
-        broker.deliver(&event("failing", 1)).await;
-        broker.deliver(&event("hanging", 1)).await;
-        let run = tokio::spawn(consumer.run(source));
-        until(&mut status, |status| status.failures > 0).await;
-        run.abort();
-        let _ = run.await;
-    }
-}
-
-each_database! {
-    async fn hanging_consumer_leaves_connections_to_others(db: TestDb) {
-        // On SQLite, a single hanging handler holds the write lock.
-        if matches!(db.kind, Kind::Sqlite) {
-            return;
-        }
-        make_ledger(&db.conn).await;
-        let pool = db.connect_with(10).await;
-        let (mut healthy, source) = Broker::new();
-        tokio::spawn(Consumer::builder(pool.clone(), "loyalty").on(add::<1>).run(source));
-        healthy.settle(&event("a", 1)).await;
-
-        let gate = Gate::new(|_| true);
-        let handler_gate = gate.clone();
-        let consumer = Consumer::builder(pool, "billing").handler_timeout(Duration::MAX).on(
+/// First attempts fail, so that retries compete for connections too.
+#[databases(sqlite, postgres, mariadb)]
+async fn consumers_sharing_a_pool_leave_a_connection_free(db: TestDb) {
+    let pool = db.connect_with(4).await;
+    let mut running = Vec::new();
+    for name in ["billing", "loyalty"] {
+        let handler_pool = pool.clone();
+        let consumer = Consumer::builder(pool.clone(), name).retries(fast_retries()).on(
             async move |_: Added, delivery: Delivery, _: &Tx| {
-                handler_gate.pass(&delivery).await;
+                handler_pool.execute_unprepared("SELECT 1").await?;
+                if delivery.attempt() == 1 {
+                    anyhow::bail!("first attempt failed");
+                }
                 Ok(())
             },
         );
-        let mut status = consumer.status();
-        let (hanging, source) = Broker::new();
-        for aggregate in 0..20 {
-            hanging.deliver(&event(&aggregate.to_string(), 1)).await;
+        let (broker, source) = Broker::new();
+        for aggregate in 0..25 {
+            broker.deliver(&event(&aggregate.to_string(), 1)).await;
         }
+        running.push((broker, consumer.status()));
         tokio::spawn(consumer.run(source));
-        gate.wait_for_arrivals(7).await;
-        healthy.settle(&event("a", 2)).await;
-        gate.open();
-        until(&mut status, |status| status.applied == 20).await;
     }
+    for (_, status) in &mut running {
+        assert_eq!(until(status, |status| status.applied == 25).await.failures, 25);
+    }
+}
+
+/// Either the handler timeout or the pool's timeout can expire first.
+#[databases(sqlite, postgres, mariadb)]
+async fn error_with_pool_of_one_tells_handler_to_use_tx(db: TestDb) {
+    let mut options = ConnectOptions::new(db.url.as_str());
+    options.max_connections(1).acquire_timeout(Duration::from_secs(2)).connect_lazy(true).sqlx_logging(false);
+    let pool = Database::connect(options).await.unwrap();
+    for (name, limit) in [("short", Duration::from_millis(100)), ("long", Duration::MAX)] {
+        let handler_pool = pool.clone();
+        let consumer = Consumer::builder(pool.clone(), name)
+            .handler_timeout(limit)
+            .retries(fast_retries().max_attempts(1))
+            .on(async move |_: Added, _: Delivery, _: &Tx| {
+                handler_pool.execute_unprepared("SELECT 1").await?;
+                Ok(())
+            });
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        broker.settle(&event(name, 1)).await;
+        let errors = last_errors(&db.conn, name).await;
+        assert!(errors[0].contains("run queries on `tx` instead of the pool"), "{errors:?}");
+    }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failure_is_recorded_before_queued_handlers_run(db: TestDb) {
+    let consumer = Consumer::builder(db.connect_with(1).await, "billing").handler_timeout(Duration::MAX).on(
+        async |_: Added, delivery: Delivery, _: &Tx| {
+            if delivery.aggregate_id() == "failing" {
+                anyhow::bail!("handler failed");
+            }
+            std::future::pending::<()>().await;
+            Ok(())
+        },
+    );
+    let mut status = consumer.status();
+    let (broker, source) = Broker::new();
+    broker.deliver(&event("failing", 1)).await;
+    broker.deliver(&event("hanging", 1)).await;
+    let run = tokio::spawn(consumer.run(source));
+    until(&mut status, |status| status.failures > 0).await;
+    run.abort();
+    let _ = run.await;
+}
+
+/// On SQLite, a single hanging handler holds the write lock.
+#[databases(postgres, mariadb)]
+async fn hanging_consumer_leaves_connections_to_others(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let pool = db.connect_with(10).await;
+    let (mut healthy, source) = Broker::new();
+    tokio::spawn(Consumer::builder(pool.clone(), "loyalty").on(add::<1>).run(source));
+    healthy.settle(&event("a", 1)).await;
+
+    let gate = Gate::new(|_| true);
+    let handler_gate = gate.clone();
+    let consumer = Consumer::builder(pool, "billing").handler_timeout(Duration::MAX).on(
+        async move |_: Added, delivery: Delivery, _: &Tx| {
+            handler_gate.pass(&delivery).await;
+            Ok(())
+        },
+    );
+    let mut status = consumer.status();
+    let (hanging, source) = Broker::new();
+    for aggregate in 0..20 {
+        hanging.deliver(&event(&aggregate.to_string(), 1)).await;
+    }
+    tokio::spawn(consumer.run(source));
+    gate.wait_for_arrivals(7).await;
+    healthy.settle(&event("a", 2)).await;
+    gate.open();
+    until(&mut status, |status| status.applied == 20).await;
 }
 
 /// Uses a current-thread runtime because the subscriber is thread-local.
@@ -162,19 +155,18 @@ impl Source for LargeEvents {
     }
 }
 
-each_database! {
-    /// The events that follow the gap exceed the budget, which must not keep the missing event from being read.
-    async fn byte_budget_limits_reading_without_deadlock(db: TestDb) {
-        make_ledger(&db.conn).await;
-        for (bytes, batch, limit) in [(250_000, 1, 3), (250_000, 8, 3), (1_000, 1, 2), (0, 1, 1)] {
-            let sequences = vec![1, 3, 4, 5, 6, 2, 7, 8].into_iter();
-            let source = LargeEvents { sequences, token: Arc::default(), limit };
-            let name = format!("billing-{bytes}-{batch}");
-            let consumer = Consumer::builder(db.conn.clone(), name).max_buffer_bytes(bytes).batch_size(batch).on(add::<1>);
-            within(tokio::spawn(consumer.run(source))).await.expect("task panicked").expect("consumer failed");
-            assert_eq!(effects(&db.conn, "a").await, (1..=8).collect::<Vec<_>>());
-            db.run("DELETE FROM ledger").await;
-        }
+/// The events that follow the gap exceed the budget, which must not keep the missing event from being read.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn byte_budget_limits_reading_without_deadlock(db: TestDb) {
+    make_ledger(&db.conn).await;
+    for (bytes, batch, limit) in [(250_000, 1, 3), (250_000, 8, 3), (1_000, 1, 2), (0, 1, 1)] {
+        let sequences = vec![1, 3, 4, 5, 6, 2, 7, 8].into_iter();
+        let source = LargeEvents { sequences, token: Arc::default(), limit };
+        let name = format!("billing-{bytes}-{batch}");
+        let consumer = Consumer::builder(db.conn.clone(), name).max_buffer_bytes(bytes).batch_size(batch).on(add::<1>);
+        within(tokio::spawn(consumer.run(source))).await.expect("task panicked").expect("consumer failed");
+        assert_eq!(effects(&db.conn, "a").await, (1..=8).collect::<Vec<_>>());
+        db.run("DELETE FROM ledger").await;
     }
 }
 
@@ -214,6 +206,7 @@ async fn consumer_gets_a_connection_next_to_two_that_hang() {
     }
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn consumer_is_not_ready_while_others_hold_a_pool_that_is_too_small() {
@@ -242,6 +235,7 @@ async fn excessive_concurrency_is_a_configuration_error() {
 }
 
 /// Nine of the ten connections are idle. The consumer must either use one or report that it is blocked.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn one_hung_handler_does_not_silently_stop_a_consumer_among_idle_ones() {

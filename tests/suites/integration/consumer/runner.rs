@@ -17,201 +17,194 @@ use tokio::{
 };
 
 use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
-each_database! {
-    async fn competing_instances_apply_each_event_once_in_order(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let mut brokers = Vec::new();
-        let mut runs = Vec::new();
-        for _ in 0..2 {
-            let consumer = Consumer::builder(db.connect().await, "billing")
-                .retries(fast_retries().max_attempts(20))
-                .on(async |event: Added, delivery: Delivery, tx: &Tx| {
-                    let fails = delivery.aggregate_sequence() % 3 == 0 && delivery.attempt() == 1;
-                    add(event, delivery, tx).await?;
-                    if fails {
-                        anyhow::bail!("first attempt failed");
-                    }
-                    Ok(())
-                });
-            let status = consumer.status();
-            let (broker, source) = Broker::new();
-            runs.push((tokio::spawn(consumer.run(source)), status));
-            brokers.push(broker);
-        }
-        let events: Vec<_> = (1..=10).flat_map(|sequence| ["a", "b", "c"].map(|id| event(id, sequence))).collect();
-        for event in &events {
-            for broker in &brokers {
-                broker.deliver(event).await;
-            }
-        }
-        for broker in &mut brokers {
-            for _ in &events {
-                broker.acknowledged().await;
-            }
-        }
-        let (_, mut second) = runs.pop().expect("two instances");
-        let (_, first) = runs.pop().expect("two instances");
-        let mut first_seen = first.clone();
-        within(async {
-            loop {
-                if first.borrow().applied + second.borrow().applied == 30 {
-                    break;
-                }
-                tokio::select! { changed = first_seen.changed() => changed, changed = second.changed() => changed }
-                    .expect("consumer stopped");
-            }
-        })
-        .await;
-        for aggregate in ["a", "b", "c"] {
-            assert_eq!(effects(&db.conn, aggregate).await, (1..=10).collect::<Vec<_>>());
-            assert!(parked(&db.conn, aggregate).await.is_empty());
-        }
-    }
-}
-
-each_database! {
-    async fn aggregates_run_concurrently_and_keep_their_order(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gate = Arc::new(Semaphore::new(0));
-        let started = Arc::new(Mutex::new(Vec::new()));
-        let (handler_gate, log) = (Arc::clone(&gate), Arc::clone(&started));
-        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(2).on(
-            async move |_: Added, delivery: Delivery, _: &Tx| {
-                log.lock().expect("log").push((delivery.aggregate_id().to_owned(), delivery.aggregate_sequence()));
-                if delivery.aggregate_id() == "slow" {
-                    handler_gate.acquire().await?.forget();
+#[databases(sqlite, postgres, mariadb)]
+async fn competing_instances_apply_each_event_once_in_order(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let mut brokers = Vec::new();
+    let mut runs = Vec::new();
+    for _ in 0..2 {
+        let consumer = Consumer::builder(db.connect().await, "billing").retries(fast_retries().max_attempts(20)).on(
+            async |event: Added, delivery: Delivery, tx: &Tx| {
+                let fails = delivery.aggregate_sequence() % 3 == 0 && delivery.attempt() == 1;
+                add(event, delivery, tx).await?;
+                if fails {
+                    anyhow::bail!("first attempt failed");
                 }
                 Ok(())
             },
         );
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        if db.conn.get_database_backend() == sea_orm::DbBackend::Postgres {
-            let (slow_1, slow_2) = (event("slow", 1), event("slow", 2));
-            broker.deliver(&slow_1).await;
-            broker.deliver(&slow_2).await;
-            broker.settle(&event("quick", 1)).await;
-            broker.settle(&event("quick", 2)).await;
-            assert!(!started.lock().expect("log").contains(&("slow".into(), 2)), "one aggregate ran concurrently");
-            gate.add_permits(2);
-            assert_eq!(broker.acknowledged().await, slow_1.context.event_id);
-            assert_eq!(broker.acknowledged().await, slow_2.context.event_id);
-        } else {
-            gate.add_permits(1);
-            broker.settle(&event("slow", 1)).await;
+        let status = consumer.status();
+        let (broker, source) = Broker::new();
+        runs.push((tokio::spawn(consumer.run(source)), status));
+        brokers.push(broker);
+    }
+    let events: Vec<_> = (1..=10).flat_map(|sequence| ["a", "b", "c"].map(|id| event(id, sequence))).collect();
+    for event in &events {
+        for broker in &brokers {
+            broker.deliver(event).await;
         }
     }
-}
-
-each_database! {
-    async fn cancelled_consumer_loses_no_events(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let one = event("a", 1);
-        let (entered, inside) = oneshot::channel();
-        let entered = Arc::new(Mutex::new(Some(entered)));
-        let stuck = Consumer::builder(db.connect().await, "billing").on(
-            async move |event: Added, delivery: Delivery, tx: &Tx| {
-                add(event, delivery, tx).await?;
-                let entered = entered.lock().expect("entered").take();
-                if let Some(entered) = entered {
-                    let _ = entered.send(());
-                }
-                std::future::pending().await
-            },
-        );
-        let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(stuck.run(source));
-        broker.deliver(&one).await;
-        within(inside).await.expect("handler did not start");
-        run.abort();
-        assert!(within(run).await.expect_err("aborted").is_cancelled());
-        assert!(broker.no_more_acks(), "uncommitted event was acknowledged");
-
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
-        broker.settle(&one).await;
-        assert_eq!(effects(&db.conn, "a").await, [1]);
+    for broker in &mut brokers {
+        for _ in &events {
+            broker.acknowledged().await;
+        }
+    }
+    let (_, mut second) = runs.pop().expect("two instances");
+    let (_, first) = runs.pop().expect("two instances");
+    let mut first_seen = first.clone();
+    within(async {
+        loop {
+            if first.borrow().applied + second.borrow().applied == 30 {
+                break;
+            }
+            tokio::select! { changed = first_seen.changed() => changed, changed = second.changed() => changed }
+                .expect("consumer stopped");
+        }
+    })
+    .await;
+    for aggregate in ["a", "b", "c"] {
+        assert_eq!(effects(&db.conn, aggregate).await, (1..=10).collect::<Vec<_>>());
+        assert!(parked(&db.conn, aggregate).await.is_empty());
     }
 }
 
-each_database! {
-    async fn graceful_stop_finishes_only_in_flight_deliveries(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gate = Arc::new(Semaphore::new(0));
-        let handler_gate = Arc::clone(&gate);
-        let (entered, inside) = oneshot::channel();
-        let entered = Arc::new(Mutex::new(Some(entered)));
-        let consumer =
-            Consumer::builder(db.conn.clone(), "billing").on(async move |event: Added, delivery: Delivery, tx: &Tx| {
-                let entered = entered.lock().expect("entered").take();
-                if let Some(entered) = entered {
-                    let _ = entered.send(());
-                }
+#[databases(sqlite, postgres, mariadb)]
+async fn aggregates_run_concurrently_and_keep_their_order(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gate = Arc::new(Semaphore::new(0));
+    let started = Arc::new(Mutex::new(Vec::new()));
+    let (handler_gate, log) = (Arc::clone(&gate), Arc::clone(&started));
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(2).on(
+        async move |_: Added, delivery: Delivery, _: &Tx| {
+            log.lock().expect("log").push((delivery.aggregate_id().to_owned(), delivery.aggregate_sequence()));
+            if delivery.aggregate_id() == "slow" {
                 handler_gate.acquire().await?.forget();
-                add(event, delivery, tx).await
-            });
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let (confirm_stop, stop_confirmed) = oneshot::channel();
-        let stopped = async move {
-            let _ = stopped.await;
-            let _ = confirm_stop.send(());
-        };
-        let run = tokio::spawn(consumer.run_until(source, stopped));
-        let (one, two) = (event("a", 1), event("a", 2));
-        broker.deliver(&one).await;
-        broker.deliver(&two).await;
-        within(inside).await.expect("handler did not start");
-        assert!(status.borrow_and_update().running);
-        stop.send(()).expect("consumer dropped the stop signal");
-        within(stop_confirmed).await.expect("consumer did not observe the stop signal");
-        gate.add_permits(5);
-        within(run).await.expect("task panicked").expect("consumer failed");
-        assert!(!status.borrow().running);
-        assert_eq!(broker.acknowledged().await, one.context.event_id);
-        assert!(broker.no_more_acks());
-        assert_eq!(effects(&db.conn, "a").await, [1]);
+            }
+            Ok(())
+        },
+    );
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    if db.conn.get_database_backend() == sea_orm::DbBackend::Postgres {
+        let (slow_1, slow_2) = (event("slow", 1), event("slow", 2));
+        broker.deliver(&slow_1).await;
+        broker.deliver(&slow_2).await;
+        broker.settle(&event("quick", 1)).await;
+        broker.settle(&event("quick", 2)).await;
+        assert!(!started.lock().expect("log").contains(&("slow".into(), 2)), "one aggregate ran concurrently");
+        gate.add_permits(2);
+        assert_eq!(broker.acknowledged().await, slow_1.context.event_id);
+        assert_eq!(broker.acknowledged().await, slow_2.context.event_id);
+    } else {
+        gate.add_permits(1);
+        broker.settle(&event("slow", 1)).await;
     }
 }
 
-each_database! {
-    async fn unblocked_parked_events_are_applied_after_crash(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (entered, inside) = oneshot::channel();
-        let entered = Arc::new(Mutex::new(Some(entered)));
-        let consumer = Consumer::builder(db.connect().await, "billing").on(
-            async move |event: Added, delivery: Delivery, tx: &Tx| {
-                if delivery.aggregate_sequence() == 3 {
-                    let entered = entered.lock().expect("entered").take();
-                    if let Some(entered) = entered {
-                        let _ = entered.send(());
-                    }
-                    return std::future::pending().await;
-                }
-                add(event, delivery, tx).await
-            },
-        );
-        let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(consumer.run(source));
-        for sequence in [1, 3, 4, 2] {
-            broker.settle(&event("a", sequence)).await;
-        }
-        within(inside).await.expect("handler did not start");
-        run.abort();
-        assert!(within(run).await.expect_err("aborted").is_cancelled());
-        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
+#[databases(sqlite, postgres, mariadb)]
+async fn cancelled_consumer_loses_no_events(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let one = event("a", 1);
+    let (entered, inside) = oneshot::channel();
+    let entered = Arc::new(Mutex::new(Some(entered)));
+    let stuck =
+        Consumer::builder(db.connect().await, "billing").on(async move |event: Added, delivery: Delivery, tx: &Tx| {
+            add(event, delivery, tx).await?;
+            let entered = entered.lock().expect("entered").take();
+            if let Some(entered) = entered {
+                let _ = entered.send(());
+            }
+            std::future::pending().await
+        });
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(stuck.run(source));
+    broker.deliver(&one).await;
+    within(inside).await.expect("handler did not start");
+    run.abort();
+    assert!(within(run).await.expect_err("aborted").is_cancelled());
+    assert!(broker.no_more_acks(), "uncommitted event was acknowledged");
 
-        let next = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let mut status = next.status();
-        let (_broker, source) = Broker::new();
-        tokio::spawn(next.run(source));
-        until(&mut status, |status| status.applied == 2).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4]);
-        assert!(parked(&db.conn, "a").await.is_empty());
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
+    broker.settle(&one).await;
+    assert_eq!(effects(&db.conn, "a").await, [1]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn graceful_stop_finishes_only_in_flight_deliveries(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gate = Arc::new(Semaphore::new(0));
+    let handler_gate = Arc::clone(&gate);
+    let (entered, inside) = oneshot::channel();
+    let entered = Arc::new(Mutex::new(Some(entered)));
+    let consumer =
+        Consumer::builder(db.conn.clone(), "billing").on(async move |event: Added, delivery: Delivery, tx: &Tx| {
+            let entered = entered.lock().expect("entered").take();
+            if let Some(entered) = entered {
+                let _ = entered.send(());
+            }
+            handler_gate.acquire().await?.forget();
+            add(event, delivery, tx).await
+        });
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    let (stop, stopped) = oneshot::channel::<()>();
+    let (confirm_stop, stop_confirmed) = oneshot::channel();
+    let stopped = async move {
+        let _ = stopped.await;
+        let _ = confirm_stop.send(());
+    };
+    let run = tokio::spawn(consumer.run_until(source, stopped));
+    let (one, two) = (event("a", 1), event("a", 2));
+    broker.deliver(&one).await;
+    broker.deliver(&two).await;
+    within(inside).await.expect("handler did not start");
+    assert!(status.borrow_and_update().running);
+    stop.send(()).expect("consumer dropped the stop signal");
+    within(stop_confirmed).await.expect("consumer did not observe the stop signal");
+    gate.add_permits(5);
+    within(run).await.expect("task panicked").expect("consumer failed");
+    assert!(!status.borrow().running);
+    assert_eq!(broker.acknowledged().await, one.context.event_id);
+    assert!(broker.no_more_acks());
+    assert_eq!(effects(&db.conn, "a").await, [1]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unblocked_parked_events_are_applied_after_crash(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (entered, inside) = oneshot::channel();
+    let entered = Arc::new(Mutex::new(Some(entered)));
+    let consumer =
+        Consumer::builder(db.connect().await, "billing").on(async move |event: Added, delivery: Delivery, tx: &Tx| {
+            if delivery.aggregate_sequence() == 3 {
+                let entered = entered.lock().expect("entered").take();
+                if let Some(entered) = entered {
+                    let _ = entered.send(());
+                }
+                return std::future::pending().await;
+            }
+            add(event, delivery, tx).await
+        });
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(consumer.run(source));
+    for sequence in [1, 3, 4, 2] {
+        broker.settle(&event("a", sequence)).await;
     }
+    within(inside).await.expect("handler did not start");
+    run.abort();
+    assert!(within(run).await.expect_err("aborted").is_cancelled());
+    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
+
+    let next = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let mut status = next.status();
+    let (_broker, source) = Broker::new();
+    tokio::spawn(next.run(source));
+    until(&mut status, |status| status.applied == 2).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4]);
+    assert!(parked(&db.conn, "a").await.is_empty());
 }
 
 struct FailingSource(u32);
@@ -223,12 +216,11 @@ impl Source for FailingSource {
     }
 }
 
-each_database! {
-    async fn source_errors_are_retried_unless_fatal(db: TestDb) {
-        let run = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(FailingSource(0)));
-        let result = within(run).await.expect("task panicked");
-        assert!(matches!(result, Err(ConsumerError::Source(SourceError::Fatal { .. }))));
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn source_errors_are_retried_unless_fatal(db: TestDb) {
+    let run = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(FailingSource(0)));
+    let result = within(run).await.expect("task panicked");
+    assert!(matches!(result, Err(ConsumerError::Source(SourceError::Fatal { .. }))));
 }
 
 /// Checks at compile time that a returned consumer future can be spawned even if its handlers capture state.
@@ -254,32 +246,32 @@ fn spawned(db: sea_orm::DatabaseConnection, source: outbox_runtime::testing::Loc
     tokio::spawn(audit(db, source));
 }
 
-each_database! {
-    /// Mainly a compile-time check that closure handlers keep the caller's async block `Send`.
-    async fn consumer_can_be_spawned_from_async_block(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .on(async |event: Added, delivery: Delivery, tx: &Tx| add(event, delivery, tx).await)
-            .on(async |_: Added<2>, _: Delivery, _: &Tx| Ok(()));
-        let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(async move { consumer.run(source).await });
-        broker.settle(&event("a", 1)).await;
-        drop(broker);
-        within(run).await.expect("task panicked").expect("consumer failed");
+/// Mainly a compile-time check that closure handlers keep the caller's async block `Send`.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn consumer_can_be_spawned_from_async_block(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .on(async |event: Added, delivery: Delivery, tx: &Tx| add(event, delivery, tx).await)
+        .on(async |_: Added<2>, _: Delivery, _: &Tx| Ok(()));
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(async move { consumer.run(source).await });
+    broker.settle(&event("a", 1)).await;
+    drop(broker);
+    within(run).await.expect("task panicked").expect("consumer failed");
 
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .on(async |event: Added, delivery: Delivery, tx: &Tx| add(event, delivery, tx).await);
-        let (mut broker, source) = Broker::new();
-        let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-        let run = tokio::spawn(async move { consumer.run_until(source, stopped).await });
-        broker.settle(&event("a", 2)).await;
-        drop(stop);
-        within(run).await.expect("task panicked").expect("consumer failed");
-        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    }
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .on(async |event: Added, delivery: Delivery, tx: &Tx| add(event, delivery, tx).await);
+    let (mut broker, source) = Broker::new();
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let run = tokio::spawn(async move { consumer.run_until(source, stopped).await });
+    broker.settle(&event("a", 2)).await;
+    drop(stop);
+    within(run).await.expect("task panicked").expect("consumer failed");
+    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
 }
 
 /// One aggregate has many parked events, followed by more deliveries than the read-ahead limit.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn parked_backlog_does_not_starve_other_aggregates() {

@@ -16,7 +16,7 @@ use super::{
     fixture::*,
     shop::{Change, Gate, shop, unbook},
 };
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 const LIMIT: Duration = Duration::from_millis(100);
 
@@ -38,111 +38,107 @@ async fn assert_timed_out(db: &TestDb, state: &str) {
     assert!(errors[0].contains("`handler_timeout` (100ms)"), "{errors:?}");
 }
 
-each_database! {
-    async fn handler_timeout_counts_for_deliveries_and_retries(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = billing(&db, 3).concurrency(1).on(hang_if_slow);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("slow", 1)).await;
-        broker.settle(&event("quick", 1)).await;
-        let status = until(&mut status, |status| status.quarantined == 1).await;
-        assert_eq!((status.applied, status.failures), (1, 3));
-        assert_timed_out(&db, "1 quarantined 3").await;
-        assert!(effects(&db.conn, "slow").await.is_empty());
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn handler_timeout_counts_for_deliveries_and_retries(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = billing(&db, 3).concurrency(1).on(hang_if_slow);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("slow", 1)).await;
+    broker.settle(&event("quick", 1)).await;
+    let status = until(&mut status, |status| status.quarantined == 1).await;
+    assert_eq!((status.applied, status.failures), (1, 3));
+    assert_timed_out(&db, "1 quarantined 3").await;
+    assert!(effects(&db.conn, "slow").await.is_empty());
 }
 
-each_database! {
-    async fn timeout_in_batch_charges_only_the_slow_event(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = billing(&db, 1).batch_size(8).on(hang_if_slow);
-        let mut status = consumer.status();
-        let (broker, source) = Broker::new();
-        for aggregate in ["a", "slow", "z"] {
-            broker.deliver(&event(aggregate, 1)).await;
-        }
-        tokio::spawn(consumer.run(source));
-        let status = until(&mut status, |status| status.applied + status.quarantined == 3).await;
-        assert_eq!((status.applied, status.failures), (2, 1));
-        assert_timed_out(&db, "1 quarantined 1").await;
+#[databases(sqlite, postgres, mariadb)]
+async fn timeout_in_batch_charges_only_the_slow_event(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = billing(&db, 1).batch_size(8).on(hang_if_slow);
+    let mut status = consumer.status();
+    let (broker, source) = Broker::new();
+    for aggregate in ["a", "slow", "z"] {
+        broker.deliver(&event(aggregate, 1)).await;
     }
+    tokio::spawn(consumer.run(source));
+    let status = until(&mut status, |status| status.applied + status.quarantined == 3).await;
+    assert_eq!((status.applied, status.failures), (2, 1));
+    assert_timed_out(&db, "1 quarantined 1").await;
 }
 
-each_database! {
-    /// Only PostgreSQL interrupts the statement. The other databases let it finish.
-    async fn timeout_inside_statement_counts_and_keeps_connection_usable(db: TestDb) {
-        let sql = db.by_kind(
+/// Only PostgreSQL interrupts the statement. The other databases let it finish.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn timeout_inside_statement_counts_and_keeps_connection_usable(db: TestDb) {
+    let sql = db
+        .by_kind(
             "WITH RECURSIVE c (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 2000000) SELECT max(n) FROM c",
             "SELECT pg_sleep(600)",
             "SELECT SLEEP(1)",
-        ).to_owned();
-        let consumer = Consumer::builder(db.connect_with(1).await, "billing")
-            .handler_timeout(LIMIT)
-            .retries(fast_retries().max_attempts(2))
-            .on(async move |_: Added, delivery: Delivery, tx: &Tx| {
-                if delivery.aggregate_id() == "slow" {
-                    tx.execute_unprepared(&sql).await?;
-                    pending::<()>().await;
-                }
-                Ok(())
-            });
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("slow", 1)).await;
-        until(&mut status, |status| status.quarantined == 1).await;
-        assert_timed_out(&db, "1 quarantined 2").await;
-        broker.settle(&event("quick", 1)).await;
-        assert_eq!(status.borrow().applied, 1);
-    }
-}
-
-each_database! {
-    async fn reconciler_times_out(db: TestDb) {
-        let order = OrderPolicy::reconcile(|_, _| Box::pin(pending()));
-        let consumer = billing(&db, 1).order(order).on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("slow", 1)).await;
-        broker.settle(&event("slow", 3)).await;
-        assert_timed_out(&db, "3 quarantined 1").await;
-    }
-}
-
-each_database! {
-    async fn effects_closure_times_out_only_outside_steps(db: TestDb) {
-        let consumer = billing(&db, 1).effects(async |_: Added, delivery: Delivery, effects: Effects| {
-            effects
-                .idempotent("call", async |_| {
-                    tokio::time::sleep(3 * LIMIT).await;
-                    Ok(1_i64)
-                })
-                .await?;
+        )
+        .to_owned();
+    let consumer = Consumer::builder(db.connect_with(1).await, "billing")
+        .handler_timeout(LIMIT)
+        .retries(fast_retries().max_attempts(2))
+        .on(async move |_: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_id() == "slow" {
+                tx.execute_unprepared(&sql).await?;
                 pending::<()>().await;
             }
             Ok(())
         });
-        let status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event("a", 1)).await;
-        assert_eq!(status.borrow().applied, 1);
-        broker.settle(&event("slow", 1)).await;
-        assert_timed_out(&db, "1 quarantined 1").await;
-    }
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("slow", 1)).await;
+    until(&mut status, |status| status.quarantined == 1).await;
+    assert_timed_out(&db, "1 quarantined 2").await;
+    broker.settle(&event("quick", 1)).await;
+    assert_eq!(status.borrow().applied, 1);
 }
 
-each_database! {
-    async fn handler_timeout_fails_rebuild(db: TestDb) {
-        shop(&db, 1, 2).await;
-        let consumer = billing(&db, 1).on(async |_: Change, _: Delivery, _: &Tx| pending().await);
-        let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
-        let Err(ReplayError::Failed { source, .. }) = &result else { panic!("{result:?}") };
-        assert!(source.to_string().contains("`handler_timeout`"), "{source}");
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn reconciler_times_out(db: TestDb) {
+    let order = OrderPolicy::reconcile(|_, _| Box::pin(pending()));
+    let consumer = billing(&db, 1).order(order).on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("slow", 1)).await;
+    broker.settle(&event("slow", 3)).await;
+    assert_timed_out(&db, "3 quarantined 1").await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn effects_closure_times_out_only_outside_steps(db: TestDb) {
+    let consumer = billing(&db, 1).effects(async |_: Added, delivery: Delivery, effects: Effects| {
+        effects
+            .idempotent("call", async |_| {
+                tokio::time::sleep(3 * LIMIT).await;
+                Ok(1_i64)
+            })
+            .await?;
+        if delivery.aggregate_id() == "slow" {
+            pending::<()>().await;
+        }
+        Ok(())
+    });
+    let status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    assert_eq!(status.borrow().applied, 1);
+    broker.settle(&event("slow", 1)).await;
+    assert_timed_out(&db, "1 quarantined 1").await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn handler_timeout_fails_rebuild(db: TestDb) {
+    shop(&db, 1, 2).await;
+    let consumer = billing(&db, 1).on(async |_: Change, _: Delivery, _: &Tx| pending().await);
+    let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
+    let Err(ReplayError::Failed { source, .. }) = &result else { panic!("{result:?}") };
+    assert!(source.to_string().contains("`handler_timeout`"), "{source}");
 }
 
 #[tokio::test]
@@ -170,33 +166,32 @@ async fn server_timeouts_follow_handler_timeout() {
     assert_eq!(db.texts("SELECT value FROM limits").await, ["10min 10min"]);
 }
 
-each_database! {
-    async fn shutdown_timeout_rolls_back_without_acknowledging(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let gate = Gate::new(|_| true);
-        let handler_gate = gate.clone();
-        let consumer = billing(&db, 1).handler_timeout(Duration::MAX).shutdown_timeout(LIMIT).on(
-            async move |event: Added, delivery: Delivery, tx: &Tx| {
-                add(event, delivery.clone(), tx).await?;
-                handler_gate.pass(&delivery).await;
-                Ok(())
-            },
-        );
-        let (mut broker, source) = Broker::new();
-        let (stop, stopped) = oneshot::channel::<()>();
-        let run = tokio::spawn(consumer.run_until(source, stopped));
-        let one = event("a", 1);
-        broker.deliver(&one).await;
-        gate.wait_for_arrivals(1).await;
-        drop(stop);
-        within(run).await.expect("task panicked").expect("consumer failed");
-        assert!(broker.no_more_acks());
-        assert!(effects(&db.conn, "a").await.is_empty());
-        assert!(parked(&db.conn, "a").await.is_empty());
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn shutdown_timeout_rolls_back_without_acknowledging(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let gate = Gate::new(|_| true);
+    let handler_gate = gate.clone();
+    let consumer = billing(&db, 1).handler_timeout(Duration::MAX).shutdown_timeout(LIMIT).on(
+        async move |event: Added, delivery: Delivery, tx: &Tx| {
+            add(event, delivery.clone(), tx).await?;
+            handler_gate.pass(&delivery).await;
+            Ok(())
+        },
+    );
+    let (mut broker, source) = Broker::new();
+    let (stop, stopped) = oneshot::channel::<()>();
+    let run = tokio::spawn(consumer.run_until(source, stopped));
+    let one = event("a", 1);
+    broker.deliver(&one).await;
+    gate.wait_for_arrivals(1).await;
+    drop(stop);
+    within(run).await.expect("task panicked").expect("consumer failed");
+    assert!(broker.no_more_acks());
+    assert!(effects(&db.conn, "a").await.is_empty());
+    assert!(parked(&db.conn, "a").await.is_empty());
 
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
-        broker.settle(&one).await;
-        assert_eq!(effects(&db.conn, "a").await, [1]);
-    }
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
+    broker.settle(&one).await;
+    assert_eq!(effects(&db.conn, "a").await, [1]);
 }

@@ -19,79 +19,77 @@ use outbox_runtime::{
 };
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{Kind, TestDb};
 
 const HOUR: Duration = Duration::from_hours(1);
 
-each_database! {
-    async fn long_outage_quarantines_nothing_and_resumes_in_order(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (is_up, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
-        let api = (Arc::clone(&is_up), Arc::clone(&calls));
-        let builder = Consumer::builder(db.conn.clone(), "billing")
-            .retries(fast_retries().max_attempts(1))
-            .effects(move |_: Added, _: Delivery, effects: Effects| async move {
-                api.1.fetch_add(1, Ordering::SeqCst);
-                let is_up = api.0.load(Ordering::SeqCst);
-                let call = async move || if is_up { Ok(()) } else { Err(CallError::from(unavailable("HTTP 503"))) };
-                effects.at_least_once("charge", call).await?;
-                Ok(())
-            })
-            .on(add::<1>);
-        let (broker, source) = Broker::new();
-        let consumer = within(builder.start(source)).await.unwrap();
-        let mut status = consumer.status();
-        for sequence in 1..=3 {
-            for aggregate in 0..5 {
-                broker.deliver(&event(&aggregate.to_string(), sequence)).await;
-            }
-        }
-        assert!(until(&mut status, |status| status.backing_off).await.health().ready);
-        advance_clock(&db.conn, HOUR).await.unwrap();
-        within(async {
-            while calls.load(Ordering::SeqCst) < 12 {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+#[databases(sqlite, postgres, mariadb)]
+async fn long_outage_quarantines_nothing_and_resumes_in_order(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (is_up, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+    let api = (Arc::clone(&is_up), Arc::clone(&calls));
+    let builder = Consumer::builder(db.conn.clone(), "billing")
+        .retries(fast_retries().max_attempts(1))
+        .effects(move |_: Added, _: Delivery, effects: Effects| async move {
+            api.1.fetch_add(1, Ordering::SeqCst);
+            let is_up = api.0.load(Ordering::SeqCst);
+            let call = async move || if is_up { Ok(()) } else { Err(CallError::from(unavailable("HTTP 503"))) };
+            effects.at_least_once("charge", call).await?;
+            Ok(())
         })
-        .await;
-
-        is_up.store(true, Ordering::SeqCst);
-        let status = until(&mut status, |status| status.applied == 15).await;
-        assert_eq!((status.failures, status.quarantined), (0, 0));
+        .on(add::<1>);
+    let (broker, source) = Broker::new();
+    let consumer = within(builder.start(source)).await.unwrap();
+    let mut status = consumer.status();
+    for sequence in 1..=3 {
         for aggregate in 0..5 {
-            assert_eq!(effects(&db.conn, &aggregate.to_string()).await, [1, 2, 3]);
+            broker.deliver(&event(&aggregate.to_string(), sequence)).await;
         }
+    }
+    assert!(until(&mut status, |status| status.backing_off).await.health().ready);
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    within(async {
+        while calls.load(Ordering::SeqCst) < 12 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+
+    is_up.store(true, Ordering::SeqCst);
+    let status = until(&mut status, |status| status.applied == 15).await;
+    assert_eq!((status.failures, status.quarantined), (0, 0));
+    for aggregate in 0..5 {
+        assert_eq!(effects(&db.conn, &aggregate.to_string()).await, [1, 2, 3]);
     }
 }
 
-each_database! {
-    async fn event_that_is_always_unavailable_blocks_only_its_aggregate(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let builder = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).on(
-            async |event: Added, delivery: Delivery, tx: &Tx| {
-                if delivery.aggregate_id() == "a" {
-                    return Err(unavailable_for(HOUR, "HTTP 429"));
-                }
-                add(event, delivery, tx).await
-            },
-        );
-        let (mut broker, source) = Broker::new();
-        let _consumer = within(builder.start(source)).await.unwrap();
-        broker.settle(&event("a", 1)).await;
-        broker.settle(&event("a", 2)).await;
-        let has_error = "SELECT count(*) FROM consumer_parked WHERE reason = 'unavailable' AND last_error IS NOT NULL";
-        for _ in 0..3 {
-            // The retry stores its error again.
-            db.run("UPDATE consumer_parked SET last_error = NULL").await;
-            advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-            db.until(has_error, 1).await;
-        }
-        broker.settle(&event("b", 1)).await;
-        assert_eq!(effects(&db.conn, "b").await, [1]);
-        assert_eq!(parked(&db.conn, "a").await, ["1 unavailable 0", "2 behind_parked 0"]);
-        let groups = admin::status(&db.conn).await.unwrap().parked;
-        assert!(groups.iter().any(|group| group.reason == Some(Reason::Unavailable) && group.oldest > HOUR), "{groups:?}");
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn event_that_is_always_unavailable_blocks_only_its_aggregate(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let builder = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).on(
+        async |event: Added, delivery: Delivery, tx: &Tx| {
+            if delivery.aggregate_id() == "a" {
+                return Err(unavailable_for(HOUR, "HTTP 429"));
+            }
+            add(event, delivery, tx).await
+        },
+    );
+    let (mut broker, source) = Broker::new();
+    let _consumer = within(builder.start(source)).await.unwrap();
+    broker.settle(&event("a", 1)).await;
+    broker.settle(&event("a", 2)).await;
+    let has_error = "SELECT count(*) FROM consumer_parked WHERE reason = 'unavailable' AND last_error IS NOT NULL";
+    for _ in 0..3 {
+        // The retry stores its error again.
+        db.run("UPDATE consumer_parked SET last_error = NULL").await;
+        advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+        db.until(has_error, 1).await;
     }
+    broker.settle(&event("b", 1)).await;
+    assert_eq!(effects(&db.conn, "b").await, [1]);
+    assert_eq!(parked(&db.conn, "a").await, ["1 unavailable 0", "2 behind_parked 0"]);
+    let groups = admin::status(&db.conn).await.unwrap().parked;
+    assert!(groups.iter().any(|group| group.reason == Some(Reason::Unavailable) && group.oldest > HOUR), "{groups:?}");
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use super::fixture::*;
 use crate::{
     relay::long_lease_relay,
     support::{
-        ConsumerBuilderExt as _, TestDb, each_database,
+        ConsumerBuilderExt as _, TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -112,98 +112,105 @@ fn false_claim_needs_upgrade_and_reveals_no_values() {
     assert!(!format!("{raw:?}").contains("secret"));
 }
 
-each_database! {
-    async fn only_compatible_newer_versions_are_applied(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add_recent).run(source));
-        for oldest in ["1", "2"] {
-            broker.settle(&compatible_with(oldest, event_of(TYPE, 4, oldest, 1))).await;
-            assert_eq!(effects(&db.conn, oldest).await, [1]);
-        }
-        for oldest in ["3", "0", "9", "x"] {
-            broker.settle(&compatible_with(oldest, event_of(TYPE, 4, oldest, 1))).await;
-            assert_eq!(parked(&db.conn, oldest).await, ["1 newer_version 0"]);
-        }
+#[databases(sqlite, postgres, mariadb)]
+async fn only_compatible_newer_versions_are_applied(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add_recent).run(source));
+    for oldest in ["1", "2"] {
+        broker.settle(&compatible_with(oldest, event_of(TYPE, 4, oldest, 1))).await;
+        assert_eq!(effects(&db.conn, oldest).await, [1]);
+    }
+    for oldest in ["3", "0", "9", "x"] {
+        broker.settle(&compatible_with(oldest, event_of(TYPE, 4, oldest, 1))).await;
+        assert_eq!(parked(&db.conn, oldest).await, ["1 newer_version 0"]);
     }
 }
 
-each_database! {
-    async fn older_event_is_quarantined_until_replaced_by_compatible_version(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(add_recent);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let old = event_of(TYPE, 1, "a", 1);
-        broker.settle(&old).await;
-        assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
-        assert!(last_errors(&db.conn, "a").await[0].contains("oldest supported version 2"));
+#[databases(sqlite, postgres, mariadb)]
+async fn older_event_is_quarantined_until_replaced_by_compatible_version(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(add_recent);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let old = event_of(TYPE, 1, "a", 1);
+    broker.settle(&old).await;
+    assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
+    assert!(last_errors(&db.conn, "a").await[0].contains("oldest supported version 2"));
 
-        let target = Target::Consumer("billing");
-        repair::apply(&db.conn, target, old.context.event_id, None, crate::support::replace(&Paid::default()), AUDIT).await.unwrap();
-        until(&mut status, |status| status.applied == 1).await;
-    }
+    let target = Target::Consumer("billing");
+    repair::apply(&db.conn, target, old.context.event_id, None, crate::support::replace(&Paid::default()), AUDIT)
+        .await
+        .unwrap();
+    until(&mut status, |status| status.applied == 1).await;
 }
 
-each_database! {
-    async fn skipped_older_event_is_counted_and_advances_position(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .unknown_types(UnknownTypes::Park)
-            .older_versions(OlderVersions::Skip)
-            .effects(async |_: Recent, _: Delivery, _: Effects| Ok(()))
-            .on(add_recent);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event_of(TYPE, 1, "a", 1)).await;
-        broker.settle(&event_of(TYPE, 2, "a", 2)).await;
-        until(&mut status, |status| (status.ignored, status.applied) == (1, 1)).await;
-        assert_eq!(effects(&db.conn, "a").await, [2]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn skipped_older_event_is_counted_and_advances_position(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .unknown_types(UnknownTypes::Park)
+        .older_versions(OlderVersions::Skip)
+        .effects(async |_: Recent, _: Delivery, _: Effects| Ok(()))
+        .on(add_recent);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event_of(TYPE, 1, "a", 1)).await;
+    broker.settle(&event_of(TYPE, 2, "a", 2)).await;
+    until(&mut status, |status| (status.ignored, status.applied) == (1, 1)).await;
+    assert_eq!(effects(&db.conn, "a").await, [2]);
 }
 
-each_database! {
-    async fn skipped_older_event_reaches_handlers_that_read_it(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .older_versions(OlderVersions::Skip)
-            .on(add_recent)
-            .on(async |paid: Paid, delivery: Delivery, tx: &Tx| {
-                add::<1>(Added { amount: paid.amount }, delivery, tx).await
-            });
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.settle(&event_of(TYPE, 1, "a", 1)).await;
-        assert_eq!(effects(&db.conn, "a").await, [1]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn skipped_older_event_reaches_handlers_that_read_it(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").older_versions(OlderVersions::Skip).on(add_recent).on(
+        async |paid: Paid, delivery: Delivery, tx: &Tx| add::<1>(Added { amount: paid.amount }, delivery, tx).await,
+    );
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event_of(TYPE, 1, "a", 1)).await;
+    assert_eq!(effects(&db.conn, "a").await, [1]);
 }
 
-each_database! {
-    async fn published_header_matches_version_after_repair(db: TestDb) {
-        let tx = db.begin().await;
-        let rejected = ["a", "b", "c"].map(|till| (till, Paid { amount: 13, ..Paid::default() }));
-        let stored = Till::append_all(&NotCancelSafe(&tx), rejected).await.unwrap();
-        tx.commit().await.unwrap();
-        let recorder = Recorder::new();
-        let decide = |event: &Envelope| match event.payload["amount"].as_i64() {
-            Some(13) => Err(PublishError::rejected("unlucky")),
-            _ => Ok(()),
-        };
-        let relay = long_lease_relay(&db.conn, Failing { recorder: recorder.clone(), decide }).start().await.unwrap();
-        within(relay.status().wait_for(|status| status.quarantined == 3)).await.unwrap();
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn published_header_matches_version_after_repair(db: TestDb) {
+    let tx = db.begin().await;
+    let rejected = ["a", "b", "c"].map(|till| (till, Paid { amount: 13, ..Paid::default() }));
+    let stored = Till::append_all(&NotCancelSafe(&tx), rejected).await.unwrap();
+    tx.commit().await.unwrap();
+    let recorder = Recorder::new();
+    let decide = |event: &Envelope| match event.payload["amount"].as_i64() {
+        Some(13) => Err(PublishError::rejected("unlucky")),
+        _ => Ok(()),
+    };
+    let relay = long_lease_relay(&db.conn, Failing { recorder: recorder.clone(), decide }).start().await.unwrap();
+    within(relay.status().wait_for(|status| status.quarantined == 3)).await.unwrap();
 
-        repair::apply(&db.conn, Target::Outbox, stored[0].event_id, None, crate::support::replace(&Paid::default()), AUDIT).await.unwrap();
-        repair::apply(&db.conn, Target::Outbox, stored[1].event_id, None, crate::support::replace(&Recent { amount: 1 }), AUDIT).await.unwrap();
-        let noted = Noted { amount: 1, note: None };
-        repair::apply(&db.conn, Target::Outbox, stored[2].event_id, None, crate::support::replace(&noted), AUDIT).await.unwrap();
-        recorder.wait_for(3).await;
-        relay.stop().await.unwrap();
-        let log = recorder.log();
-        for (version, oldest) in [(4, Some("2")), (2, None), (3, Some("2"))] {
-            let event = log.iter().find(|event| event.schema_version == version).unwrap();
-            assert_eq!(event.context.headers.get(COMPATIBLE_VERSION_HEADER).map(String::as_str), oldest);
-        }
+    repair::apply(&db.conn, Target::Outbox, stored[0].event_id, None, crate::support::replace(&Paid::default()), AUDIT)
+        .await
+        .unwrap();
+    repair::apply(
+        &db.conn,
+        Target::Outbox,
+        stored[1].event_id,
+        None,
+        crate::support::replace(&Recent { amount: 1 }),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    let noted = Noted { amount: 1, note: None };
+    repair::apply(&db.conn, Target::Outbox, stored[2].event_id, None, crate::support::replace(&noted), AUDIT)
+        .await
+        .unwrap();
+    recorder.wait_for(3).await;
+    relay.stop().await.unwrap();
+    let log = recorder.log();
+    for (version, oldest) in [(4, Some("2")), (2, None), (3, Some("2"))] {
+        let event = log.iter().find(|event| event.schema_version == version).unwrap();
+        assert_eq!(event.context.headers.get(COMPATIBLE_VERSION_HEADER).map(String::as_str), oldest);
     }
 }

@@ -7,117 +7,114 @@ use outbox_runtime::{
 };
 
 use super::fixture::*;
-use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
-each_database! {
-    async fn nul_characters_survive_parking(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(
-            async |event: Added, delivery: Delivery, tx: &Tx| {
-                assert_eq!(delivery.headers()["note"], "a\0b\\u0000c");
-                if delivery.attempt() < 3 {
-                    anyhow::bail!("not yet");
-                }
-                add(event, delivery, tx).await
-            },
-        );
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let mut with_nul = event("a", 1);
-        with_nul.context.headers.insert("note".into(), "a\0b\\u0000c".into());
-        with_nul.payload["note\0"] = "\0".into();
-        broker.settle(&with_nul).await;
-        let status = until(&mut status, |status| status.applied == 1).await;
-        assert_eq!((status.parked, status.failures, status.write_errors), (1, 2, 0));
-        assert_eq!(effects(&db.conn, "a").await, [1]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn nul_characters_survive_parking(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(
+        async |event: Added, delivery: Delivery, tx: &Tx| {
+            assert_eq!(delivery.headers()["note"], "a\0b\\u0000c");
+            if delivery.attempt() < 3 {
+                anyhow::bail!("not yet");
+            }
+            add(event, delivery, tx).await
+        },
+    );
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let mut with_nul = event("a", 1);
+    with_nul.context.headers.insert("note".into(), "a\0b\\u0000c".into());
+    with_nul.payload["note\0"] = "\0".into();
+    broker.settle(&with_nul).await;
+    let status = until(&mut status, |status| status.applied == 1).await;
+    assert_eq!((status.parked, status.failures, status.write_errors), (1, 2, 0));
+    assert_eq!(effects(&db.conn, "a").await, [1]);
 }
 
-each_database! {
-    async fn corrupt_parked_row_is_quarantined_until_repaired(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let old = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(old.run(source));
-        broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
-        drop(broker);
-        within(run).await.expect("task panicked").expect("consumer failed");
-        db.run("CREATE TABLE kept AS SELECT envelope FROM consumer_parked").await;
-        db.run("UPDATE consumer_parked SET envelope = '{\"event_id\": 7}'").await;
+#[databases(sqlite, postgres, mariadb)]
+async fn corrupt_parked_row_is_quarantined_until_repaired(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let old = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(old.run(source));
+    broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
+    drop(broker);
+    within(run).await.expect("task panicked").expect("consumer failed");
+    db.run("CREATE TABLE kept AS SELECT envelope FROM consumer_parked").await;
+    db.run("UPDATE consumer_parked SET envelope = '{\"event_id\": 7}'").await;
 
-        let new = Consumer::builder(db.conn.clone(), "billing").on(add::<2>);
-        let mut status = new.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(new.run(source));
-        until(&mut status, |status| status.quarantined == 1).await;
-        broker.settle(&event("a", 2)).await;
-        broker.settle(&event("b", 1)).await;
-        assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 0", "2 behind_parked 0"]);
-        assert!(last_errors(&db.conn, "a").await[0].contains("consumer_parked"));
-        assert_eq!(effects(&db.conn, "b").await, [1]);
+    let new = Consumer::builder(db.conn.clone(), "billing").on(add::<2>);
+    let mut status = new.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(new.run(source));
+    until(&mut status, |status| status.quarantined == 1).await;
+    broker.settle(&event("a", 2)).await;
+    broker.settle(&event("b", 1)).await;
+    assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 0", "2 behind_parked 0"]);
+    assert!(last_errors(&db.conn, "a").await[0].contains("consumer_parked"));
+    assert_eq!(effects(&db.conn, "b").await, [1]);
 
-        let now = db.by_kind("0", "clock_timestamp()", "UTC_TIMESTAMP(6)");
-        let repair = format!(
-            "UPDATE consumer_parked SET envelope = (SELECT envelope FROM kept), retry_at = {now} \
-             WHERE reason = 'quarantined'"
-        );
-        db.run(&repair).await;
-        until(&mut status, |status| status.applied == 3).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-    }
+    let now = db.by_kind("0", "clock_timestamp()", "UTC_TIMESTAMP(6)");
+    let repair = format!(
+        "UPDATE consumer_parked SET envelope = (SELECT envelope FROM kept), retry_at = {now} \
+         WHERE reason = 'quarantined'"
+    );
+    db.run(&repair).await;
+    until(&mut status, |status| status.applied == 3).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
 }
 
-each_database! {
-    /// The rejected events outnumber the concurrency limit.
-    async fn unstorable_events_stay_unacknowledged_without_blocking_others(db: TestDb) {
-        make_ledger(&db.conn).await;
-        // Make the database reject the positions of some aggregates.
-        match db.kind {
-            Kind::Sqlite => {
-                db.run(
-                    "CREATE TRIGGER odd BEFORE INSERT ON consumer_positions WHEN NEW.ordering_key LIKE '%odd%' \
-                     BEGIN SELECT RAISE(ABORT, 'odd'); END",
-                )
-                .await;
-            }
-            Kind::Postgres | Kind::MariaDb => {
-                db.run("ALTER TABLE consumer_positions ADD CONSTRAINT odd CHECK (ordering_key NOT LIKE '%odd%')").await;
-            }
+/// The rejected events outnumber the concurrency limit.
+#[databases(sqlite, postgres, mariadb)]
+async fn unstorable_events_stay_unacknowledged_without_blocking_others(db: TestDb) {
+    make_ledger(&db.conn).await;
+    // Make the database reject the positions of some aggregates.
+    match db.kind {
+        Kind::Sqlite => {
+            db.run(
+                "CREATE TRIGGER odd BEFORE INSERT ON consumer_positions WHEN NEW.ordering_key LIKE '%odd%' \
+                 BEGIN SELECT RAISE(ABORT, 'odd'); END",
+            )
+            .await;
         }
-        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(4).on(add::<1>);
-        let mut status = consumer.status();
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let rejected: Vec<_> = (0..20).map(|nth| event(&format!("odd{nth}"), 1)).collect();
-        for event in &rejected {
-            broker.deliver(event).await;
+        Kind::Postgres | Kind::MariaDb => {
+            db.run("ALTER TABLE consumer_positions ADD CONSTRAINT odd CHECK (ordering_key NOT LIKE '%odd%')").await;
         }
-        // Duplicates join the pending delivery, and the next event queues behind it.
-        let successor = event("odd0", 2);
-        broker.deliver(&successor).await;
-        for _ in 0..3 {
-            broker.deliver(&rejected[0]).await;
-        }
-        for sequence in 1..=10 {
-            broker.settle(&event("a", sequence)).await;
-        }
-        until(&mut status, |status| status.write_errors >= 40).await;
-        assert!(broker.no_more_acks());
-        assert_eq!(effects(&db.conn, "a").await, (1..=10).collect::<Vec<_>>());
-
-        db.run({
-            let constraint = "ALTER TABLE consumer_positions DROP CONSTRAINT odd";
-            db.by_kind("DROP TRIGGER odd", constraint, constraint)
-        })
-        .await;
-        let status = until(&mut status, |status| status.applied == 31).await;
-        assert_eq!((status.failures, status.parked), (0, 0), "write errors should not count as attempts");
-        for _ in 0..24 {
-            broker.acknowledged().await;
-        }
-        assert_eq!(effects(&db.conn, "odd0").await, [1, 2]);
     }
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(4).on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let rejected: Vec<_> = (0..20).map(|nth| event(&format!("odd{nth}"), 1)).collect();
+    for event in &rejected {
+        broker.deliver(event).await;
+    }
+    // Duplicates join the pending delivery, and the next event queues behind it.
+    let successor = event("odd0", 2);
+    broker.deliver(&successor).await;
+    for _ in 0..3 {
+        broker.deliver(&rejected[0]).await;
+    }
+    for sequence in 1..=10 {
+        broker.settle(&event("a", sequence)).await;
+    }
+    until(&mut status, |status| status.write_errors >= 40).await;
+    assert!(broker.no_more_acks());
+    assert_eq!(effects(&db.conn, "a").await, (1..=10).collect::<Vec<_>>());
+
+    db.run({
+        let constraint = "ALTER TABLE consumer_positions DROP CONSTRAINT odd";
+        db.by_kind("DROP TRIGGER odd", constraint, constraint)
+    })
+    .await;
+    let status = until(&mut status, |status| status.applied == 31).await;
+    assert_eq!((status.failures, status.parked), (0, 0), "write errors should not count as attempts");
+    for _ in 0..24 {
+        broker.acknowledged().await;
+    }
+    assert_eq!(effects(&db.conn, "odd0").await, [1, 2]);
 }
 
 /// PostgreSQL rejects U+0000 in `text`, so no row can be stored for such an aggregate.
@@ -144,6 +141,7 @@ async fn nul_in_aggregate_id_does_not_block_other_aggregates() {
 }
 
 /// The server closes the connection when a statement exceeds `max_allowed_packet`, which resembles an outage.
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn event_too_large_to_park_does_not_block_other_aggregates() {

@@ -158,7 +158,7 @@ impl Pipeline {
         settings.extend(extra_settings);
         let environment = clock_offset.map(faketime_env).unwrap_or_default();
         let environment: Vec<(&str, &str)> = environment.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        Child::start_program("crash::program::program", &settings, &environment)
+        Child::start_program("crash::program::child_process", &settings, &environment)
     }
 
     fn spawn(&mut self, role: Role, instance: usize, faults: Option<&str>, clock_offset: Option<&'static str>) {

@@ -31,7 +31,7 @@ async fn run(backends: Backends) {
         if !backends.has_broker() {
             settings.push(("REJECT", "1"));
         }
-        Child::start_program("crash::program::program", &settings, &[])
+        Child::start_program("crash::program::child_process", &settings, &[])
     };
     let mut children: Vec<Child> = roles.iter().map(start).collect();
     let kill_all = async {
@@ -52,6 +52,7 @@ async fn run(backends: Backends) {
     stack.clean_up().await;
 }
 
+#[stage(crash_matrix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn commit_order_survives_kills() {

@@ -81,12 +81,23 @@ async fn fixed_cases() {
     run(FIXED_CASES.to_vec()).await;
 }
 
+#[stage(crash_matrix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires a broker"]
 async fn matrix() {
+    run(cases_on(&Backends::ALL)).await;
+}
+
+/// In the `kafka` stage, the consumer's instances subscribe instead of being assigned partitions.
+#[stage(kafka)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn matrix_with_a_kafka_group() {
+    run(cases_on(&[Backends::PostgresKafka])).await;
+}
+
+fn cases_on(backends: &[Backends]) -> Vec<Case> {
     let mut cases = Vec::new();
     for scenario in Scenario::all() {
-        for backends in Backends::ALL.into_iter().filter(|backends| scenario.supports(*backends)) {
+        for backends in backends.iter().copied().filter(|backends| scenario.supports(*backends)) {
             // The database transport runs each scenario once, to limit the duration of the matrix.
             let batching =
                 !backends.has_broker() && matches!(scenario, Scenario::Kills | Scenario::Point(FaultPoint::AfterApply));
@@ -96,5 +107,5 @@ async fn matrix() {
             }
         }
     }
-    run(cases).await;
+    cases
 }

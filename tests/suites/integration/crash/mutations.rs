@@ -16,6 +16,7 @@ const MUTATIONS: [(&str, Backends, Scenario); 6] = [
     ("CleanupByAge", Backends::PostgresRabbit, Scenario::Broker),
 ];
 
+#[stage(crash_mutations)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn checker_detects_every_mutation() {

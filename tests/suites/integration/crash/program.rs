@@ -47,7 +47,7 @@ fn numeric_setting(name: &str) -> Option<u64> {
 /// Entry point of the child process. Does nothing unless `OUTBOX_CHILD_ROLE` is set.
 #[test]
 #[ignore = "runs as a child process of other tests"]
-fn program() {
+fn child_process() {
     let Some(role) = setting("ROLE") else { return };
     let _faults = setting("FAULTS").map(arm_faults);
     if let Some(name) = setting("MUTATION") {

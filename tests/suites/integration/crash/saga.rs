@@ -50,7 +50,7 @@ fn without_compensations() -> Saga {
 /// Entry point of a service's process.
 #[tokio::test]
 #[ignore = "runs as a child process of other tests"]
-async fn another_program() {
+async fn child_process() {
     let setting = |name| env::var(format!("OUTBOX_CHILD_{name}"));
     let Ok(role) = setting("ROLE") else { return };
     let (db, nats) = (connect(setting("URL").unwrap()).await, Nats::at(setting("PORT").unwrap().parse().unwrap()));
@@ -84,7 +84,7 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
     let start = |index: usize| {
         let url = &[&shop, &shop, &warehouse, &payments][index].url;
         let settings = [("ROLE", ROLES[index]), ("URL", url), ("PORT", &port), ("COMPENSATE", &compensate)];
-        Child::start_program("crash::saga::another_program", &settings, &[])
+        Child::start_program("crash::saga::child_process", &settings, &[])
     };
     let mut children = [0, 1, 2, 3].map(start);
 
@@ -143,6 +143,7 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
     properties.into_iter().filter(|(_, holds)| !holds).map(|(name, _)| name).collect()
 }
 
+#[stage(crash_matrix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn money_and_stock_are_conserved_despite_kills() {
@@ -152,6 +153,7 @@ async fn money_and_stock_are_conserved_despite_kills() {
     assert_eq!(run(1_000, true).await, [""; 0]);
 }
 
+#[stage(crash_mutations)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn omitted_compensation_is_detected() {

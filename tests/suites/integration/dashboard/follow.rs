@@ -1,11 +1,7 @@
 //! Following an event to its consumers, its cause and the events that it caused.
 
 use super::*;
-use crate::{
-    cli::outbox::outbox_ok,
-    relay::fast_relay,
-    support::{each_database, publisher::Recorder},
-};
+use crate::{cli::outbox::outbox_ok, relay::fast_relay, support::publisher::Recorder};
 
 /// Appends an event to `card` and returns its ID.
 async fn append(db: &TestDb, card: &str, sequence: i64) -> String {
@@ -35,86 +31,85 @@ async fn mirror(db: &TestDb, ids: &[&str]) {
     task.await.unwrap().unwrap();
 }
 
-each_database! {
-    async fn event_links_to_its_consumers_its_cause_and_what_it_caused(db: TestDb) {
-        let (first, unrelated) = (append(&db, "a", 1).await, append(&db, "b", 1).await);
-        let foreign = uuid::Uuid::new_v4().to_string();
-        mirror(&db, &[first.as_str(), foreign.as_str()]).await;
-        let sql = "SELECT CAST(event_id AS text) FROM outbox_events WHERE aggregate_id = 'mirror' ORDER BY aggregate_sequence";
-        let (caused, site) = (db.texts(sql).await, Site::start(&db.conn).await);
-        let link = |id: &str| format!("href=\"event?id={id}\"");
+#[databases(sqlite, postgres, mariadb)]
+async fn event_links_to_its_consumers_its_cause_and_what_it_caused(db: TestDb) {
+    let (first, unrelated) = (append(&db, "a", 1).await, append(&db, "b", 1).await);
+    let foreign = uuid::Uuid::new_v4().to_string();
+    mirror(&db, &[first.as_str(), foreign.as_str()]).await;
+    let sql =
+        "SELECT CAST(event_id AS text) FROM outbox_events WHERE aggregate_id = 'mirror' ORDER BY aggregate_sequence";
+    let (caused, site) = (db.texts(sql).await, Site::start(&db.conn).await);
+    let link = |id: &str| format!("href=\"event?id={id}\"");
 
-        for (cause, own, other) in [(&first, &caused[0], &caused[1]), (&foreign, &caused[1], &caused[0])] {
-            let page = site.get("reader", &format!("event?id={cause}")).await;
-            page.assert(200, ">applied<");
-            assert!(page.body.contains(&link(own)) && !page.body.contains(&link(other)), "{page:?}");
-            let page = site.get("reader", &format!("event?id={own}")).await;
-            page.assert(200, &format!("Caused by</dt><dd><a {}", link(cause)));
-            page.assert(200, ">no record<");
-        }
-        site.get("reader", &format!("event?id={}", uuid::Uuid::now_v7())).await.assert(404, "");
-
-        // Headers that are not an object must not fail a search.
-        db.run("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_id = 'b'").await;
-        let all = [&first, &caused[0], &caused[1], &unrelated];
-        for (query, expected) in [
-            (format!("correlation_id={first}"), [true, true, false, false]),
-            (format!("correlation_id={first}&aggregate_id=mirror"), [false, true, false, false]),
-            ("correlation_id=other".to_owned(), [false; 4]),
-            (format!("caused_by={foreign}"), [false, false, true, false]),
-        ] {
-            let page = site.get("reader", &format!("events?{query}")).await;
-            assert_eq!((page.status, all.map(|id| page.body.contains(&link(id)))), (200, expected), "{query}");
-        }
-        let listed = outbox_ok(&db, &["events", "list", "--correlation-id", &first, "--json"]).await.json();
-        assert_eq!(listed.as_array().unwrap().len(), 2, "{listed}");
+    for (cause, own, other) in [(&first, &caused[0], &caused[1]), (&foreign, &caused[1], &caused[0])] {
+        let page = site.get("reader", &format!("event?id={cause}")).await;
+        page.assert(200, ">applied<");
+        assert!(page.body.contains(&link(own)) && !page.body.contains(&link(other)), "{page:?}");
+        let page = site.get("reader", &format!("event?id={own}")).await;
+        page.assert(200, &format!("Caused by</dt><dd><a {}", link(cause)));
+        page.assert(200, ">no record<");
     }
+    site.get("reader", &format!("event?id={}", uuid::Uuid::now_v7())).await.assert(404, "");
+
+    // Headers that are not an object must not fail a search.
+    db.run("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_id = 'b'").await;
+    let all = [&first, &caused[0], &caused[1], &unrelated];
+    for (query, expected) in [
+        (format!("correlation_id={first}"), [true, true, false, false]),
+        (format!("correlation_id={first}&aggregate_id=mirror"), [false, true, false, false]),
+        ("correlation_id=other".to_owned(), [false; 4]),
+        (format!("caused_by={foreign}"), [false, false, true, false]),
+    ] {
+        let page = site.get("reader", &format!("events?{query}")).await;
+        assert_eq!((page.status, all.map(|id| page.body.contains(&link(id)))), (200, expected), "{query}");
+    }
+    let listed = outbox_ok(&db, &["events", "list", "--correlation-id", &first, "--json"]).await.json();
+    assert_eq!(listed.as_array().unwrap().len(), 2, "{listed}");
 }
 
-each_database! {
-    async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
-        for sequence in 1..=4 {
-            append(&db, "a", sequence).await;
-        }
-        let (live, redelivered, mut billing) = (Recorder::new(), Recorder::new(), Billing::start(&db));
-        let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
-        db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        relay.stop().await.unwrap();
-        let events = live.log();
-        let mut foreign = events[3].clone();
-        (foreign.context.event_id, foreign.context.producer_id) = (uuid::Uuid::now_v7(), "other".to_owned());
-        for event in [&events[0], &events[3], &foreign] {
-            billing.broker.settle(event).await;
-        }
-        let [id, foreign] = [&events[3], &foreign].map(|event| event.context.event_id.to_string());
-        let path = |id: &str| format!("quarantined-event?consumer=billing&id={id}");
-
-        let page = Site::start(&db.conn).await.get("operator", &path(&id)).await;
-        page.assert(200, "--sequences 2 3");
-        let replay = "replay --to bus --as redelivery --from 1970-01-01T00:00:00Z --aggregate-type=card --aggregate-id=a \
-                      --sequences 2 3 --consumer=billing --dry-run --json";
-        assert_eq!(outbox_ok(&db, &replay.split(' ').collect::<Vec<_>>()).await.json()["events"], 2);
-
-        let dashboard = Dashboard::new(db.conn.clone(), |_| Access::repair("ada")).publisher(redelivered.clone());
-        let server = dashboard.bind_local(0).await.unwrap();
-        let site = Site { base: server.url().to_owned(), client: client() };
-        tokio::spawn(server.run());
-        let page = site.get("", &path(&id)).await;
-        assert!(page.body.find("Redeliver</button>").unwrap() < page.body.find("Accept gap</button>").unwrap());
-        // This log has events with the same aggregate and sequences, but they are not the missing ones.
-        site.get("", &path(&foreign)).await.assert(200, "Run this on its database");
-        let submit = |id: &str| Page::fetch(site.form("", "redeliver", &[("consumer", "billing"), ("id", id)]));
-        submit(&foreign).await.assert(409, "");
-        submit(&id).await.assert(200, "Events sent: 2.");
-        assert_eq!(redelivered.sequences("a"), [2, 3]);
-        for event in redelivered.log() {
-            assert!(event.context.headers.contains_key(outbox_runtime::event::REDELIVERY_HEADER));
-            assert_eq!(event.context.headers[outbox_runtime::event::RECIPIENT_HEADER], "billing");
-            billing.broker.settle(&event).await;
-        }
-        until(&mut billing.status, |status| status.applied == 4).await;
-        submit(&id).await.assert(409, "");
+#[databases(sqlite, postgres, mariadb)]
+async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
+    for sequence in 1..=4 {
+        append(&db, "a", sequence).await;
     }
+    let (live, redelivered, mut billing) = (Recorder::new(), Recorder::new(), Billing::start(&db));
+    let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
+    let events = live.log();
+    let mut foreign = events[3].clone();
+    (foreign.context.event_id, foreign.context.producer_id) = (uuid::Uuid::now_v7(), "other".to_owned());
+    for event in [&events[0], &events[3], &foreign] {
+        billing.broker.settle(event).await;
+    }
+    let [id, foreign] = [&events[3], &foreign].map(|event| event.context.event_id.to_string());
+    let path = |id: &str| format!("quarantined-event?consumer=billing&id={id}");
+
+    let page = Site::start(&db.conn).await.get("operator", &path(&id)).await;
+    page.assert(200, "--sequences 2 3");
+    let replay = "replay --to bus --as redelivery --from 1970-01-01T00:00:00Z --aggregate-type=card --aggregate-id=a \
+                  --sequences 2 3 --consumer=billing --dry-run --json";
+    assert_eq!(outbox_ok(&db, &replay.split(' ').collect::<Vec<_>>()).await.json()["events"], 2);
+
+    let dashboard = Dashboard::new(db.conn.clone(), |_| Access::repair("ada")).publisher(redelivered.clone());
+    let server = dashboard.bind_local(0).await.unwrap();
+    let site = Site { base: server.url().to_owned(), client: client() };
+    tokio::spawn(server.run());
+    let page = site.get("", &path(&id)).await;
+    assert!(page.body.find("Redeliver</button>").unwrap() < page.body.find("Accept gap</button>").unwrap());
+    // This log has events with the same aggregate and sequences, but they are not the missing ones.
+    site.get("", &path(&foreign)).await.assert(200, "Run this on its database");
+    let submit = |id: &str| Page::fetch(site.form("", "redeliver", &[("consumer", "billing"), ("id", id)]));
+    submit(&foreign).await.assert(409, "");
+    submit(&id).await.assert(200, "Events sent: 2.");
+    assert_eq!(redelivered.sequences("a"), [2, 3]);
+    for event in redelivered.log() {
+        assert!(event.context.headers.contains_key(outbox_runtime::event::REDELIVERY_HEADER));
+        assert_eq!(event.context.headers[outbox_runtime::event::RECIPIENT_HEADER], "billing");
+        billing.broker.settle(&event).await;
+    }
+    until(&mut billing.status, |status| status.applied == 4).await;
+    submit(&id).await.assert(409, "");
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use outbox_runtime::admin::{
 use super::*;
 use crate::{
     cli::outbox::{outbox, outbox_ok},
-    support::{Kind, RETRY, each_database},
+    support::{Kind, RETRY},
 };
 
 const BILLING: Target<'static> = Target::Consumer("billing");
@@ -47,62 +47,60 @@ async fn quarantined(db: &TestDb, error: &str) -> u64 {
     repair::count_quarantined(&db.conn, BILLING, &filter).await.unwrap().events
 }
 
-each_database! {
-    async fn groups_cover_all_pages_and_are_repaired_in_one_action(db: TestDb) {
-        fail(&db, 400..455, 503).await;
-        fail(&db, 500..503, 402).await;
-        let site = Site::start(&db.conn).await;
-        let page = site.get("operator", "quarantine").await;
-        assert_eq!(page.body.matches("<article").count(), 2, "{page:?}");
-        for filter in ["error=HTTP+402", "error=HTTP+402&cause=quarantined&event_type=card.charged"] {
-            let filtered = site.get("admin", &format!("quarantine?{filter}")).await;
-            assert!(filtered.body.contains("Retry all 3") && !filtered.body.contains("Retry all 55"), "{filtered:?}");
-        }
-        site.get("admin", "quarantine?cause=gap").await.assert(200, "No matching events");
-        site.get("operator", "quarantine?error=HTTP").await.assert(403, "reveal permission");
-
-        // The operator has not seen this event.
-        fail(&db, 600..601, 402).await;
-        let (path, mut fields) = group_form(&page, "Skip all 3");
-        fields.push(("reason", "declined"));
-        Page::fetch(site.form("operator", &path, &fields)).await.assert(422, "confirm this repair");
-        fields.push(("confirm", "true"));
-        Page::fetch(site.form("operator", &path, &fields)).await.assert(303, "");
-        Page::fetch(site.form("operator", &path, &fields)).await.assert(200, "Repaired 0 of 3 events");
-        assert_eq!((quarantined(&db, "HTTP 402").await, quarantined(&db, "card 600").await), (1, 1));
-        assert_eq!(audit_log(&db).await, ["operator skip declined"; 3]);
-
-        let (path, mut fields) = group_form(&page, "Retry all 55");
-        fields.push(("reason", "it is back"));
-        let retried = Page::fetch(site.form("operator", &path, &fields)).await;
-        assert_eq!(retried.headers["location"], "quarantine?repaired=55");
-        assert_eq!((quarantined(&db, "HTTP 503").await, quarantined(&db, "HTTP 402").await), (0, 1));
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn groups_cover_all_pages_and_are_repaired_in_one_action(db: TestDb) {
+    fail(&db, 400..455, 503).await;
+    fail(&db, 500..503, 402).await;
+    let site = Site::start(&db.conn).await;
+    let page = site.get("operator", "quarantine").await;
+    assert_eq!(page.body.matches("<article").count(), 2, "{page:?}");
+    for filter in ["error=HTTP+402", "error=HTTP+402&cause=quarantined&event_type=card.charged"] {
+        let filtered = site.get("admin", &format!("quarantine?{filter}")).await;
+        assert!(filtered.body.contains("Retry all 3") && !filtered.body.contains("Retry all 55"), "{filtered:?}");
     }
+    site.get("admin", "quarantine?cause=gap").await.assert(200, "No matching events");
+    site.get("operator", "quarantine?error=HTTP").await.assert(403, "reveal permission");
+
+    // The operator has not seen this event.
+    fail(&db, 600..601, 402).await;
+    let (path, mut fields) = group_form(&page, "Skip all 3");
+    fields.push(("reason", "declined"));
+    Page::fetch(site.form("operator", &path, &fields)).await.assert(422, "confirm this repair");
+    fields.push(("confirm", "true"));
+    Page::fetch(site.form("operator", &path, &fields)).await.assert(303, "");
+    Page::fetch(site.form("operator", &path, &fields)).await.assert(200, "Repaired 0 of 3 events");
+    assert_eq!((quarantined(&db, "HTTP 402").await, quarantined(&db, "card 600").await), (1, 1));
+    assert_eq!(audit_log(&db).await, ["operator skip declined"; 3]);
+
+    let (path, mut fields) = group_form(&page, "Retry all 55");
+    fields.push(("reason", "it is back"));
+    let retried = Page::fetch(site.form("operator", &path, &fields)).await;
+    assert_eq!(retried.headers["location"], "quarantine?repaired=55");
+    assert_eq!((quarantined(&db, "HTTP 503").await, quarantined(&db, "HTTP 402").await), (0, 1));
 }
 
-each_database! {
-    async fn bulk_skip_refuses_uncounted_events_and_reports_failures(db: TestDb) {
-        fail(&db, 1..4, 503).await;
-        fail(&db, 4..6, 402).await;
-        let all = RepairFilter::default();
-        let counted = repair::count_quarantined(&db.conn, BILLING, &all).await.unwrap();
-        // One event committed after the count, with an earlier timestamp.
-        let result = repair::skip_all(&db.conn, BILLING, &all, Count { events: 4, ..counted }, RETRY).await;
-        assert!(matches!(result, Err(AdminError::CountChanged)), "{result:?}");
+#[databases(sqlite, postgres, mariadb)]
+async fn bulk_skip_refuses_uncounted_events_and_reports_failures(db: TestDb) {
+    fail(&db, 1..4, 503).await;
+    fail(&db, 4..6, 402).await;
+    let all = RepairFilter::default();
+    let counted = repair::count_quarantined(&db.conn, BILLING, &all).await.unwrap();
+    // One event committed after the count, with an earlier timestamp.
+    let result = repair::skip_all(&db.conn, BILLING, &all, Count { events: 4, ..counted }, RETRY).await;
+    assert!(matches!(result, Err(AdminError::CountChanged)), "{result:?}");
 
-        let groups = outbox_ok(&db, &["quarantine", "groups", "--consumer", "billing", "--json"]).await.json();
-        assert_eq!((&groups[0]["events"], &groups[1]["events"]), (&json!(3), &json!(2)), "{groups}");
-        // This event now follows a gap, so it cannot be skipped.
-        db.run("UPDATE consumer_parked SET aggregate_sequence = 5, attempt_count = 0 WHERE aggregate_id = '2'").await;
-        let skip = ["quarantine", "skip", "--all", "--consumer", "billing", "--actor", "ada", "--reason", "x", "--yes"];
-        let misspelt = outbox(&db, &[&skip[..], &["--event-type", "card.chraged"]].concat()).await;
-        assert!(misspelt.stderr.contains("no events of type `card.chraged`"), "{misspelt:?}");
-        let group = groups[0]["error_group"].as_str().unwrap();
-        let output = outbox(&db, &[&skip[..], &["--error-group", group]].concat()).await;
-        assert_eq!(output.code, ExitCode::FAILURE, "{output:?}");
-        assert!(output.stdout.contains("Skipped 2 of 3") && output.stdout.contains("is missing"), "{output:?}");
-        assert_eq!((quarantined(&db, "HTTP 503").await, quarantined(&db, "HTTP 402").await), (1, 2));
-    }
+    let groups = outbox_ok(&db, &["quarantine", "groups", "--consumer", "billing", "--json"]).await.json();
+    assert_eq!((&groups[0]["events"], &groups[1]["events"]), (&json!(3), &json!(2)), "{groups}");
+    // This event now follows a gap, so it cannot be skipped.
+    db.run("UPDATE consumer_parked SET aggregate_sequence = 5, attempt_count = 0 WHERE aggregate_id = '2'").await;
+    let skip = ["quarantine", "skip", "--all", "--consumer", "billing", "--actor", "ada", "--reason", "x", "--yes"];
+    let misspelt = outbox(&db, &[&skip[..], &["--event-type", "card.chraged"]].concat()).await;
+    assert!(misspelt.stderr.contains("no events of type `card.chraged`"), "{misspelt:?}");
+    let group = groups[0]["error_group"].as_str().unwrap();
+    let output = outbox(&db, &[&skip[..], &["--error-group", group]].concat()).await;
+    assert_eq!(output.code, ExitCode::FAILURE, "{output:?}");
+    assert!(output.stdout.contains("Skipped 2 of 3") && output.stdout.contains("is missing"), "{output:?}");
+    assert_eq!((quarantined(&db, "HTTP 503").await, quarantined(&db, "HTTP 402").await), (1, 2));
 }
 
 #[tokio::test]
@@ -122,40 +120,39 @@ async fn failures_of_a_bulk_skip_stay_on_the_quarantine_page() {
     }
 }
 
-each_database! {
-    async fn lists_read_no_payloads_and_large_payloads_are_not_parsed(db: TestDb) {
-        let mut billing = Billing::start(&db);
-        let mut large = charge("a", 1, -1);
-        large.payload["x"] = vec![json!({ "a": 0 }); 11_000].into();
-        billing.broker.settle(&large).await;
-        billing.stop().await;
-        let (id, long) = (large.context.event_id, "e".repeat(100_000));
-        db.run(&format!("UPDATE consumer_parked SET last_error = '{long}'")).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn lists_read_no_payloads_and_large_payloads_are_not_parsed(db: TestDb) {
+    let mut billing = Billing::start(&db);
+    let mut large = charge("a", 1, -1);
+    large.payload["x"] = vec![json!({ "a": 0 }); 11_000].into();
+    billing.broker.settle(&large).await;
+    billing.stop().await;
+    let (id, long) = (large.context.event_id, "e".repeat(100_000));
+    db.run(&format!("UPDATE consumer_parked SET last_error = '{long}'")).await;
 
-        let (pool, statements) = db.connect_recording().await;
-        for target in [Target::Outbox, BILLING] {
-            let listed = repair::list(&pool, target, None, 10).await.unwrap();
-            let groups = repair::groups(&pool, target, &RepairFilter::default(), 10).await.unwrap();
-            // Looking up one event of the outbox also checks whether it is corrupt, which needs a bounded payload.
-            let found = repair::find(if target == BILLING { &pool } else { &db.conn }, target, id).await.unwrap();
-            assert_eq!(found.is_some(), target == BILLING);
-            assert!(format!("{listed:?} {groups:?} {found:?}").len() < 10_000);
-        }
-        let sql: String = statements.try_iter().map(|statement| statement.sql).collect();
-        assert!(sql.contains("GROUP BY"), "{sql}");
-        assert!(!["envelope", "payload", "headers"].iter().any(|column| sql.contains(column)), "{sql}");
-
-        let stored = repair::envelope(&db.conn, BILLING, id).await.unwrap().unwrap();
-        let text = admin::events::unparsed(&stored.payload).unwrap();
-        assert_eq!(serde_json::from_str::<serde_json::Value>(text).unwrap(), large.payload);
-        let (site, path) = (Site::start(&db.conn).await, format!("quarantined-event?consumer=billing&id={id}"));
-        let page = site.get("operator", &path).await;
-        assert!(page.body.contains("too large to redact") && !page.body.contains(SECRET), "{page:?}");
-        let page = site.get("admin", &format!("{path}&reveal=true")).await;
-        assert!(page.body.contains("<pre") && !page.body.contains("<textarea"), "{page:?}");
-        let shown = outbox_ok(&db, &["quarantine", "show", &id.to_string(), "--consumer", "billing"]).await;
-        assert!(!shown.stdout.contains(SECRET));
+    let (pool, statements) = db.connect_recording().await;
+    for target in [Target::Outbox, BILLING] {
+        let listed = repair::list(&pool, target, None, 10).await.unwrap();
+        let groups = repair::groups(&pool, target, &RepairFilter::default(), 10).await.unwrap();
+        // Looking up one event of the outbox also checks whether it is corrupt, which needs a bounded payload.
+        let found = repair::find(if target == BILLING { &pool } else { &db.conn }, target, id).await.unwrap();
+        assert_eq!(found.is_some(), target == BILLING);
+        assert!(format!("{listed:?} {groups:?} {found:?}").len() < 10_000);
     }
+    let sql: String = statements.try_iter().map(|statement| statement.sql).collect();
+    assert!(sql.contains("GROUP BY"), "{sql}");
+    assert!(!["envelope", "payload", "headers"].iter().any(|column| sql.contains(column)), "{sql}");
+
+    let stored = repair::envelope(&db.conn, BILLING, id).await.unwrap().unwrap();
+    let text = admin::events::unparsed(&stored.payload).unwrap();
+    assert_eq!(serde_json::from_str::<serde_json::Value>(text).unwrap(), large.payload);
+    let (site, path) = (Site::start(&db.conn).await, format!("quarantined-event?consumer=billing&id={id}"));
+    let page = site.get("operator", &path).await;
+    assert!(page.body.contains("too large to redact") && !page.body.contains(SECRET), "{page:?}");
+    let page = site.get("admin", &format!("{path}&reveal=true")).await;
+    assert!(page.body.contains("<pre") && !page.body.contains("<textarea"), "{page:?}");
+    let shown = outbox_ok(&db, &["quarantine", "show", &id.to_string(), "--consumer", "billing"]).await;
+    assert!(!shown.stdout.contains(SECRET));
 }
 
 #[tokio::test]

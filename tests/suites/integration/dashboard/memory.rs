@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{groups::group_form, *};
-use crate::support::{each_database, mysql_series};
+use crate::support::mysql_series;
 
 const OUTBOX: &str = env!("CARGO_BIN_EXE_outbox-cli");
 const LIMIT_KIB: u64 = 200 * 1024;
@@ -86,21 +86,20 @@ async fn check_dashboard(db: &TestDb, id: &str) {
     check("a skip");
 }
 
-each_database! {
-    async fn pages_and_commands_stay_under_200_mib(db: TestDb) {
-        let id = park_large_messages(&db).await;
-        check_dashboard(&db, &id).await;
-        let show = format!("quarantine show {id} --consumer billing --reveal");
-        for (arguments, expected) in [
-            ("status", "billing"),
-            ("doctor", "billing"),
-            ("quarantine groups --consumer billing", "980"),
-            ("quarantine list --consumer billing --limit 1000 --json", id.as_str()),
-            (show.as_str(), SECRET),
-            ("quarantine skip --all --consumer billing --error-group cli --actor ada --reason x --yes", "Skipped 10 of"),
-            ("quarantine retry --all --consumer billing --actor ada", "980 "),
-        ] {
-            check_command(&db, arguments, expected).await;
-        }
+#[databases(drills(sqlite, postgres, mariadb))]
+async fn pages_and_commands_stay_under_200_mib(db: TestDb) {
+    let id = park_large_messages(&db).await;
+    check_dashboard(&db, &id).await;
+    let show = format!("quarantine show {id} --consumer billing --reveal");
+    for (arguments, expected) in [
+        ("status", "billing"),
+        ("doctor", "billing"),
+        ("quarantine groups --consumer billing", "980"),
+        ("quarantine list --consumer billing --limit 1000 --json", id.as_str()),
+        (show.as_str(), SECRET),
+        ("quarantine skip --all --consumer billing --error-group cli --actor ada --reason x --yes", "Skipped 10 of"),
+        ("quarantine retry --all --consumer billing --actor ada", "980 "),
+    ] {
+        check_command(&db, arguments, expected).await;
     }
 }

@@ -8,179 +8,173 @@ use crate::{
     relay::{fast_relay, save_orders},
     saga::fixture::{Orchestrator, saga, wait_for},
     support::{
-        Kind, each_database,
+        Kind,
         proxy::Wiretap,
         publisher::{Failing, Recorder},
     },
 };
 
-each_database! {
-    async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(db: TestDb) {
-        let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
-        let id = billing.poison("a").await;
-        site.get("reader", "overview").await.assert(200, "Open the quarantine");
-        site.get("reader", &format!("quarantined-event?consumer=billing&id={id}")).await.assert(200, "#2");
-        let submit = async |user, action, reason, confirm, payload: &str| {
-            let fields = [("action", action), ("reason", reason), ("confirm", confirm), ("payload", payload)];
-            Page::fetch(site.repair(user, "billing", &id, &fields).await).await
-        };
-        let (before, valid) = (quarantined_events(&db).await, json!({ "cents": 1, "number": "", "note": "" }).to_string());
-        for action in ["skip", "replace", "accept_gap"] {
-            submit("admin", action, "typo", "false", &valid).await.assert(422, "confirm this repair");
-            submit("admin", action, " ", "true", &valid).await.assert(422, "Enter a reason");
-        }
-        submit("admin", "retry", "", "false", "").await.assert(422, "Enter a reason");
-        submit("operator", "replace", "typo", "true", &valid).await.assert(403, "");
-        submit("admin", "replace", "typo", "true", "{ broken").await.assert(422, "{ broken</textarea>");
-        let page = submit("admin", "replace", "typo", "true", r#"{"cents":"lots","number":"","note":""}"#).await;
-        let alert = page.body.split("role=\"alert\"").nth(1).unwrap().split("</p>").next().unwrap();
-        assert!(alert.contains("cents"), "{alert}");
-        page.assert(422, "lots&quot;");
-        page.assert(422, "value=\"typo\"");
-        assert_eq!((quarantined_events(&db).await, audit_log(&db).await), (before, vec![]));
-
-        submit("admin", "replace", "typo", "true", &valid).await.assert(303, "");
-        until(&mut billing.status, |status| status.applied == 2).await;
-        assert_eq!(audit_log(&db).await, ["admin replace typo"]);
-        site.get("reader", "audit").await.assert(200, "typo");
-        site.get("reader", "quarantine").await.assert(200, "Nothing is quarantined");
+#[databases(sqlite, postgres, mariadb)]
+async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(db: TestDb) {
+    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let id = billing.poison("a").await;
+    site.get("reader", "overview").await.assert(200, "Open the quarantine");
+    site.get("reader", &format!("quarantined-event?consumer=billing&id={id}")).await.assert(200, "#2");
+    let submit = async |user, action, reason, confirm, payload: &str| {
+        let fields = [("action", action), ("reason", reason), ("confirm", confirm), ("payload", payload)];
+        Page::fetch(site.repair(user, "billing", &id, &fields).await).await
+    };
+    let (before, valid) = (quarantined_events(&db).await, json!({ "cents": 1, "number": "", "note": "" }).to_string());
+    for action in ["skip", "replace", "accept_gap"] {
+        submit("admin", action, "typo", "false", &valid).await.assert(422, "confirm this repair");
+        submit("admin", action, " ", "true", &valid).await.assert(422, "Enter a reason");
     }
+    submit("admin", "retry", "", "false", "").await.assert(422, "Enter a reason");
+    submit("operator", "replace", "typo", "true", &valid).await.assert(403, "");
+    submit("admin", "replace", "typo", "true", "{ broken").await.assert(422, "{ broken</textarea>");
+    let page = submit("admin", "replace", "typo", "true", r#"{"cents":"lots","number":"","note":""}"#).await;
+    let alert = page.body.split("role=\"alert\"").nth(1).unwrap().split("</p>").next().unwrap();
+    assert!(alert.contains("cents"), "{alert}");
+    page.assert(422, "lots&quot;");
+    page.assert(422, "value=\"typo\"");
+    assert_eq!((quarantined_events(&db).await, audit_log(&db).await), (before, vec![]));
+
+    submit("admin", "replace", "typo", "true", &valid).await.assert(303, "");
+    until(&mut billing.status, |status| status.applied == 2).await;
+    assert_eq!(audit_log(&db).await, ["admin replace typo"]);
+    site.get("reader", "audit").await.assert(200, "typo");
+    site.get("reader", "quarantine").await.assert(200, "Nothing is quarantined");
 }
 
-each_database! {
-    async fn double_click_and_stale_form_respond_with_409(db: TestDb) {
-        let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
-        let id = billing.poison("a").await;
-        let stale = site.repair("admin", "billing", &id, &SKIP).await;
-        let retry = site.repair("operator", "billing", &id, &[("action", "retry"), ("reason", "again")]).await;
-        let (one, other) = tokio::join!(Page::fetch(retry.try_clone().unwrap()), Page::fetch(retry));
-        assert_eq!([one.status.min(other.status), one.status.max(other.status)], [303, 409]);
-        // The event is in the same state as before, but the form predates the retry.
-        until(&mut billing.status, |status| status.quarantined == 2).await;
-        Page::fetch(stale).await.assert(409, "out of date");
-        assert_eq!(audit_log(&db).await, ["operator retry again"]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn double_click_and_stale_form_respond_with_409(db: TestDb) {
+    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let id = billing.poison("a").await;
+    let stale = site.repair("admin", "billing", &id, &SKIP).await;
+    let retry = site.repair("operator", "billing", &id, &[("action", "retry"), ("reason", "again")]).await;
+    let (one, other) = tokio::join!(Page::fetch(retry.try_clone().unwrap()), Page::fetch(retry));
+    assert_eq!([one.status.min(other.status), one.status.max(other.status)], [303, 409]);
+    // The event is in the same state as before, but the form predates the retry.
+    until(&mut billing.status, |status| status.quarantined == 2).await;
+    Page::fetch(stale).await.assert(409, "out of date");
+    assert_eq!(audit_log(&db).await, ["operator retry again"]);
 }
 
-each_database! {
-    async fn events_with_the_same_error_are_retried_together_and_gaps_are_accepted(db: TestDb) {
-        let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
-        billing.poison("a").await;
-        billing.poison("b").await;
-        let after_gap = charge("c", 3, 1);
-        billing.broker.settle(&after_gap).await;
-        billing.stop().await;
-        let page = site.get("operator", "quarantine").await;
-        page.assert(200, "Retry all 2");
-        page.assert(200, "Sequence 1 has not arrived");
-        let (path, mut fields) = super::groups::group_form(&page, "Retry all 2");
-        Page::fetch(site.form("operator", &path, &fields)).await.assert(422, "Enter a reason");
-        fields.push(("reason", "fixed"));
-        for (status, text) in [(303, ""), (409, "value=\"fixed\"")] {
-            Page::fetch(site.form("operator", &path, &fields)).await.assert(status, text);
-        }
-        let fields = [("action", "accept_gap"), ("reason", "lost"), ("confirm", "true")];
-        let id = after_gap.context.event_id.to_string();
-        Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
-        assert_eq!(audit_log(&db).await, ["operator retry_all fixed", "operator accept_gap lost"]);
-        site.get("reader", "quarantine").await.assert(200, "will apply the event shortly");
-        until(&mut Billing::start(&db).status, |status| (status.applied, status.quarantined) == (1, 2)).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn events_with_the_same_error_are_retried_together_and_gaps_are_accepted(db: TestDb) {
+    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    billing.poison("a").await;
+    billing.poison("b").await;
+    let after_gap = charge("c", 3, 1);
+    billing.broker.settle(&after_gap).await;
+    billing.stop().await;
+    let page = site.get("operator", "quarantine").await;
+    page.assert(200, "Retry all 2");
+    page.assert(200, "Sequence 1 has not arrived");
+    let (path, mut fields) = super::groups::group_form(&page, "Retry all 2");
+    Page::fetch(site.form("operator", &path, &fields)).await.assert(422, "Enter a reason");
+    fields.push(("reason", "fixed"));
+    for (status, text) in [(303, ""), (409, "value=\"fixed\"")] {
+        Page::fetch(site.form("operator", &path, &fields)).await.assert(status, text);
     }
+    let fields = [("action", "accept_gap"), ("reason", "lost"), ("confirm", "true")];
+    let id = after_gap.context.event_id.to_string();
+    Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
+    assert_eq!(audit_log(&db).await, ["operator retry_all fixed", "operator accept_gap lost"]);
+    site.get("reader", "quarantine").await.assert(200, "will apply the event shortly");
+    until(&mut Billing::start(&db).status, |status| (status.applied, status.quarantined) == (1, 2)).await;
 }
 
-each_database! {
-    async fn search_and_timeline_lead_to_the_event_that_blocks_the_relay(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let order = save_orders(&db, 1, 4).await[0].to_string();
-        let decide = |event: &Envelope| {
-            let is_poison = event.context.aggregate_sequence == 2 && event.event_type == "order.raised";
-            if is_poison { Err(PublishError::rejected("too large")) } else { Ok(()) }
-        };
-        let publisher = Failing { recorder: Recorder::new(), decide };
-        let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        db.until("SELECT count(*) FROM outbox_pending", 3).await;
-        let site = Site::start(&db.conn).await;
-        let ids = db.texts("SELECT CAST(event_id AS text) FROM outbox_events ORDER BY aggregate_sequence").await;
-        for (query, expected) in [
-            (String::new(), &[1, 2, 3, 4][..]),
-            (format!("aggregate_type=order&aggregate_id={order}"), &[1, 2, 3, 4]),
-            ("aggregate_type=order&aggregate_id=other".into(), &[]),
-            ("event_type=order.placed".into(), &[1]),
-            ("state=published".into(), &[1]),
-            ("state=quarantined".into(), &[2]),
-            ("state=unpublished".into(), &[2, 3, 4]),
-            ("from=2020-01-01T00:00&until=2999-01-01T00:00".into(), &[1, 2, 3, 4]),
-            ("until=2020-01-01T00:00".into(), &[]),
-            ("from=2999-01-01T00:00".into(), &[]),
-        ] {
-            let page = site.get("reader", &format!("events?{query}")).await;
-            let found: Vec<_> = (1..=4).filter(|sequence| page.body.contains(&ids[sequence - 1])).collect();
-            assert_eq!((page.status, &*found), (200, expected), "{query}");
-        }
-        let blocked = site.get("reader", &format!("event?id={}", ids[3])).await;
-        blocked.assert(200, &format!("blocked by <a href=\"event?id={}\"", ids[1]));
-        site.get("reader", "overview").await.assert(200, "<rect");
-
-        let skip = site.repair("operator", "", &ids[1], &SKIP).await;
-        let stale = skip.try_clone().unwrap();
-        Page::fetch(skip).await.assert(303, "");
-        Page::fetch(stale).await.assert(409, "");
-        publisher.recorder.wait_for(4).await;
-        assert_eq!(audit_log(&db).await, ["operator skip ticket 7"]);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn search_and_timeline_lead_to_the_event_that_blocks_the_relay(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let order = save_orders(&db, 1, 4).await[0].to_string();
+    let decide = |event: &Envelope| {
+        let is_poison = event.context.aggregate_sequence == 2 && event.event_type == "order.raised";
+        if is_poison { Err(PublishError::rejected("too large")) } else { Ok(()) }
+    };
+    let publisher = Failing { recorder: Recorder::new(), decide };
+    let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 3).await;
+    let site = Site::start(&db.conn).await;
+    let ids = db.texts("SELECT CAST(event_id AS text) FROM outbox_events ORDER BY aggregate_sequence").await;
+    for (query, expected) in [
+        (String::new(), &[1, 2, 3, 4][..]),
+        (format!("aggregate_type=order&aggregate_id={order}"), &[1, 2, 3, 4]),
+        ("aggregate_type=order&aggregate_id=other".into(), &[]),
+        ("event_type=order.placed".into(), &[1]),
+        ("state=published".into(), &[1]),
+        ("state=quarantined".into(), &[2]),
+        ("state=unpublished".into(), &[2, 3, 4]),
+        ("from=2020-01-01T00:00&until=2999-01-01T00:00".into(), &[1, 2, 3, 4]),
+        ("until=2020-01-01T00:00".into(), &[]),
+        ("from=2999-01-01T00:00".into(), &[]),
+    ] {
+        let page = site.get("reader", &format!("events?{query}")).await;
+        let found: Vec<_> = (1..=4).filter(|sequence| page.body.contains(&ids[sequence - 1])).collect();
+        assert_eq!((page.status, &*found), (200, expected), "{query}");
     }
+    let blocked = site.get("reader", &format!("event?id={}", ids[3])).await;
+    blocked.assert(200, &format!("blocked by <a href=\"event?id={}\"", ids[1]));
+    site.get("reader", "overview").await.assert(200, "<rect");
+
+    let skip = site.repair("operator", "", &ids[1], &SKIP).await;
+    let stale = skip.try_clone().unwrap();
+    Page::fetch(skip).await.assert(303, "");
+    Page::fetch(stale).await.assert(409, "");
+    publisher.recorder.wait_for(4).await;
+    assert_eq!(audit_log(&db).await, ["operator skip ticket 7"]);
 }
 
-each_database! {
-    async fn paging_lists_every_event_once(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 2, 60).await;
-        let (site, mut path, mut listed) = (Site::start(&db.conn).await, Some("events".to_owned()), Vec::new());
-        while let Some(current) = path {
-            let body = site.get("reader", &current).await.body;
-            listed.extend(body.split("href=\"event?id=").skip(1).map(|link| link[..36].to_owned()));
-            let next = body.split("class=\"button\" href=\"").nth(1);
-            path = next.map(|link| link.split('"').next().unwrap().replace("&amp;", "&"));
-        }
-        let mut ids = db.texts("SELECT CAST(event_id AS text) FROM outbox_events").await;
-        ids.sort();
-        listed.sort();
-        assert_eq!(listed, ids);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn paging_lists_every_event_once(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 2, 60).await;
+    let (site, mut path, mut listed) = (Site::start(&db.conn).await, Some("events".to_owned()), Vec::new());
+    while let Some(current) = path {
+        let body = site.get("reader", &current).await.body;
+        listed.extend(body.split("href=\"event?id=").skip(1).map(|link| link[..36].to_owned()));
+        let next = body.split("class=\"button\" href=\"").nth(1);
+        path = next.map(|link| link.split('"').next().unwrap().replace("&amp;", "&"));
     }
+    let mut ids = db.texts("SELECT CAST(event_id AS text) FROM outbox_events").await;
+    ids.sort();
+    listed.sort();
+    assert_eq!(listed, ids);
 }
 
-each_database! {
-    async fn stuck_saga_is_shown_and_resolved(db: TestDb) {
-        let (site, mut shop) = (Site::start(&db.conn).await, Orchestrator::start(&db.conn, saga()).await);
-        shop.fail_refund(1).await;
-        let path = "saga?name=checkout&key=1";
-        site.get("reader", "overview").await.assert(200, "Show stuck sagas");
-        site.get("reader", "sagas?phase=stuck").await.assert(200, &path.replace('&', "&amp;"));
-        let (pool, statements) = db.connect_recording().await;
-        let listed = admin::sagas::list(&pool, &admin::sagas::SagaFilter::default(), 10).await.unwrap();
-        assert!(listed[0].stuck_reason.is_some(), "{listed:?}");
-        let sql: String = statements.try_iter().map(|statement| statement.sql).collect();
-        assert!(sql.contains("consumer_sagas") && !sql.contains("record"), "{sql}");
-        let page = site.get("operator", path).await;
-        assert!(page.body.contains("Stuck: ") && !page.body.contains("secret"), "{page:?}");
-        let fields =
-            [("version", page.input("version")), ("repair", "resolve"), ("reason", "refunded"), ("confirm", "true")];
-        for (count, status) in [(2, 422), (3, 422), (4, 303), (4, 409)] {
-            let kept = if count > 2 && status != 303 { "value=\"refunded\"" } else { "" };
-            Page::fetch(site.form("operator", path, &fields[..count])).await.assert(status, kept);
-        }
-        wait_for(&db.conn, 1, "compensating reserve").await;
-        assert_eq!(audit_log(&db).await, ["operator resolve refunded"]);
-
-        db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
-        site.get("reader", "sagas").await.assert(200, &path.replace('&', "&amp;"));
-        let page = site.get("operator", path).await;
-        let fields =
-            [("version", page.input("version")), ("repair", "abandon"), ("reason", "corrupt"), ("confirm", "true")];
-        Page::fetch(site.form("operator", path, &fields)).await.assert(303, "");
-        wait_for(&db.conn, 1, "abandoned reserve").await;
-        assert_eq!(audit_log(&db).await[1..], ["operator abandon corrupt"]);
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn stuck_saga_is_shown_and_resolved(db: TestDb) {
+    let (site, mut shop) = (Site::start(&db.conn).await, Orchestrator::start(&db.conn, saga()).await);
+    shop.fail_refund(1).await;
+    let path = "saga?name=checkout&key=1";
+    site.get("reader", "overview").await.assert(200, "Show stuck sagas");
+    site.get("reader", "sagas?phase=stuck").await.assert(200, &path.replace('&', "&amp;"));
+    let (pool, statements) = db.connect_recording().await;
+    let listed = admin::sagas::list(&pool, &admin::sagas::SagaFilter::default(), 10).await.unwrap();
+    assert!(listed[0].stuck_reason.is_some(), "{listed:?}");
+    let sql: String = statements.try_iter().map(|statement| statement.sql).collect();
+    assert!(sql.contains("consumer_sagas") && !sql.contains("record"), "{sql}");
+    let page = site.get("operator", path).await;
+    assert!(page.body.contains("Stuck: ") && !page.body.contains("secret"), "{page:?}");
+    let fields =
+        [("version", page.input("version")), ("repair", "resolve"), ("reason", "refunded"), ("confirm", "true")];
+    for (count, status) in [(2, 422), (3, 422), (4, 303), (4, 409)] {
+        let kept = if count > 2 && status != 303 { "value=\"refunded\"" } else { "" };
+        Page::fetch(site.form("operator", path, &fields[..count])).await.assert(status, kept);
     }
+    wait_for(&db.conn, 1, "compensating reserve").await;
+    assert_eq!(audit_log(&db).await, ["operator resolve refunded"]);
+
+    db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
+    site.get("reader", "sagas").await.assert(200, &path.replace('&', "&amp;"));
+    let page = site.get("operator", path).await;
+    let fields =
+        [("version", page.input("version")), ("repair", "abandon"), ("reason", "corrupt"), ("confirm", "true")];
+    Page::fetch(site.form("operator", path, &fields)).await.assert(303, "");
+    wait_for(&db.conn, 1, "abandoned reserve").await;
+    assert_eq!(audit_log(&db).await[1..], ["operator abandon corrupt"]);
 }
 
 #[tokio::test]
@@ -225,29 +219,28 @@ async fn timeline_shows_the_event_that_blocks_a_consumer() {
     }
 }
 
-each_database! {
-    async fn scheduled_event_is_cancelled_and_wild_sequence_is_discarded(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
-        let at = chrono::Utc::now() + chrono::TimeDelta::days(365);
-        let id = crate::relay::cancelled::save_scheduled(&db, at).await.1.to_string();
-        site.get("operator", &format!("event?id={id}")).await.assert(200, "Cancel event");
-        let fields = [("id", id.as_str()), ("action", "cancel"), ("reason", "asked"), ("confirm", "true")];
-        Page::fetch(site.form("reader", "event", &fields)).await.assert(403, "");
-        Page::fetch(site.form("operator", "event", &fields[..3])).await.assert(422, "confirm this repair");
-        for (status, text) in [(303, ""), (409, "value=\"asked\"")] {
-            Page::fetch(site.form("operator", "event", &fields)).await.assert(status, text);
-        }
-
-        let wild = charge("a", i64::MAX, 1);
-        billing.broker.settle(&wild).await;
-        let id = wild.context.event_id.to_string();
-        let page = site.get("operator", &format!("quarantined-event?consumer=billing&id={id}")).await;
-        page.assert(200, "Events given up: 9223372036854775806.");
-        let fields = [("action", "discard"), ("reason", "corrupt"), ("confirm", "true")];
-        Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
-        assert_eq!(audit_log(&db).await, ["operator cancel asked", "operator discard corrupt"]);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn scheduled_event_is_cancelled_and_wild_sequence_is_discarded(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let at = chrono::Utc::now() + chrono::TimeDelta::days(365);
+    let id = crate::relay::cancelled::save_scheduled(&db, at).await.1.to_string();
+    site.get("operator", &format!("event?id={id}")).await.assert(200, "Cancel event");
+    let fields = [("id", id.as_str()), ("action", "cancel"), ("reason", "asked"), ("confirm", "true")];
+    Page::fetch(site.form("reader", "event", &fields)).await.assert(403, "");
+    Page::fetch(site.form("operator", "event", &fields[..3])).await.assert(422, "confirm this repair");
+    for (status, text) in [(303, ""), (409, "value=\"asked\"")] {
+        Page::fetch(site.form("operator", "event", &fields)).await.assert(status, text);
     }
+
+    let wild = charge("a", i64::MAX, 1);
+    billing.broker.settle(&wild).await;
+    let id = wild.context.event_id.to_string();
+    let page = site.get("operator", &format!("quarantined-event?consumer=billing&id={id}")).await;
+    page.assert(200, "Events given up: 9223372036854775806.");
+    let fields = [("action", "discard"), ("reason", "corrupt"), ("confirm", "true")];
+    Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
+    assert_eq!(audit_log(&db).await, ["operator cancel asked", "operator discard corrupt"]);
 }
 
 #[tokio::test]

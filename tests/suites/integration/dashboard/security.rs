@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     relay::{fast_relay, save_orders},
     support::{
-        Kind, each_database,
+        Kind,
         network::{Link, LinkState},
         publisher::{Failing, Recorder},
     },
@@ -46,67 +46,65 @@ async fn unauthorized_requests_are_rejected_and_change_nothing() {
     Page::fetch(same_origin).await.assert(303, "");
 }
 
-each_database! {
-    async fn markup_is_escaped_and_redacted_fields_require_the_reveal_permission(db: TestDb) {
-        const CARD: &str = "<script>id</script>";
-        let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
-        let id = billing.poison(CARD).await;
-        // The decoder's error quotes the value of a field with the wrong type.
-        let mut mistyped = charge("b", 1, 1);
-        mistyped.payload["number"] = 411_155_559_999_i64.into();
-        mistyped.payload["cardNumber"] = 411_155_559_999_i64.into();
-        billing.broker.settle(&mistyped).await;
-        transact(&db.conn, TxPolicy::default(), async |tx| {
-            let event = CardCharged { cents: 1, number: SECRET.into(), note: "<script>payload</script>".into() };
-            Card::append(tx, CARD.to_owned(), event).await.map(drop).map_err(anyhow::Error::from)
-        })
-        .await
-        .unwrap();
-        let logged = db.texts("SELECT CAST(event_id AS text) FROM outbox_events").await.remove(0);
-        let details = [
-            format!("quarantined-event?consumer=billing&id={id}"),
-            format!("event?id={logged}"),
-            format!("quarantined-event?consumer=billing&id={}", mistyped.context.event_id),
-        ];
-        let search = "events?event_type=%22%3E%3Cscript%3E";
-        for path in PAGES.into_iter().chain(details.iter().map(String::as_str)).chain([search]) {
-            for user in ["reader", "operator", "admin"] {
-                let page = site.get(user, path).await;
-                assert!(page.status == 200 && !page.body.contains("<script"), "{path}: {page:?}");
-                assert!(!page.body.contains(SECRET), "{path}: {page:?}");
-                assert!(!page.body.contains("411155559999"), "{path}: {page:?}");
-            }
+#[databases(sqlite, postgres, mariadb)]
+async fn markup_is_escaped_and_redacted_fields_require_the_reveal_permission(db: TestDb) {
+    const CARD: &str = "<script>id</script>";
+    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    let id = billing.poison(CARD).await;
+    // The decoder's error quotes the value of a field with the wrong type.
+    let mut mistyped = charge("b", 1, 1);
+    mistyped.payload["number"] = 411_155_559_999_i64.into();
+    mistyped.payload["cardNumber"] = 411_155_559_999_i64.into();
+    billing.broker.settle(&mistyped).await;
+    transact(&db.conn, TxPolicy::default(), async |tx| {
+        let event = CardCharged { cents: 1, number: SECRET.into(), note: "<script>payload</script>".into() };
+        Card::append(tx, CARD.to_owned(), event).await.map(drop).map_err(anyhow::Error::from)
+    })
+    .await
+    .unwrap();
+    let logged = db.texts("SELECT CAST(event_id AS text) FROM outbox_events").await.remove(0);
+    let details = [
+        format!("quarantined-event?consumer=billing&id={id}"),
+        format!("event?id={logged}"),
+        format!("quarantined-event?consumer=billing&id={}", mistyped.context.event_id),
+    ];
+    let search = "events?event_type=%22%3E%3Cscript%3E";
+    for path in PAGES.into_iter().chain(details.iter().map(String::as_str)).chain([search]) {
+        for user in ["reader", "operator", "admin"] {
+            let page = site.get(user, path).await;
+            assert!(page.status == 200 && !page.body.contains("<script"), "{path}: {page:?}");
+            assert!(!page.body.contains(SECRET), "{path}: {page:?}");
+            assert!(!page.body.contains("411155559999"), "{path}: {page:?}");
         }
-        site.get("admin", "quarantine").await.assert(200, "[redacted: error group ");
-        site.get("admin", "quarantine?reveal=true").await.assert(200, "&lt;script&gt;error");
-        site.get("operator", "quarantine?reveal=true").await.assert(403, "");
-        site.get("reader", "events").await.assert(200, "&lt;script&gt;id");
-        assert!(!site.get("admin", &details[1]).await.body.contains(SECRET));
-        for path in &details[..2] {
-            site.get("reader", path).await.assert(200, "&lt;script&gt;payload");
-            site.get("operator", &format!("{path}&reveal=true")).await.assert(403, "");
-            site.get("admin", &format!("{path}&reveal=true")).await.assert(200, SECRET);
-        }
+    }
+    site.get("admin", "quarantine").await.assert(200, "[redacted: error group ");
+    site.get("admin", "quarantine?reveal=true").await.assert(200, "&lt;script&gt;error");
+    site.get("operator", "quarantine?reveal=true").await.assert(403, "");
+    site.get("reader", "events").await.assert(200, "&lt;script&gt;id");
+    assert!(!site.get("admin", &details[1]).await.body.contains(SECRET));
+    for path in &details[..2] {
+        site.get("reader", path).await.assert(200, "&lt;script&gt;payload");
+        site.get("operator", &format!("{path}&reveal=true")).await.assert(403, "");
+        site.get("admin", &format!("{path}&reveal=true")).await.assert(200, SECRET);
     }
 }
 
-each_database! {
-    async fn pages_render_without_data_and_reject_invalid_input(db: TestDb) {
-        let site = Site::start(&db.conn).await;
-        for path in PAGES {
-            site.get("reader", path).await.assert(200, "</html>");
-        }
-        site.get("reader", "catalogue").await.assert(200, "card.charged");
-        let index = Page::fetch(site.client.get(&site.base).header("x-user", "reader")).await;
-        assert_eq!(index.headers["location"], "./outbox/overview");
-        let id = uuid::Uuid::now_v7();
-        for path in [format!("event?id={id}"), format!("quarantined-event?id={id}"), "saga?name=a&key=b".into()] {
-            site.get("reader", &path).await.assert(404, "");
-        }
-        site.get("reader", "quarantine?consumer=typo").await.assert(404, "no consumer named typo");
-        for path in ["events?id=7", "events?from=yesterday", "events?aggregate_id=%00"] {
-            site.get("reader", path).await.assert(422, "");
-        }
+#[databases(sqlite, postgres, mariadb)]
+async fn pages_render_without_data_and_reject_invalid_input(db: TestDb) {
+    let site = Site::start(&db.conn).await;
+    for path in PAGES {
+        site.get("reader", path).await.assert(200, "</html>");
+    }
+    site.get("reader", "catalogue").await.assert(200, "card.charged");
+    let index = Page::fetch(site.client.get(&site.base).header("x-user", "reader")).await;
+    assert_eq!(index.headers["location"], "./outbox/overview");
+    let id = uuid::Uuid::now_v7();
+    for path in [format!("event?id={id}"), format!("quarantined-event?id={id}"), "saga?name=a&key=b".into()] {
+        site.get("reader", &path).await.assert(404, "");
+    }
+    site.get("reader", "quarantine?consumer=typo").await.assert(404, "no consumer named typo");
+    for path in ["events?id=7", "events?from=yesterday", "events?aggregate_id=%00"] {
+        site.get("reader", path).await.assert(422, "");
     }
 }
 
@@ -126,6 +124,7 @@ async fn unreachable_database_responds_with_503() {
     while site.get("reader", "overview").await.status != 200 {}
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn many_tabs_run_two_queries_which_time_out_on_the_server() {

@@ -13,6 +13,7 @@ use crate::{
 const EVENTS: i64 = 200_000;
 const ALERT_THRESHOLD: u64 = 150_000;
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn large_backlog_is_reported_and_drains_in_order() {

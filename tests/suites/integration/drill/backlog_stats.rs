@@ -9,70 +9,67 @@ use crate::{
     fixtures,
     relay::{fast_relay, save_orders},
     support::{
-        Kind, TestDb, each_database,
+        Kind, TestDb,
         publisher::{Failing, Recorder},
     },
 };
 
-each_database! {
-    async fn backlog_reports_counts_and_ages_by_state(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let empty = admin::backlog(&db.conn).await.unwrap();
-        assert_eq!((empty.pending, empty.is_estimated, empty.oldest, empty.held), (0, false, None, 0));
-        assert_eq!(empty.lanes, Some(std::collections::BTreeMap::new()));
+#[databases(sqlite, postgres, mariadb)]
+async fn backlog_reports_counts_and_ages_by_state(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let empty = admin::backlog(&db.conn).await.unwrap();
+    assert_eq!((empty.pending, empty.is_estimated, empty.oldest, empty.held), (0, false, None, 0));
+    assert_eq!(empty.lanes, Some(std::collections::BTreeMap::new()));
 
-        // Nine orders and ten scheduled events. The oldest events belong to the order that is quarantined below.
-        let ids = save_orders(&db, 9, 3).await;
-        fill(&db, FillSpec { is_scheduled: true, ..FillSpec::new(1, 10, 1) }).await;
-        let hour_ago =
-            db.by_kind("recorded_at - 3600000000", "recorded_at - interval '1 hour'", "recorded_at - INTERVAL 1 HOUR");
-        let poison_id = ids[0].to_string();
-        db.run(&format!("UPDATE outbox_events SET recorded_at = {hour_ago} WHERE aggregate_id = '{poison_id}'")).await;
-        let is_hour_old = |age: Option<Duration>| age.is_some_and(|age| (3_600..3_700).contains(&age.as_secs()));
-        let before = admin::backlog(&db.conn).await.unwrap();
-        assert_eq!((before.pending, before.held, before.quarantined, before.scheduled), (37, 0, 0, 0));
-        assert!(is_hour_old(before.oldest) && !before.is_estimated, "{before:?}");
-        assert_eq!(before.lanes.unwrap().values().sum::<u64>(), 37);
+    // Nine orders and ten scheduled events. The oldest events belong to the order that is quarantined below.
+    let ids = save_orders(&db, 9, 3).await;
+    fill(&db, FillSpec { is_scheduled: true, ..FillSpec::new(1, 10, 1) }).await;
+    let hour_ago =
+        db.by_kind("recorded_at - 3600000000", "recorded_at - interval '1 hour'", "recorded_at - INTERVAL 1 HOUR");
+    let poison_id = ids[0].to_string();
+    db.run(&format!("UPDATE outbox_events SET recorded_at = {hour_ago} WHERE aggregate_id = '{poison_id}'")).await;
+    let is_hour_old = |age: Option<Duration>| age.is_some_and(|age| (3_600..3_700).contains(&age.as_secs()));
+    let before = admin::backlog(&db.conn).await.unwrap();
+    assert_eq!((before.pending, before.held, before.quarantined, before.scheduled), (37, 0, 0, 0));
+    assert!(is_hour_old(before.oldest) && !before.is_estimated, "{before:?}");
+    assert_eq!(before.lanes.unwrap().values().sum::<u64>(), 37);
 
-        let decide = move |event: &Envelope| {
-            if event.context.aggregate_id == poison_id { Err(PublishError::rejected("poison")) } else { Ok(()) }
-        };
-        let publisher = Failing { recorder: Recorder::new(), decide };
-        let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        publisher.recorder.wait_for(24).await;
-        relay.status().wait_for(|status| status.quarantined == 1 && status.caught_up).await.unwrap();
-        relay.stop().await.unwrap();
-        let after = admin::backlog(&db.conn).await.unwrap();
-        assert_eq!((after.pending, after.held, after.quarantined, after.scheduled), (13, 11, 1, 10));
-        assert!(is_hour_old(after.oldest) && after.oldest_ready.is_none(), "{after:?}");
-        // Scheduled events do not count towards the age until they are due.
-        db.run("UPDATE outbox_holds SET state = 'releasing' WHERE state = 'quarantined'").await;
-        assert_eq!(admin::backlog(&db.conn).await.unwrap().oldest, None);
-        // Once due, they count as ready even if no relay has released their holds.
-        let past = db.by_kind("0", "'2020-01-01T00:00:00Z'", "'2020-01-01 00:00:00'");
-        db.run(&format!("UPDATE outbox_holds SET retry_at = {past} WHERE state = 'scheduled'")).await;
-        db.run(&format!("UPDATE outbox_pending SET available_at = {past} WHERE available_at IS NOT NULL")).await;
-        assert!(admin::backlog(&db.conn).await.unwrap().oldest_ready.is_some());
-    }
+    let decide = move |event: &Envelope| {
+        if event.context.aggregate_id == poison_id { Err(PublishError::rejected("poison")) } else { Ok(()) }
+    };
+    let publisher = Failing { recorder: Recorder::new(), decide };
+    let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    publisher.recorder.wait_for(24).await;
+    relay.status().wait_for(|status| status.quarantined == 1 && status.caught_up).await.unwrap();
+    relay.stop().await.unwrap();
+    let after = admin::backlog(&db.conn).await.unwrap();
+    assert_eq!((after.pending, after.held, after.quarantined, after.scheduled), (13, 11, 1, 10));
+    assert!(is_hour_old(after.oldest) && after.oldest_ready.is_none(), "{after:?}");
+    // Scheduled events do not count towards the age until they are due.
+    db.run("UPDATE outbox_holds SET state = 'releasing' WHERE state = 'quarantined'").await;
+    assert_eq!(admin::backlog(&db.conn).await.unwrap().oldest, None);
+    // Once due, they count as ready even if no relay has released their holds.
+    let past = db.by_kind("0", "'2020-01-01T00:00:00Z'", "'2020-01-01 00:00:00'");
+    db.run(&format!("UPDATE outbox_holds SET retry_at = {past} WHERE state = 'scheduled'")).await;
+    db.run(&format!("UPDATE outbox_pending SET available_at = {past} WHERE available_at IS NOT NULL")).await;
+    assert!(admin::backlog(&db.conn).await.unwrap().oldest_ready.is_some());
 }
 
-each_database! {
-    ignore = "load test";
-    /// The `sample` benchmark measures how long this takes.
-    async fn estimate_follows_a_growing_backlog(db: TestDb) {
-        let (events, tolerance) = match db.kind {
-            Kind::Sqlite => (scale(100_000, 1_000_000), 1.0),
-            Kind::Postgres => (scale(200_000, 1_000_000), 1.05),
-            Kind::MariaDb => (scale(100_000, 1_000_000), 2.5),
-        };
-        // Request an estimate early, so that a server which caches it fails the test.
-        fill(&db, FillSpec::new(1, 10_000, 3)).await;
-        admin::backlog(&db.conn).await.unwrap();
-        fill(&db, FillSpec::new(20_000, 10_000, events / 10_000 - 3)).await;
-        let backlog = admin::backlog(&db.conn).await.unwrap();
-        #[allow(clippy::cast_precision_loss, reason = "a ratio")]
-        let ratio = backlog.pending as f64 / events as f64;
-        assert!((1.0 / tolerance..=tolerance).contains(&ratio), "{backlog:?}");
-        assert!(backlog.oldest.is_some());
-    }
+/// The `sample` benchmark measures how long this takes.
+#[databases(drills(sqlite, postgres, mariadb))]
+async fn estimate_follows_a_growing_backlog(db: TestDb) {
+    let (events, tolerance) = match db.kind {
+        Kind::Sqlite => (scale(100_000, 1_000_000), 1.0),
+        Kind::Postgres => (scale(200_000, 1_000_000), 1.05),
+        Kind::MariaDb => (scale(100_000, 1_000_000), 2.5),
+    };
+    // Request an estimate early, so that a server which caches it fails the test.
+    fill(&db, FillSpec::new(1, 10_000, 3)).await;
+    admin::backlog(&db.conn).await.unwrap();
+    fill(&db, FillSpec::new(20_000, 10_000, events / 10_000 - 3)).await;
+    let backlog = admin::backlog(&db.conn).await.unwrap();
+    #[allow(clippy::cast_precision_loss, reason = "a ratio")]
+    let ratio = backlog.pending as f64 / events as f64;
+    assert!((1.0 / tolerance..=tolerance).contains(&ratio), "{backlog:?}");
+    assert!(backlog.oldest.is_some());
 }

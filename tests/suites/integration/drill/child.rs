@@ -29,7 +29,7 @@ impl Child {
     }
 
     pub fn start_with(settings: &[(&str, &str)], environment: &[(&str, &str)]) -> Self {
-        Self::start_program("drill::program::program", settings, environment)
+        Self::start_program("drill::program::child_process", settings, environment)
     }
 
     /// Starts the ignored test whose path is `program`.

@@ -51,18 +51,21 @@ async fn assert_no_lanes_stolen(db: TestDb, offset: &str, offset_seconds: i64) {
     owner.stop().await.unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn relay_with_clock_ahead_steals_no_lanes_on_postgres() {
     assert_no_lanes_stolen(TestDb::new(Kind::Postgres).await, "+10m", 600).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn relay_with_clock_ahead_steals_no_lanes_on_mariadb() {
     assert_no_lanes_stolen(TestDb::new(Kind::MariaDb).await, "+10m", 600).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn relay_with_clock_behind_steals_no_lanes() {

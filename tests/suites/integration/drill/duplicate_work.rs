@@ -10,7 +10,7 @@ use crate::{
     support::{Kind, TestDb, publisher::Recorder},
 };
 
-/// L7: two relays drain a backlog with a 1 ms poll interval.
+/// Two relays drain a backlog with a 1 ms poll interval.
 async fn assert_no_duplicates(kind: Kind, events: i64) {
     let db = TestDb::new(kind).await;
     fill(&db, FillSpec::new(1, 1_000, events / 1_000)).await;
@@ -41,20 +41,22 @@ async fn assert_no_duplicates(kind: Kind, events: i64) {
     }
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn rapid_polling_publishes_no_duplicates_on_postgres() {
     assert_no_duplicates(Kind::Postgres, 100_000).await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn rapid_polling_publishes_no_duplicates_on_mariadb() {
     assert_no_duplicates(Kind::MariaDb, super::scale(10_000, 100_000)).await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "load test"]
 async fn rapid_polling_publishes_no_duplicates_on_sqlite() {
     assert_no_duplicates(Kind::Sqlite, super::scale(10_000, 100_000)).await;
 }

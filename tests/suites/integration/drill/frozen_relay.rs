@@ -59,12 +59,14 @@ async fn assert_frozen_relay_is_fenced(db: TestDb) {
     assert_eq!(pending(&db).await, 0);
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn relay_resumed_after_lease_expiry_completes_nothing_on_postgres() {
     assert_frozen_relay_is_fenced(TestDb::new(Kind::Postgres).await).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn relay_resumed_after_lease_expiry_completes_nothing_on_mariadb() {

@@ -71,18 +71,20 @@ async fn assert_blocked_rows_updated_once(kind: Kind, events: i64) {
     assert_eq!(db.count("SELECT count(DISTINCT event_id) FROM touches").await, events);
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn blocked_rows_are_updated_once_on_postgres() {
     assert_blocked_rows_updated_once(Kind::Postgres, 100_000).await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "load test"]
 async fn blocked_rows_are_updated_once_on_sqlite() {
     assert_blocked_rows_updated_once(Kind::Sqlite, scale(10_000, 100_000)).await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn blocked_rows_are_updated_once_on_mariadb() {
@@ -122,6 +124,7 @@ async fn cost_of_polling(db: &TestDb, tap: &Wiretap, reads: usize) -> [i64; 2] {
     [after[0] - before[0], after[1] - before[1]]
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn blocked_events_do_not_increase_poll_cost() {

@@ -21,7 +21,7 @@ use crate::{
     fixtures::tally::Tally,
     relay::{fast_relay, pending},
     support::{
-        Kind, TestDb, each_database,
+        Kind, TestDb,
         proxy::Wiretap,
         publisher::{Failing, Recorder},
     },
@@ -47,50 +47,48 @@ async fn insert_tally(db: &TestDb) -> Tally {
     Tally::from(fixtures::tally::Model { id: 1, total: 0, paid: false })
 }
 
-each_database! {
-    ignore = "load test";
-    async fn blocked_events_are_released_in_order_during_writes(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let blocked: i64 = scale(5_000, 100_000);
-        let lane = i16::try_from(lane_of("tally", "1", 64).unwrap()).unwrap();
-        fill(&db, FillSpec { lane: Some(lane), ..FillSpec::new(1, 1, blocked + 1) }).await;
-        let mut tally = insert_tally(&db).await;
-        let is_rejecting = Arc::new(AtomicBool::new(true));
-        let publisher = rejecting_while(&is_rejecting);
-        let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        until(&db, Duration::from_mins(1), "SELECT count(*) FROM outbox_pending WHERE NOT held", |n| n == 0).await;
+#[databases(drills(sqlite, postgres, mariadb))]
+async fn blocked_events_are_released_in_order_during_writes(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let blocked: i64 = scale(5_000, 100_000);
+    let lane = i16::try_from(lane_of("tally", "1", 64).unwrap()).unwrap();
+    fill(&db, FillSpec { lane: Some(lane), ..FillSpec::new(1, 1, blocked + 1) }).await;
+    let mut tally = insert_tally(&db).await;
+    let is_rejecting = Arc::new(AtomicBool::new(true));
+    let publisher = rejecting_while(&is_rejecting);
+    let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    until(&db, Duration::from_mins(1), "SELECT count(*) FROM outbox_pending WHERE NOT held", |n| n == 0).await;
 
-        report(&format!("{:?}: all rows are held", db.kind));
-        let is_writing = Arc::new(AtomicBool::new(true));
-        let (keep_writing, conn) = (Arc::clone(&is_writing), db.connect_with(2).await);
-        let writer = tokio::spawn(async move {
-            let mut written = 0;
-            while keep_writing.load(Ordering::SeqCst) {
-                tally.raise(1);
-                tally.save(&conn).await.unwrap();
-                written += 1;
-            }
-            written
-        });
-        is_rejecting.store(false, Ordering::SeqCst);
-        let started = Instant::now();
-        let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        repair::apply(&db.conn, Target::Outbox, head, None, Change::Retry, crate::support::RETRY).await.unwrap();
-        publisher.recorder.wait_for(usize::try_from(blocked).unwrap()).await;
-        let elapsed = started.elapsed();
-        is_writing.store(false, Ordering::SeqCst);
-        let written: i64 = writer.await.unwrap();
-        let total = blocked + 1 + written;
-        publisher.recorder.wait_for(usize::try_from(total).unwrap()).await;
-        report(&format!("{:?}: released {blocked} events in {elapsed:?} while {written} more were written", db.kind));
-        assert!(written > 10);
-        assert_eq!(assert_once_and_in_order(&publisher.recorder.log())["1"], total);
-        until(&db, Duration::from_secs(10), "SELECT count(*) FROM outbox_holds", |holds| holds == 0).await;
-        relay.status().wait_for(|status| status.caught_up).await.unwrap();
-        assert_eq!(pending(&db).await, 0);
-        relay.stop().await.unwrap();
-    }
+    report(&format!("{:?}: all rows are held", db.kind));
+    let is_writing = Arc::new(AtomicBool::new(true));
+    let (keep_writing, conn) = (Arc::clone(&is_writing), db.connect_with(2).await);
+    let writer = tokio::spawn(async move {
+        let mut written = 0;
+        while keep_writing.load(Ordering::SeqCst) {
+            tally.raise(1);
+            tally.save(&conn).await.unwrap();
+            written += 1;
+        }
+        written
+    });
+    is_rejecting.store(false, Ordering::SeqCst);
+    let started = Instant::now();
+    let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+    repair::apply(&db.conn, Target::Outbox, head, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    publisher.recorder.wait_for(usize::try_from(blocked).unwrap()).await;
+    let elapsed = started.elapsed();
+    is_writing.store(false, Ordering::SeqCst);
+    let written: i64 = writer.await.unwrap();
+    let total = blocked + 1 + written;
+    publisher.recorder.wait_for(usize::try_from(total).unwrap()).await;
+    report(&format!("{:?}: released {blocked} events in {elapsed:?} while {written} more were written", db.kind));
+    assert!(written > 10);
+    assert_eq!(assert_once_and_in_order(&publisher.recorder.log())["1"], total);
+    until(&db, Duration::from_secs(10), "SELECT count(*) FROM outbox_holds", |holds| holds == 0).await;
+    relay.status().wait_for(|status| status.caught_up).await.unwrap();
+    assert_eq!(pending(&db).await, 0);
+    relay.stop().await.unwrap();
 }
 
 /// A read runs while the hold exists, but its response arrives after the release.

@@ -11,7 +11,7 @@ use crate::{
     support::{Kind, TestDb, publisher::Recorder},
 };
 
-/// X4: each process writes events and runs a relay with a new ID.
+/// Each process writes events and runs a relay with a new ID.
 async fn assert_no_events_lost(kind: Kind, kills: usize, total: i64) {
     let mut db = TestDb::new(kind).await;
     fixtures::create_tables(&db).await;
@@ -65,20 +65,22 @@ async fn assert_no_events_lost(kind: Kind, kills: usize, total: i64) {
     assert_eq!(sent, log, "published events differ from committed events");
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn killed_producer_loses_no_events_on_postgres() {
     assert_no_events_lost(Kind::Postgres, 20, 5_000).await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn killed_producer_loses_no_events_on_mariadb() {
     assert_no_events_lost(Kind::MariaDb, scale(5, 20), scale(1_000, 5_000)).await;
 }
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "load test"]
 async fn killed_producer_loses_no_events_on_sqlite() {
     assert_no_events_lost(Kind::Sqlite, scale(5, 20), scale(1_000, 5_000)).await;
 }

@@ -13,73 +13,72 @@ use crate::{
     fixtures,
     fixtures::order::Order,
     relay::{fast_relay, long_lease_relay, pending, save_orders},
-    support::{Failed, Kind, TestDb, each_database, publisher::Recorder},
+    support::{Failed, Kind, TestDb, publisher::Recorder},
 };
 
-each_database! {
-    /// O4: positions are assigned in one order and committed in another, while a relay polls continuously.
-    async fn late_commits_are_published_once(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let (writers, events, max_delay_ms) = match db.kind {
-            // SQLite allows one writer at a time.
-            Kind::Sqlite => (scale(8, 16), scale(10, 50), 5),
-            Kind::Postgres | Kind::MariaDb => (scale(16, 64), scale(40, 500), 50),
-        };
-        // Limit the pool, because other tests share the server.
-        let pool = db.connect_with(scale(16, 40)).await;
-        let recorder = Recorder::new();
-        let relay = fast_relay(&db.conn, recorder.clone())
-            .poll(Duration::from_millis(1), Duration::from_millis(2))
-            .start()
-            .await
-            .unwrap();
-        let shared = save_orders(&db, 4, 1).await;
-        let tasks = (0..writers).map(|writer| {
-            let (pool, shared) = (pool.clone(), shared.clone());
-            tokio::spawn(async move {
-                let mut ids = Vec::new();
-                for event in 0..events {
-                    let wait = Duration::from_millis(rand::rng().random_range(0..=max_delay_ms));
-                    // Every fifth event belongs to a shared aggregate. The others each create a new one.
-                    let shared_id = (event % 5 == 0).then(|| shared[writer % shared.len()]);
-                    let saved = transact(&pool, TxPolicy::default(), async |tx| {
-                        let mut order = match shared_id {
-                            Some(id) => Order::load(tx, id).await?,
-                            None => Order::place(0),
-                        };
-                        if shared_id.is_some() {
-                            order.raise(1);
-                        }
-                        let saved = order.save(tx).await?;
-                        // Delay the commit now that the position is assigned.
-                        tokio::time::sleep(wait).await;
-                        Ok::<_, Failed>(saved.events[0].event_id)
-                    })
-                    .await
-                    .unwrap();
-                    ids.push(saved);
-                }
-                ids
-            })
-        });
-        let tasks: Vec<_> = tasks.collect();
-        let mut committed = HashSet::new();
-        for task in tasks {
-            committed.extend(task.await.unwrap());
-        }
-        assert_eq!(committed.len(), writers * events);
-        recorder.wait_for(committed.len() + 4).await;
-        relay.status().wait_for(|status| status.caught_up).await.unwrap();
-        let published = recorder.ids();
-        assert_eq!(published.len(), committed.len() + 4, "each event must be published once");
-        assert!(committed.is_subset(&published.into_iter().collect()));
-        assert_once_and_in_order(&recorder.log());
-        assert_eq!(pending(&db).await, 0);
-        relay.stop().await.unwrap();
+/// Positions are assigned in one order and committed in another, while a relay polls continuously.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn late_commits_are_published_once(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let (writers, events, max_delay_ms) = match db.kind {
+        // SQLite allows one writer at a time.
+        Kind::Sqlite => (scale(8, 16), scale(10, 50), 5),
+        Kind::Postgres | Kind::MariaDb => (scale(16, 64), scale(40, 500), 50),
+    };
+    // Limit the pool, because other tests share the server.
+    let pool = db.connect_with(scale(16, 40)).await;
+    let recorder = Recorder::new();
+    let relay = fast_relay(&db.conn, recorder.clone())
+        .poll(Duration::from_millis(1), Duration::from_millis(2))
+        .start()
+        .await
+        .unwrap();
+    let shared = save_orders(&db, 4, 1).await;
+    let tasks = (0..writers).map(|writer| {
+        let (pool, shared) = (pool.clone(), shared.clone());
+        tokio::spawn(async move {
+            let mut ids = Vec::new();
+            for event in 0..events {
+                let wait = Duration::from_millis(rand::rng().random_range(0..=max_delay_ms));
+                // Every fifth event belongs to a shared aggregate. The others each create a new one.
+                let shared_id = (event % 5 == 0).then(|| shared[writer % shared.len()]);
+                let saved = transact(&pool, TxPolicy::default(), async |tx| {
+                    let mut order = match shared_id {
+                        Some(id) => Order::load(tx, id).await?,
+                        None => Order::place(0),
+                    };
+                    if shared_id.is_some() {
+                        order.raise(1);
+                    }
+                    let saved = order.save(tx).await?;
+                    // Delay the commit now that the position is assigned.
+                    tokio::time::sleep(wait).await;
+                    Ok::<_, Failed>(saved.events[0].event_id)
+                })
+                .await
+                .unwrap();
+                ids.push(saved);
+            }
+            ids
+        })
+    });
+    let tasks: Vec<_> = tasks.collect();
+    let mut committed = HashSet::new();
+    for task in tasks {
+        committed.extend(task.await.unwrap());
     }
+    assert_eq!(committed.len(), writers * events);
+    recorder.wait_for(committed.len() + 4).await;
+    relay.status().wait_for(|status| status.caught_up).await.unwrap();
+    let published = recorder.ids();
+    assert_eq!(published.len(), committed.len() + 4, "each event must be published once");
+    assert!(committed.is_subset(&published.into_iter().collect()));
+    assert_once_and_in_order(&recorder.log());
+    assert_eq!(pending(&db).await, 0);
+    relay.stop().await.unwrap();
 }
 
-/// O5: the relay must not skip the events of a transaction, however long it stays open.
+/// The relay must not skip the events of a transaction, however long it stays open.
 async fn assert_published_after_long_transaction(kind: Kind) {
     let db = TestDb::new(kind).await;
     fixtures::create_tables(&db).await;

@@ -13,7 +13,8 @@ use crate::{
     },
 };
 
-/// L4: one of three relays crashes, and another's heartbeat is blocked while the third takes over the lanes.
+/// One of three relays crashes, and another's heartbeat is blocked while the third takes over the lanes.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn blocked_heartbeat_during_takeover_keeps_one_owner_per_lane() {
@@ -84,7 +85,8 @@ async fn blocked_heartbeat_during_takeover_keeps_one_owner_per_lane() {
     }
 }
 
-/// C6: a slow publish neither keeps a transaction open nor blocks a second relay.
+/// A slow publish neither keeps a transaction open nor blocks a second relay.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn slow_publish_holds_no_transaction_and_blocks_no_other_relay() {

@@ -23,6 +23,7 @@ use crate::{
 
 const RELAYS: usize = 10;
 
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn broker_outage_uses_no_attempts_and_few_statements() {
@@ -87,6 +88,7 @@ async fn broker_outage_uses_no_attempts_and_few_statements() {
 }
 
 /// Measures a relay with default settings in a separate process, over whole lease renewal intervals.
+#[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn idle_process_runs_at_most_two_statements_per_second() {

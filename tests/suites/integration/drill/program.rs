@@ -43,7 +43,7 @@ fn setting(name: &str) -> Option<String> {
 /// Entry point of the child process. Does nothing unless `OUTBOX_CHILD_URL` is set.
 #[test]
 #[ignore = "runs as a child process of other tests"]
-fn program() {
+fn child_process() {
     let Some(url) = setting("URL") else { return };
     tracing_subscriber::fmt().with_ansi(false).with_max_level(tracing_subscriber::filter::LevelFilter::INFO).init();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();

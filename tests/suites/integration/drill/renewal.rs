@@ -27,6 +27,7 @@ fn paced_publisher()
     (SlowPublisher { recorder: Recorder::new(), delay }, sent)
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn busy_relay_renews_all_leases_in_one_statement() {
@@ -52,6 +53,7 @@ async fn busy_relay_renews_all_leases_in_one_statement() {
     assert_eq!(db.count("SELECT max(fence) FROM outbox_lanes").await, 1);
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn blocked_renewal_stops_publishing_before_lease_expires() {

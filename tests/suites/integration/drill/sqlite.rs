@@ -14,7 +14,8 @@ use crate::{
 
 const WRITERS: usize = 8;
 
-/// C9: retries are disabled, so a single `SQLITE_BUSY` fails the test.
+/// Retries are disabled, so a single `SQLITE_BUSY` fails the test.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writers_and_relay_get_no_busy_error() {
     let db = TestDb::new(Kind::Sqlite).await;
@@ -56,7 +57,7 @@ async fn concurrent_writers_and_relay_get_no_busy_error() {
     assert_eq!(pending(&db).await, 0);
 }
 
-/// C9: the library begins every transaction in one function, which uses `BEGIN IMMEDIATE` on SQLite.
+/// The library begins every transaction in one function, which uses `BEGIN IMMEDIATE` on SQLite.
 #[test]
 fn library_transactions_use_begin_immediate() {
     let mut begins = Vec::new();

@@ -108,12 +108,14 @@ async fn resumes_on_new_primary(kind: Kind) {
     new_server.kill().await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn work_resumes_on_promoted_postgres_standby() {
     resumes_on_new_primary(Kind::Postgres).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn work_resumes_on_new_mariadb_primary() {

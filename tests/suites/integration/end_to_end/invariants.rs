@@ -30,7 +30,7 @@ use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
     relay::{fast_relay, pending, save_orders},
-    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, drop_after, each_database},
+    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, drop_after},
 };
 
 const AGGREGATES: usize = 10;
@@ -220,23 +220,21 @@ async fn create_effects_table(db: &TestDb) {
     db.run(&format!("CREATE TABLE effects (nth {key}, consumer text, aggregate_id text, sequence bigint)")).await;
 }
 
-each_database! {
-    async fn invariants_hold_under_cancellation_restarts_and_duplicates(db: TestDb) {
-        // Relays and consumers use a separate pool.
-        let pool = db.connect().await;
-        run_scenario(&db, &pool, &LocalBus::new(CONSUMERS).unwrap()).await;
-    }
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn invariants_hold_under_cancellation_restarts_and_duplicates(db: TestDb) {
+    // Relays and consumers use a separate pool.
+    let pool = db.connect().await;
+    run_scenario(&db, &pool, &LocalBus::new(CONSUMERS).unwrap()).await;
 }
 
-each_database! {
-    async fn invariants_hold_with_the_database_transport(db: TestDb) {
-        let pool = db.connect().await;
-        let bus = DatabaseBus::new(pool.clone());
-        for consumer in CONSUMERS {
-            bus.subscribe(consumer, StartFrom::Beginning).await.unwrap();
-        }
-        run_scenario(&db, &pool, &bus).await;
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn invariants_hold_with_the_database_transport(db: TestDb) {
+    let pool = db.connect().await;
+    let bus = DatabaseBus::new(pool.clone());
+    for consumer in CONSUMERS {
+        bus.subscribe(consumer, StartFrom::Beginning).await.unwrap();
     }
+    run_scenario(&db, &pool, &bus).await;
 }
 
 /// Runs the scenario. The seed determines the workload, but not the task interleaving.

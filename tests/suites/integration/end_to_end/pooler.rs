@@ -30,7 +30,7 @@ async fn setup(servers: u32) -> (TestDb, Pooler) {
     (db, pooler)
 }
 
-/// N4: the status names the pooler as the reason for missing notifications, and polling still delivers events.
+/// The status names the pooler as the reason for missing notifications, and polling still delivers events.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn listener_reports_pooler_and_falls_back_to_polling() {
@@ -66,7 +66,7 @@ async fn listener_reports_pooler_and_falls_back_to_polling() {
     relay.stop().await.unwrap();
 }
 
-/// N4: detection must not depend on the pool size. With round-robin over two server connections, two alternating
+/// Detection must not depend on the pool size. With round-robin over two server connections, two alternating
 /// clients each keep getting the same one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
@@ -96,7 +96,8 @@ async fn pooler_of_any_size_is_detected() {
     }
 }
 
-/// N8: writers, two relays and two consumers together use more connections than the pooler has.
+/// Writers, two relays and two consumers together use more connections than the pooler has.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn pipeline_works_through_pooler() {

@@ -18,7 +18,7 @@ use crate::{
     consumer::fixture::{Broker, until, within},
     fixtures::order::{self, Order, OrderEvent},
     support::{
-        Kind, TestDb, each_database,
+        Kind, TestDb,
         publisher::{Gated, Recorder},
     },
 };
@@ -46,38 +46,37 @@ impl Publisher for GatedBus {
     }
 }
 
-each_database! {
-    async fn shutdown_delivers_events_in_flight_to_local_consumers(db: TestDb) {
-        db.create_table(order::Entity).await;
-        let (bus, gate) = (LocalBus::new(["billing", "audit"]).unwrap(), Gated::new());
-        let (conn, publisher) = (db.conn.clone(), GatedBus(gate.clone(), bus.clone()));
-        let (token, (started, check)) = (CancellationToken::new(), oneshot::channel());
-        let shutdown = token.clone();
-        let task = tokio::spawn(async move {
-            let billing = Consumer::builder(conn.clone(), "billing").on(accept);
-            let audit = Consumer::builder(conn.clone(), "audit")
-                .on(async |event: OrderEvent, delivery: Delivery, tx: &Tx| accept(event, delivery, tx).await);
-            let builder = ServiceBuilder::default()
-                .add_consumer(billing, bus.source("billing").unwrap())
-                .add_consumer(audit, bus.source("audit").unwrap())
-                .add_relay(Relay::builder(conn, publisher));
-            let service = builder.start().await.unwrap();
-            started.send(service.status()).unwrap();
-            service.run_until(shutdown.cancelled()).await
-        });
-        let check: ServiceStatus = within(check).await.unwrap();
-        assert!(check.health().ready, "{:?}", check.health());
+#[databases(sqlite, postgres, mariadb)]
+async fn shutdown_delivers_events_in_flight_to_local_consumers(db: TestDb) {
+    db.create_table(order::Entity).await;
+    let (bus, gate) = (LocalBus::new(["billing", "audit"]).unwrap(), Gated::new());
+    let (conn, publisher) = (db.conn.clone(), GatedBus(gate.clone(), bus.clone()));
+    let (token, (started, check)) = (CancellationToken::new(), oneshot::channel());
+    let shutdown = token.clone();
+    let task = tokio::spawn(async move {
+        let billing = Consumer::builder(conn.clone(), "billing").on(accept);
+        let audit = Consumer::builder(conn.clone(), "audit")
+            .on(async |event: OrderEvent, delivery: Delivery, tx: &Tx| accept(event, delivery, tx).await);
+        let builder = ServiceBuilder::default()
+            .add_consumer(billing, bus.source("billing").unwrap())
+            .add_consumer(audit, bus.source("audit").unwrap())
+            .add_relay(Relay::builder(conn, publisher));
+        let service = builder.start().await.unwrap();
+        started.send(service.status()).unwrap();
+        service.run_until(shutdown.cancelled()).await
+    });
+    let check: ServiceStatus = within(check).await.unwrap();
+    assert!(check.health().ready, "{:?}", check.health());
 
-        Order::place(1).save(&db.conn).await.unwrap();
-        within(gate.wait_for_arrivals(1)).await;
-        token.cancel();
-        wait_for_reason(&check, "relay: the relay is shutting down").await;
-        assert!(check.health().live && !check.health().ready);
-        gate.let_through(1);
-        within(task).await.unwrap().unwrap();
-        assert_eq!((db.rows("processed_events").await, db.rows("outbox_pending").await), (2, 0));
-        assert!(!check.health().live);
-    }
+    Order::place(1).save(&db.conn).await.unwrap();
+    within(gate.wait_for_arrivals(1)).await;
+    token.cancel();
+    wait_for_reason(&check, "relay: the relay is shutting down").await;
+    assert!(check.health().live && !check.health().ready);
+    gate.let_through(1);
+    within(task).await.unwrap().unwrap();
+    assert_eq!((db.rows("processed_events").await, db.rows("outbox_pending").await), (2, 0));
+    assert!(!check.health().live);
 }
 
 /// Returns the result of the function once the token is cancelled.
@@ -193,29 +192,28 @@ impl Source for LateSource {
     }
 }
 
-each_database! {
-    async fn relay_waits_until_every_source_has_connected(db: TestDb) {
-        db.create_table(order::Entity).await;
-        Order::place(1).save(&db.conn).await.unwrap();
-        for recovers in [false, true] {
-            let (up, gate, (_broker, source)) = (CancellationToken::new(), Gated::new(), Broker::new());
-            let builder = ServiceBuilder::default()
-                .add_relay(Relay::builder(db.conn.clone(), gate.clone()))
-                .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), source)
-                .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), LateSource(up.clone()));
-            let service = within(builder.start()).await.unwrap();
-            let check = service.status();
-            assert!(check.health().live && !check.health().ready);
-            assert_eq!(db.rows("outbox_relays").await, 0, "a waiting relay should take no share of the lanes");
-            if recovers {
-                up.cancel();
-                within(gate.wait_for_arrivals(1)).await;
-                assert!(check.health().ready, "{:?}", check.health());
-                gate.let_through(1);
-            }
-            within(service.stop()).await.unwrap();
-            assert_eq!(db.rows("outbox_pending").await, i64::from(!recovers));
+#[databases(sqlite, postgres, mariadb)]
+async fn relay_waits_until_every_source_has_connected(db: TestDb) {
+    db.create_table(order::Entity).await;
+    Order::place(1).save(&db.conn).await.unwrap();
+    for recovers in [false, true] {
+        let (up, gate, (_broker, source)) = (CancellationToken::new(), Gated::new(), Broker::new());
+        let builder = ServiceBuilder::default()
+            .add_relay(Relay::builder(db.conn.clone(), gate.clone()))
+            .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), source)
+            .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), LateSource(up.clone()));
+        let service = within(builder.start()).await.unwrap();
+        let check = service.status();
+        assert!(check.health().live && !check.health().ready);
+        assert_eq!(db.rows("outbox_relays").await, 0, "a waiting relay should take no share of the lanes");
+        if recovers {
+            up.cancel();
+            within(gate.wait_for_arrivals(1)).await;
+            assert!(check.health().ready, "{:?}", check.health());
+            gate.let_through(1);
         }
+        within(service.stop()).await.unwrap();
+        assert_eq!(db.rows("outbox_pending").await, i64::from(!recovers));
     }
 }
 
@@ -244,25 +242,24 @@ async fn relay_runs_until_a_signal_or_its_failure() {
     assert!(matches!(result, Err(RelayError::Closed(_))), "{result:?}");
 }
 
-each_database! {
-    async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
-        db.create_table(order::Entity).await;
-        Order::place(1).save(&db.conn).await.unwrap();
-        let builder = Service::builder(db.conn.clone(), LocalBus::default())
-            .relay(|relay| relay.relay_id("configured"))
-            .consumer("billing", |consumer| consumer.on(accept))
-            .consumer("audit", |consumer| consumer.on(accept));
-        let service = within(tokio::spawn(builder.start())).await.unwrap().unwrap();
-        let status = service.status();
-        assert!(status.consumer("unknown").is_none());
-        for name in ["billing", "audit"] {
-            until(&mut status.consumer(name).unwrap(), |status| status.applied == 1).await;
-        }
-        assert_eq!(db.count("SELECT count(*) FROM outbox_relays WHERE relay_id = 'configured'").await, 1);
-        within(service.stop()).await.unwrap();
-        assert!(!status.relay().unwrap().borrow().running);
-        assert_eq!((db.rows("processed_events").await, db.rows("outbox_pending").await), (2, 0));
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
+    db.create_table(order::Entity).await;
+    Order::place(1).save(&db.conn).await.unwrap();
+    let builder = Service::builder(db.conn.clone(), LocalBus::default())
+        .relay(|relay| relay.relay_id("configured"))
+        .consumer("billing", |consumer| consumer.on(accept))
+        .consumer("audit", |consumer| consumer.on(accept));
+    let service = within(tokio::spawn(builder.start())).await.unwrap().unwrap();
+    let status = service.status();
+    assert!(status.consumer("unknown").is_none());
+    for name in ["billing", "audit"] {
+        until(&mut status.consumer(name).unwrap(), |status| status.applied == 1).await;
     }
+    assert_eq!(db.count("SELECT count(*) FROM outbox_relays WHERE relay_id = 'configured'").await, 1);
+    within(service.stop()).await.unwrap();
+    assert!(!status.relay().unwrap().borrow().running);
+    assert_eq!((db.rows("processed_events").await, db.rows("outbox_pending").await), (2, 0));
 }
 
 #[tokio::test]

@@ -36,7 +36,7 @@ use crate::{
     relay::long_lease_relay,
     saga::fixture::{Orchestrator, builder, charged, envelope, find, placed, saga},
     support::{
-        Kind, TestDb, each_database,
+        Kind, TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -110,121 +110,114 @@ impl Inbox {
     }
 }
 
-each_database! {
-    async fn moved_aggregate_stays_in_order_while_the_first_relay_is_behind(kind: Kind) {
-        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
-        let mut tally = open(&a, 1, 2).await;
-        move_tally(&a, &b, 1).await;
-        raise(&b, &mut tally).await;
-        assert_eq!(inbox.consume(&publish(&b).await, 0).await.len(), 0);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn moved_aggregate_stays_in_order_while_the_first_relay_is_behind(kind: Kind) {
+    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+    let mut tally = open(&a, 1, 2).await;
+    move_tally(&a, &b, 1).await;
+    raise(&b, &mut tally).await;
+    assert_eq!(inbox.consume(&publish(&b).await, 0).await.len(), 0);
 
-        // The first shard now has pending events from before and after the stay on the second.
-        move_tally(&b, &a, 1).await;
-        raise(&a, &mut tally).await;
-        let seen = inbox.consume(&publish(&a).await, 4).await;
-        assert_eq!(seen, ["a/tally/1 1", "a/tally/1 2", "a/tally/1 3", "a/tally/1 4"]);
-        inbox.assert_complete(&[&a, &b], 1).await;
-        inbox.assert_complete(&[&b, &a], 1).await;
-    }
+    // The first shard now has pending events from before and after the stay on the second.
+    move_tally(&b, &a, 1).await;
+    raise(&a, &mut tally).await;
+    let seen = inbox.consume(&publish(&a).await, 4).await;
+    assert_eq!(seen, ["a/tally/1 1", "a/tally/1 2", "a/tally/1 3", "a/tally/1 4"]);
+    inbox.assert_complete(&[&a, &b], 1).await;
+    inbox.assert_complete(&[&b, &a], 1).await;
 }
 
-each_database! {
-    async fn lost_events_of_a_moved_aggregate_are_repaired_from_each_log(kind: Kind) {
-        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
-        let mut tally = open(&a, 1, 2).await;
-        move_tally(&a, &b, 1).await;
-        raise(&b, &mut tally).await;
-        publish(&b).await;
-        inbox.consume(&publish(&a).await[..1], 1).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn lost_events_of_a_moved_aggregate_are_repaired_from_each_log(kind: Kind) {
+    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+    let mut tally = open(&a, 1, 2).await;
+    move_tally(&a, &b, 1).await;
+    raise(&b, &mut tally).await;
+    publish(&b).await;
+    inbox.consume(&publish(&a).await[..1], 1).await;
 
-        let (report, sent) = inbox.repair(&[&a, &b]).await;
-        assert_eq!((report.count(EventState::Missing), report.events.len(), sent.len()), (2, 1, 2));
-        assert_eq!(inbox.consume(&sent, 3).await, ["a/tally/1 1", "a/tally/1 2", "a/tally/1 3"]);
-        inbox.assert_complete(&[&a, &b], 1).await;
-    }
+    let (report, sent) = inbox.repair(&[&a, &b]).await;
+    assert_eq!((report.count(EventState::Missing), report.events.len(), sent.len()), (2, 1, 2));
+    assert_eq!(inbox.consume(&sent, 3).await, ["a/tally/1 1", "a/tally/1 2", "a/tally/1 3"]);
+    inbox.assert_complete(&[&a, &b], 1).await;
 }
 
-each_database! {
-    async fn batch_keeps_the_producer_of_each_sequence(kind: Kind) {
-        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
-        let mut moved = open(&a, 1, 1).await;
-        move_tally(&a, &b, 1).await;
-        moved.raise(1);
-        save_all(&mut [moved, Tally::open(2, 0)], &b.conn).await.unwrap();
-        assert_eq!(b.texts("SELECT producer_id FROM outbox_events ORDER BY sequence_id").await, ["a", "b"]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn batch_keeps_the_producer_of_each_sequence(kind: Kind) {
+    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let mut moved = open(&a, 1, 1).await;
+    move_tally(&a, &b, 1).await;
+    moved.raise(1);
+    save_all(&mut [moved, Tally::open(2, 0)], &b.conn).await.unwrap();
+    assert_eq!(b.texts("SELECT producer_id FROM outbox_events ORDER BY sequence_id").await, ["a", "b"]);
 }
 
-each_database! {
-    async fn copy_never_overwrites_or_forks_a_sequence(kind: Kind) {
-        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
-        let mut tally = open(&a, 1, 1).await;
-        move_tally(&a, &b, 1).await;
-        raise(&b, &mut tally).await;
-        let _ = open(&a, 2, 2).await;
-        let _ = open(&b, 2, 1).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn copy_never_overwrites_or_forks_a_sequence(kind: Kind) {
+    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let mut tally = open(&a, 1, 1).await;
+    move_tally(&a, &b, 1).await;
+    raise(&b, &mut tally).await;
+    let _ = open(&a, 2, 2).await;
+    let _ = open(&b, 2, 1).await;
 
-        let (from, to) = (a.begin().await, b.begin().await);
-        for (id, reason) in [(1, "already moved"), (2, "another aggregate")] {
-            let error = admin::copy_sequence::<Tally>(&from, &to, id).await.unwrap_err();
-            assert!(error.to_string().contains(reason), "{error}");
-        }
-        assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 3).await.unwrap(), None);
-        let shared = admin::copy_sequence::<Wallet>(&from, &to, 1).await;
-        assert!(matches!(shared, Err(AdminError::SequenceNotCopied { .. })), "{shared:?}");
+    let (from, to) = (a.begin().await, b.begin().await);
+    for (id, reason) in [(1, "already moved"), (2, "another aggregate")] {
+        let error = admin::copy_sequence::<Tally>(&from, &to, id).await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
     }
+    assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 3).await.unwrap(), None);
+    let shared = admin::copy_sequence::<Wallet>(&from, &to, 1).await;
+    assert!(matches!(shared, Err(AdminError::SequenceNotCopied { .. })), "{shared:?}");
 }
 
-each_database! {
-    async fn former_shard_refuses_events_of_a_moved_aggregate(kind: Kind) {
-        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
-        let _ = open(&a, 1, 1).await;
-        move_tally(&a, &b, 1).await;
-        // One event and several events use different statements.
-        for raises in 0..2 {
-            let mut stale = Tally::open(1, 0);
-            (0..raises).for_each(|_| stale.raise(1));
-            let error = stale.save(&a.conn).await.unwrap_err();
-            assert!(error.to_string().contains("has moved"), "{error}");
-        }
-        assert_eq!((a.rows("tallies").await, a.rows("outbox_events").await), (0, 1));
-
-        let third = shard(Kind::Sqlite, "c").await;
-        let (from, to) = (a.begin().await, third.begin().await);
-        let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
-        assert!(error.to_string().contains("already moved"), "{error}");
+#[databases(sqlite, postgres, mariadb)]
+async fn former_shard_refuses_events_of_a_moved_aggregate(kind: Kind) {
+    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let _ = open(&a, 1, 1).await;
+    move_tally(&a, &b, 1).await;
+    // One event and several events use different statements.
+    for raises in 0..2 {
+        let mut stale = Tally::open(1, 0);
+        (0..raises).for_each(|_| stale.raise(1));
+        let error = stale.save(&a.conn).await.unwrap_err();
+        assert!(error.to_string().contains("has moved"), "{error}");
     }
+    assert_eq!((a.rows("tallies").await, a.rows("outbox_events").await), (0, 1));
+
+    let third = shard(Kind::Sqlite, "c").await;
+    let (from, to) = (a.begin().await, third.begin().await);
+    let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
+    assert!(error.to_string().contains("already moved"), "{error}");
 }
 
-each_database! {
-    async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
-        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
-        let _ = open(&a, 1, 2).await;
-        move_tally(&a, &b, 1).await;
-        let erase = transact(&a.conn, TxPolicy::default(), async |tx: &Tx| Tally::erase(tx, 1_i64).await);
-        let erasure = Box::pin(erase).await.unwrap();
-        assert_eq!((erasure.events, a.rows("outbox_events").await), (2, 2));
-        assert_eq!(a.texts("SELECT aggregate_id FROM outbox_audit WHERE kind = 'erase'").await, ["1"]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
+    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let _ = open(&a, 1, 2).await;
+    move_tally(&a, &b, 1).await;
+    let erase = transact(&a.conn, TxPolicy::default(), async |tx: &Tx| Tally::erase(tx, 1_i64).await);
+    let erasure = Box::pin(erase).await.unwrap();
+    assert_eq!((erasure.events, a.rows("outbox_events").await), (2, 2));
+    assert_eq!(a.texts("SELECT aggregate_id FROM outbox_audit WHERE kind = 'erase'").await, ["1"]);
 }
 
-each_database! {
-    async fn aggregate_cannot_move_while_an_event_is_scheduled(kind: Kind) {
-        let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
-        let mut tally = open(&a, 1, 1).await;
-        tally.emit_at(chrono::Utc::now() + chrono::TimeDelta::days(1), Raised { by: 1, total: 1 });
-        let event_id = tally.save(&a.conn).await.unwrap().events[0].event_id;
+#[databases(sqlite, postgres, mariadb)]
+async fn aggregate_cannot_move_while_an_event_is_scheduled(kind: Kind) {
+    let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
+    let mut tally = open(&a, 1, 1).await;
+    tally.emit_at(chrono::Utc::now() + chrono::TimeDelta::days(1), Raised { by: 1, total: 1 });
+    let event_id = tally.save(&a.conn).await.unwrap().events[0].event_id;
 
-        let (from, to) = (a.begin().await, b.begin().await);
-        let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
-        assert!(error.to_string().contains("is scheduled"), "{error}");
-        from.rollback().await.unwrap();
+    let (from, to) = (a.begin().await, b.begin().await);
+    let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
+    assert!(error.to_string().contains("is scheduled"), "{error}");
+    from.rollback().await.unwrap();
 
-        let cancel = async |tx: &Tx| Tally::cancel_scheduled(tx, event_id).await;
-        assert_eq!(Box::pin(transact(&a.conn, TxPolicy::default(), cancel)).await.unwrap(), ScheduleOutcome::Changed);
-        let from = a.begin().await;
-        assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap(), Some(2));
-    }
+    let cancel = async |tx: &Tx| Tally::cancel_scheduled(tx, event_id).await;
+    assert_eq!(Box::pin(transact(&a.conn, TxPolicy::default(), cancel)).await.unwrap(), ScheduleOutcome::Changed);
+    let from = a.begin().await;
+    assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap(), Some(2));
 }
 
 /// Copies the rows of tallies and their sequences, like a tool that knows nothing about the outbox.
@@ -239,20 +232,19 @@ async fn copy_tables(from: &TestDb, to: &TestDb) {
     }
 }
 
-each_database! {
-    async fn sequences_continue_in_a_copy_without_the_meta_table(kind: Kind) {
-        let (old, new, inbox) = (shard(kind, "old").await, shard(kind, "new").await, Inbox::new().await);
-        let mut tally = open(&old, 1, 1).await;
-        inbox.consume(&publish(&old).await, 1).await;
-        copy_tables(&old, &new).await;
-        raise(&new, &mut tally).await;
-        assert_eq!(inbox.consume(&publish(&new).await, 2).await, ["old/tally/1 1", "old/tally/1 2"]);
-        inbox.assert_complete(&[&new], 1).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn sequences_continue_in_a_copy_without_the_meta_table(kind: Kind) {
+    let (old, new, inbox) = (shard(kind, "old").await, shard(kind, "new").await, Inbox::new().await);
+    let mut tally = open(&old, 1, 1).await;
+    inbox.consume(&publish(&old).await, 1).await;
+    copy_tables(&old, &new).await;
+    raise(&new, &mut tally).await;
+    assert_eq!(inbox.consume(&publish(&new).await, 2).await, ["old/tally/1 1", "old/tally/1 2"]);
+    inbox.assert_complete(&[&new], 1).await;
 
-        admin::set_producer_id(&new.conn, "old").await.unwrap();
-        let _ = open(&new, 2, 1).await;
-        assert_eq!(inbox.consume(&publish(&new).await, 3).await[2], "old/tally/2 1");
-    }
+    admin::set_producer_id(&new.conn, "old").await.unwrap();
+    let _ = open(&new, 2, 1).await;
+    assert_eq!(inbox.consume(&publish(&new).await, 3).await[2], "old/tally/2 1");
 }
 
 /// Leaves tally 1 in `a`, and tally 2 in its copy `b`.
@@ -267,43 +259,41 @@ async fn split(a: &TestDb, b: &TestDb) {
     }
 }
 
-each_database! {
-    async fn other_half_of_a_split_is_not_accepted_as_lost(kind: Kind) {
-        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "a").await, Inbox::new().await);
-        let (_, mut second) = (open(&a, 1, 1).await, open(&a, 2, 1).await);
-        inbox.consume(&publish(&a).await, 2).await;
-        split(&a, &b).await;
-        raise(&b, &mut second).await;
-        inbox.consume(&publish(&b).await, 3).await;
-        let rebuild = || {
-            let billing = Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
-            Replay::rebuild(a.conn.clone(), Selection::all(), billing, reset).accept_lost_events(true)
-        };
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn other_half_of_a_split_is_not_accepted_as_lost(kind: Kind) {
+    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "a").await, Inbox::new().await);
+    let (_, mut second) = (open(&a, 1, 1).await, open(&a, 2, 1).await);
+    inbox.consume(&publish(&a).await, 2).await;
+    split(&a, &b).await;
+    raise(&b, &mut second).await;
+    inbox.consume(&publish(&b).await, 3).await;
+    let rebuild = || {
+        let billing = Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
+        Replay::rebuild(a.conn.clone(), Selection::all(), billing, reset).accept_lost_events(true)
+    };
 
-        let result = within(rebuild().run()).await;
-        assert!(matches!(result, Err(ReplayError::Moved { .. })), "{result:?}");
-        assert_eq!(inbox.0.rows("seen").await, 3);
-        let error = Tally::open(2, 0).save(&a.conn).await.unwrap_err();
-        assert!(error.to_string().contains("has moved"), "{error}");
-        // `copy_tables` omits the log, so the second tally's first event is in neither half.
-        within(rebuild().add_log(b.conn.clone()).gaps(Gaps::Accept).run()).await.unwrap();
-    }
+    let result = within(rebuild().run()).await;
+    assert!(matches!(result, Err(ReplayError::Moved { .. })), "{result:?}");
+    assert_eq!(inbox.0.rows("seen").await, 3);
+    let error = Tally::open(2, 0).save(&a.conn).await.unwrap_err();
+    assert!(error.to_string().contains("has moved"), "{error}");
+    // `copy_tables` omits the log, so the second tally's first event is in neither half.
+    within(rebuild().add_log(b.conn.clone()).gaps(Gaps::Accept).run()).await.unwrap();
 }
 
-each_database! {
-    async fn split_shards_continue_their_halves(kind: Kind) {
-        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "a").await, Inbox::new().await);
-        let (mut first, mut second) = (open(&a, 1, 1).await, open(&a, 2, 1).await);
-        inbox.consume(&publish(&a).await, 2).await;
-        split(&a, &b).await;
-        raise(&a, &mut first).await;
-        raise(&b, &mut second).await;
-        let _ = open(&b, 3, 1).await;
-        let mut seen = inbox.consume(&[publish(&a).await, publish(&b).await].concat(), 5).await;
-        seen.sort();
-        assert_eq!(seen, ["a/tally/1 1", "a/tally/1 2", "a/tally/2 1", "a/tally/2 2", "b/tally/3 1"]);
-        inbox.assert_complete(&[&a, &b], 3).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn split_shards_continue_their_halves(kind: Kind) {
+    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "a").await, Inbox::new().await);
+    let (mut first, mut second) = (open(&a, 1, 1).await, open(&a, 2, 1).await);
+    inbox.consume(&publish(&a).await, 2).await;
+    split(&a, &b).await;
+    raise(&a, &mut first).await;
+    raise(&b, &mut second).await;
+    let _ = open(&b, 3, 1).await;
+    let mut seen = inbox.consume(&[publish(&a).await, publish(&b).await].concat(), 5).await;
+    seen.sort();
+    assert_eq!(seen, ["a/tally/1 1", "a/tally/1 2", "a/tally/2 1", "a/tally/2 2", "b/tally/3 1"]);
+    inbox.assert_complete(&[&a, &b], 3).await;
 }
 
 /// Appends an event of the tenant's tally 1, and returns its sequence number.
@@ -315,155 +305,146 @@ async fn append_as(db: &TestDb, tenant: &str) -> Result<i64, SaveError> {
     with_tenant(tenant, Box::pin(append)).await
 }
 
-each_database! {
-    async fn poison_event_does_not_block_the_same_id_of_another_tenant(db: TestDb) {
-        for (tenant, sequence) in [("acme", 1), ("zeta", 1), ("acme", 2), ("zeta", 2)] {
-            assert_eq!(append_as(&db, tenant).await.unwrap(), sequence);
-        }
-        assert!(matches!(append_as(&db, &"x".repeat(254)).await, Err(SaveError::Key { .. })));
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn poison_event_does_not_block_the_same_id_of_another_tenant(db: TestDb) {
+    for (tenant, sequence) in [("acme", 1), ("zeta", 1), ("acme", 2), ("zeta", 2)] {
+        assert_eq!(append_as(&db, tenant).await.unwrap(), sequence);
+    }
+    assert!(matches!(append_as(&db, &"x".repeat(254)).await, Err(SaveError::Key { .. })));
 
-        let decide = |event: &Envelope| match event.context.headers[TENANT_HEADER].as_str() {
-            "acme" => Err(PublishError::rejected("poison")),
-            _ => Ok(()),
-        };
-        let recorder = Recorder::new();
-        let relay = start_relay(&db, Failing { recorder: recorder.clone(), decide }).await;
-        within(recorder.wait_for(2)).await;
-        db.until("SELECT count(*) FROM outbox_holds WHERE sequence_id = 'acme/1' AND state = 'quarantined'", 1).await;
-        relay.stop().await.unwrap();
-        let (events, inbox) = (recorder.log(), Inbox::new().await);
-        assert!(events.iter().all(|event| event.context.aggregate_id == "1"));
-        let seen = inbox.consume(&events, 2).await;
-        assert!(seen[0].ends_with("/tally/zeta/1 1") && seen[1].ends_with("/tally/zeta/1 2"), "{seen:?}");
+    let decide = |event: &Envelope| match event.context.headers[TENANT_HEADER].as_str() {
+        "acme" => Err(PublishError::rejected("poison")),
+        _ => Ok(()),
+    };
+    let recorder = Recorder::new();
+    let relay = start_relay(&db, Failing { recorder: recorder.clone(), decide }).await;
+    within(recorder.wait_for(2)).await;
+    db.until("SELECT count(*) FROM outbox_holds WHERE sequence_id = 'acme/1' AND state = 'quarantined'", 1).await;
+    relay.stop().await.unwrap();
+    let (events, inbox) = (recorder.log(), Inbox::new().await);
+    assert!(events.iter().all(|event| event.context.aggregate_id == "1"));
+    let seen = inbox.consume(&events, 2).await;
+    assert!(seen[0].ends_with("/tally/zeta/1 1") && seen[1].ends_with("/tally/zeta/1 2"), "{seen:?}");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn tenants_do_not_share_idempotency_keys(db: TestDb) {
+    let requests = [("a", "b/c", 1_i64, 1), ("z", "b/c", 2, 2), ("a/b", "c", 3, 3), ("a", "b/c", 4, 1)];
+    for (tenant, key, response, expected) in requests {
+        let key = IdempotencyKey::new(key, "body");
+        let request =
+            transact_once(&db.conn, key, TxPolicy::default(), async move |_: &Tx| Ok::<_, sea_orm::DbErr>(response));
+        assert_eq!(with_tenant(tenant, Box::pin(request)).await.unwrap(), expected);
     }
 }
 
-each_database! {
-    async fn tenants_do_not_share_idempotency_keys(db: TestDb) {
-        let requests = [("a", "b/c", 1_i64, 1), ("z", "b/c", 2, 2), ("a/b", "c", 3, 3), ("a", "b/c", 4, 1)];
-        for (tenant, key, response, expected) in requests {
-            let key = IdempotencyKey::new(key, "body");
-            let request = transact_once(&db.conn, key, TxPolicy::default(), async move |_: &Tx| {
-                Ok::<_, sea_orm::DbErr>(response)
-            });
-            assert_eq!(with_tenant(tenant, Box::pin(request)).await.unwrap(), expected);
-        }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn saga_belongs_to_the_tenant_of_its_start_event(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    for tenant in ["acme", "acme", "zeta"] {
+        let mut event = envelope(&placed(1));
+        event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
+        shop.broker.settle(&event).await;
     }
+    shop.stop().await;
+    assert_eq!(db.texts("SELECT sequence_id FROM outbox_events").await, ["acme/1"]);
+    // The repeated start is ignored, but that of the other tenant is kept.
+    assert_eq!(db.rows("consumer_parked").await, 1);
 }
 
-each_database! {
-    async fn saga_belongs_to_the_tenant_of_its_start_event(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        for tenant in ["acme", "acme", "zeta"] {
-            let mut event = envelope(&placed(1));
-            event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
-            shop.broker.settle(&event).await;
-        }
-        shop.stop().await;
-        assert_eq!(db.texts("SELECT sequence_id FROM outbox_events").await, ["acme/1"]);
-        // The repeated start is ignored, but that of the other tenant is kept.
-        assert_eq!(db.rows("consumer_parked").await, 1);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn saga_applies_no_event_of_another_tenant_by_key(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, builder().match_by_key::<Charged>().build().unwrap()).await;
+    // The second order's reply precedes its start event.
+    let events = [
+        ("acme", envelope(&placed(1))),
+        ("zeta", envelope(&charged(1))),
+        ("acme", envelope(&charged(1))),
+        ("zeta", envelope(&charged(2))),
+        ("acme", envelope(&placed(2))),
+    ];
+    for ((tenant, mut event), parked) in events.into_iter().zip([0, 1, 1, 1, 2]) {
+        event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
+        shop.broker.settle(&event).await;
+        assert_eq!(db.rows("consumer_parked").await, parked);
     }
+    shop.stop().await;
+    assert_eq!(find(&db.conn, 2).await.headers[TENANT_HEADER], "zeta");
 }
 
-each_database! {
-    async fn saga_applies_no_event_of_another_tenant_by_key(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, builder().match_by_key::<Charged>().build().unwrap()).await;
-        // The second order's reply precedes its start event.
-        let events = [
-            ("acme", envelope(&placed(1))),
-            ("zeta", envelope(&charged(1))),
-            ("acme", envelope(&charged(1))),
-            ("zeta", envelope(&charged(2))),
-            ("acme", envelope(&placed(2))),
-        ];
-        for ((tenant, mut event), parked) in events.into_iter().zip([0, 1, 1, 1, 2]) {
-            event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
-            shop.broker.settle(&event).await;
-            assert_eq!(db.rows("consumer_parked").await, parked);
-        }
-        shop.stop().await;
-        assert_eq!(find(&db.conn, 2).await.headers[TENANT_HEADER], "zeta");
-    }
-}
-
-each_database! {
-    async fn tenant_changes_only_its_own_scheduled_events(db: TestDb) {
-        db.create_table(tally::Entity).await;
-        let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
-        let mut tally = Tally::open(1, 0);
-        tally.emit_at(tomorrow, Raised { by: 1, total: 1 });
-        let event_id = with_tenant("acmé", Box::pin(tally.save(&db.conn))).await.unwrap().events[1].event_id;
-        for (tenant, expected) in [("acm", ScheduleOutcome::NotScheduled), ("acmé", ScheduleOutcome::Changed)] {
-            let change = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-                let moved = Tally::reschedule(tx, event_id, tomorrow + chrono::TimeDelta::days(1)).await?;
-                Ok::<_, SaveError>([moved, Tally::cancel_scheduled(tx, event_id).await?])
-            });
-            assert_eq!(with_tenant(tenant, Box::pin(change)).await.unwrap(), [expected; 2]);
-        }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn tenant_changes_only_its_own_scheduled_events(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
+    let mut tally = Tally::open(1, 0);
+    tally.emit_at(tomorrow, Raised { by: 1, total: 1 });
+    let event_id = with_tenant("acmé", Box::pin(tally.save(&db.conn))).await.unwrap().events[1].event_id;
+    for (tenant, expected) in [("acm", ScheduleOutcome::NotScheduled), ("acmé", ScheduleOutcome::Changed)] {
+        let change = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            let moved = Tally::reschedule(tx, event_id, tomorrow + chrono::TimeDelta::days(1)).await?;
+            Ok::<_, SaveError>([moved, Tally::cancel_scheduled(tx, event_id).await?])
+        });
+        assert_eq!(with_tenant(tenant, Box::pin(change)).await.unwrap(), [expected; 2]);
     }
 }
 
 #[outbox_runtime::aggregate(entity = tally, name = "tenant_tally", events(Raised), tenant)]
 pub struct TenantTally;
 
-each_database! {
-    async fn root_that_requires_a_tenant_keeps_its_events_until_it_has_one(kind: Kind) {
-        let db = shard(kind, "a").await;
-        let mut root = TenantTally::new(tally::ActiveModel { id: Set(1), total: Set(1), paid: Set(false) });
-        root.emit(Raised { by: 1, total: 1 });
-        let error = Box::pin(root.save(&db.conn)).await.unwrap_err();
-        assert!(matches!(error, SaveError::TenantRequired { aggregate: "tenant_tally", .. }), "{error:?}");
-        assert_eq!((db.rows("tallies").await, db.rows("outbox_sequences").await), (0, 0));
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn root_that_requires_a_tenant_keeps_its_events_until_it_has_one(kind: Kind) {
+    let db = shard(kind, "a").await;
+    let mut root = TenantTally::new(tally::ActiveModel { id: Set(1), total: Set(1), paid: Set(false) });
+    root.emit(Raised { by: 1, total: 1 });
+    let error = Box::pin(root.save(&db.conn)).await.unwrap_err();
+    assert!(matches!(error, SaveError::TenantRequired { aggregate: "tenant_tally", .. }), "{error:?}");
+    assert_eq!((db.rows("tallies").await, db.rows("outbox_sequences").await), (0, 0));
 
-        with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap();
-        assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE sequence_id = 'acme/1'").await, 1);
-        assert!(matches!(Box::pin(root.delete(&db.conn)).await, Err(SaveError::TenantRequired { .. })));
-        assert_eq!(db.rows("tallies").await, 1);
-    }
+    with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap();
+    assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE sequence_id = 'acme/1'").await, 1);
+    assert!(matches!(Box::pin(root.delete(&db.conn)).await, Err(SaveError::TenantRequired { .. })));
+    assert_eq!(db.rows("tallies").await, 1);
 }
 
-each_database! {
-    async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
-        let tx = db.begin().await;
-        let appended = TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 }).await;
-        assert!(matches!(appended, Err(SaveError::TenantRequired { .. })), "{appended:?}");
-        tx.rollback().await.unwrap();
-        let tx = db.begin().await;
-        assert!(matches!(TenantTally::erase(&NotCancelSafe(&tx), 1_i64).await, Err(SaveError::TenantRequired { .. })));
-        tx.rollback().await.unwrap();
-        let erased = Box::pin(erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"))).await;
-        assert!(format!("{erased:?}").contains("TenantRequired"), "{erased:?}");
-        assert_eq!((db.rows("outbox_sequences").await, db.rows("outbox_audit").await), (0, 0));
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
+    let tx = db.begin().await;
+    let appended = TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 }).await;
+    assert!(matches!(appended, Err(SaveError::TenantRequired { .. })), "{appended:?}");
+    tx.rollback().await.unwrap();
+    let tx = db.begin().await;
+    assert!(matches!(TenantTally::erase(&NotCancelSafe(&tx), 1_i64).await, Err(SaveError::TenantRequired { .. })));
+    tx.rollback().await.unwrap();
+    let erased = Box::pin(erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"))).await;
+    assert!(format!("{erased:?}").contains("TenantRequired"), "{erased:?}");
+    assert_eq!((db.rows("outbox_sequences").await, db.rows("outbox_audit").await), (0, 0));
 
-        let tx = db.begin().await;
-        let copied = Box::pin(admin::copy_sequence::<TenantTally>(&tx, &tx, 1)).await;
-        assert!(matches!(copied, Err(AdminError::SequenceNotCopied { .. })), "{copied:?}");
-        with_tenant("acme", TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 })).await.unwrap();
-        assert_eq!(with_tenant("acme", TenantTally::erase(&NotCancelSafe(&tx), 1_i64)).await.unwrap().events, 1);
-        tx.commit().await.unwrap();
-    }
+    let tx = db.begin().await;
+    let copied = Box::pin(admin::copy_sequence::<TenantTally>(&tx, &tx, 1)).await;
+    assert!(matches!(copied, Err(AdminError::SequenceNotCopied { .. })), "{copied:?}");
+    with_tenant("acme", TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 })).await.unwrap();
+    assert_eq!(with_tenant("acme", TenantTally::erase(&NotCancelSafe(&tx), 1_i64)).await.unwrap().events, 1);
+    tx.commit().await.unwrap();
 }
 
-each_database! {
-    async fn schedule_is_unavailable_without_a_required_tenant(kind: Kind) {
-        let db = shard(kind, "a").await;
-        let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
-        let mut root = TenantTally::new(tally::ActiveModel { id: Set(1), total: Set(1), paid: Set(false) });
-        root.emit_at(tomorrow, Raised { by: 1, total: 1 });
-        let event_id = with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap().events[0].event_id;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn schedule_is_unavailable_without_a_required_tenant(kind: Kind) {
+    let db = shard(kind, "a").await;
+    let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
+    let mut root = TenantTally::new(tally::ActiveModel { id: Set(1), total: Set(1), paid: Set(false) });
+    root.emit_at(tomorrow, Raised { by: 1, total: 1 });
+    let event_id = with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap().events[0].event_id;
 
-        let list = async |tx: &Tx| TenantTally::scheduled_events(tx, 1_i64).await;
-        let listed = Box::pin(transact(&db.conn, TxPolicy::default(), list)).await;
-        assert!(matches!(listed, Err(SaveError::TenantRequired { .. })), "{listed:?}");
-        let cancel = async |tx: &Tx| TenantTally::cancel_scheduled(tx, event_id).await;
-        let cancelled = Box::pin(transact(&db.conn, TxPolicy::default(), cancel)).await;
-        assert!(matches!(cancelled, Err(SaveError::TenantRequired { .. })), "{cancelled:?}");
+    let list = async |tx: &Tx| TenantTally::scheduled_events(tx, 1_i64).await;
+    let listed = Box::pin(transact(&db.conn, TxPolicy::default(), list)).await;
+    assert!(matches!(listed, Err(SaveError::TenantRequired { .. })), "{listed:?}");
+    let cancel = async |tx: &Tx| TenantTally::cancel_scheduled(tx, event_id).await;
+    let cancelled = Box::pin(transact(&db.conn, TxPolicy::default(), cancel)).await;
+    assert!(matches!(cancelled, Err(SaveError::TenantRequired { .. })), "{cancelled:?}");
 
-        let list = async |tx: &Tx| TenantTally::scheduled_events(tx, 1_i64).await;
-        let listed = with_tenant("acme", Box::pin(transact(&db.conn, TxPolicy::default(), list))).await.unwrap();
-        assert_eq!((listed.len(), listed[0].event_id), (1, event_id));
-    }
+    let list = async |tx: &Tx| TenantTally::scheduled_events(tx, 1_i64).await;
+    let listed = with_tenant("acme", Box::pin(transact(&db.conn, TxPolicy::default(), list))).await.unwrap();
+    assert_eq!((listed.len(), listed[0].event_id), (1, event_id));
 }
 
 #[tokio::test]
@@ -480,79 +461,75 @@ async fn sql_append_fails_without_a_required_tenant() {
     assert_eq!(db.texts("SELECT sequence_id FROM outbox_events").await, ["acme/1"; 2]);
 }
 
-each_database! {
-    async fn events_from_before_a_tenant_was_required_remain_erasable(db: TestDb) {
-        let tx = db.begin().await;
-        with_tenant("acme", TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 })).await.unwrap();
-        tx.commit().await.unwrap();
-        db.run("UPDATE outbox_events SET sequence_id = '1', headers = '{}'").await;
-        db.run("UPDATE outbox_sequences SET sequence_id = '1'").await;
-        let erased = Box::pin(erasure::erase_partial(&db.conn, "tenant_tally", "1", Audit::new("ada", "request")));
-        assert_eq!(erased.await.unwrap().events, 1);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn events_from_before_a_tenant_was_required_remain_erasable(db: TestDb) {
+    let tx = db.begin().await;
+    with_tenant("acme", TenantTally::append(&NotCancelSafe(&tx), 1_i64, Raised { by: 1, total: 1 })).await.unwrap();
+    tx.commit().await.unwrap();
+    db.run("UPDATE outbox_events SET sequence_id = '1', headers = '{}'").await;
+    db.run("UPDATE outbox_sequences SET sequence_id = '1'").await;
+    let erased = Box::pin(erasure::erase_partial(&db.conn, "tenant_tally", "1", Audit::new("ada", "request")));
+    assert_eq!(erased.await.unwrap().events, 1);
 }
 
-each_database! {
-    async fn migrate_adds_but_never_clears_a_tenant_requirement(db: TestDb) {
-        let required = "SELECT aggregate_type FROM outbox_aggregates \
-            WHERE requires_tenant AND aggregate_type IN ('tally', 'tenant_tally') ORDER BY 1";
-        assert_eq!(db.texts(required).await, ["tenant_tally"]);
-        db.run("UPDATE outbox_aggregates SET requires_tenant = (aggregate_type = 'tally')").await;
-        db.migrate().await;
-        assert_eq!(db.texts(required).await, ["tally", "tenant_tally"]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn migrate_adds_but_never_clears_a_tenant_requirement(db: TestDb) {
+    let required = "SELECT aggregate_type FROM outbox_aggregates \
+        WHERE requires_tenant AND aggregate_type IN ('tally', 'tenant_tally') ORDER BY 1";
+    assert_eq!(db.texts(required).await, ["tenant_tally"]);
+    db.run("UPDATE outbox_aggregates SET requires_tenant = (aggregate_type = 'tally')").await;
+    db.migrate().await;
+    assert_eq!(db.texts(required).await, ["tally", "tenant_tally"]);
 }
 
-each_database! {
-    async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
-        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
-        append_as(&a, "acme").await.unwrap();
-        let (from, to) = (a.begin().await, b.begin().await);
-        with_tenant("acme", Box::pin(admin::copy_sequence::<Tally>(&from, &to, 1))).await.unwrap();
-        to.commit().await.unwrap();
-        from.commit().await.unwrap();
-        append_as(&b, "acme").await.unwrap();
-        append_as(&b, "zeta").await.unwrap();
-        inbox.consume(&[publish(&a).await, publish(&b).await].concat(), 3).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
+    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+    append_as(&a, "acme").await.unwrap();
+    let (from, to) = (a.begin().await, b.begin().await);
+    with_tenant("acme", Box::pin(admin::copy_sequence::<Tally>(&from, &to, 1))).await.unwrap();
+    to.commit().await.unwrap();
+    from.commit().await.unwrap();
+    append_as(&b, "acme").await.unwrap();
+    append_as(&b, "zeta").await.unwrap();
+    inbox.consume(&[publish(&a).await, publish(&b).await].concat(), 3).await;
 
-        let billing = || Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
-        let partial = within(Replay::rebuild(a.conn.clone(), Selection::all(), billing(), reset).run()).await;
-        assert!(matches!(partial, Err(ReplayError::ConsumerAhead { .. })), "{partial:?}");
-        let rebuild = Replay::rebuild(b.conn.clone(), Selection::all(), billing(), reset).add_log(a.conn.clone());
-        within(rebuild.run()).await.unwrap();
-        let seen = inbox.0.texts("SELECT event FROM seen ORDER BY event").await;
-        assert_eq!(seen, ["a/tally/acme/1 1", "a/tally/acme/1 2", "b/tally/zeta/1 1"]);
-    }
+    let billing = || Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
+    let partial = within(Replay::rebuild(a.conn.clone(), Selection::all(), billing(), reset).run()).await;
+    assert!(matches!(partial, Err(ReplayError::ConsumerAhead { .. })), "{partial:?}");
+    let rebuild = Replay::rebuild(b.conn.clone(), Selection::all(), billing(), reset).add_log(a.conn.clone());
+    within(rebuild.run()).await.unwrap();
+    let seen = inbox.0.texts("SELECT event FROM seen ORDER BY event").await;
+    assert_eq!(seen, ["a/tally/acme/1 1", "a/tally/acme/1 2", "b/tally/zeta/1 1"]);
 }
 
-each_database! {
-    async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
-        let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
-        let mut tally = open(&a, 1, 1).await;
-        move_tally(&a, &b, 1).await;
-        raise(&b, &mut tally).await;
-        raise(&b, &mut tally).await;
-        let (early, late) = (publish(&a).await, publish(&b).await);
-        let rebuild = || {
-            let billing = Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
-            Replay::rebuild(a.conn.clone(), Selection::all(), billing, reset).accept_lost_events(true)
-        };
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
+    let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "b").await, Inbox::new().await);
+    let mut tally = open(&a, 1, 1).await;
+    move_tally(&a, &b, 1).await;
+    raise(&b, &mut tally).await;
+    raise(&b, &mut tally).await;
+    let (early, late) = (publish(&a).await, publish(&b).await);
+    let rebuild = || {
+        let billing = Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
+        Replay::rebuild(a.conn.clone(), Selection::all(), billing, reset).accept_lost_events(true)
+    };
 
-        inbox.consume(&[early[0].clone(), late[1].clone()], 1).await;
-        within(rebuild().run()).await.unwrap();
-        assert_eq!(inbox.0.rows("consumer_parked").await, 1);
+    inbox.consume(&[early[0].clone(), late[1].clone()], 1).await;
+    within(rebuild().run()).await.unwrap();
+    assert_eq!(inbox.0.rows("consumer_parked").await, 1);
 
-        inbox.consume(&late[..1], 3).await;
-        let result = within(rebuild().run()).await;
-        assert!(matches!(result, Err(ReplayError::Moved { .. })), "{result:?}");
-        assert_eq!(inbox.0.rows("seen").await, 3);
+    inbox.consume(&late[..1], 3).await;
+    let result = within(rebuild().run()).await;
+    assert!(matches!(result, Err(ReplayError::Moved { .. })), "{result:?}");
+    assert_eq!(inbox.0.rows("seen").await, 3);
 
-        // The second shard loses its last commit.
-        b.run("DELETE FROM outbox_events WHERE aggregate_sequence = 3").await;
-        b.run("UPDATE outbox_sequences SET last_sequence = 2").await;
-        within(rebuild().add_log(b.conn.clone()).run()).await.unwrap();
-        assert_eq!(inbox.0.rows("seen").await, 2);
-    }
+    // The second shard loses its last commit.
+    b.run("DELETE FROM outbox_events WHERE aggregate_sequence = 3").await;
+    b.run("UPDATE outbox_sequences SET last_sequence = 2").await;
+    within(rebuild().add_log(b.conn.clone()).run()).await.unwrap();
+    assert_eq!(inbox.0.rows("seen").await, 2);
 }
 
 #[tokio::test]
@@ -594,66 +571,62 @@ async fn refusal(db: &TestDb, publisher: impl Publisher, outbox_name: Option<&st
     }
 }
 
-each_database! {
-    async fn relay_of_another_service_is_refused(db: TestDb) {
-        let shop = long_lease_relay(&db.conn, To("NATS", Some("shop"))).outbox_name("shop").start().await.unwrap();
-        let message = refusal(&db, To("Kafka", None), None).await.unwrap();
-        assert!(message.contains("to `shop` on NATS, not to Kafka") && message.contains("own database"), "{message}");
-        assert!(refusal(&db, To("NATS", Some("billing")), None).await.is_some());
-        assert!(refusal(&db, To("NATS", Some("shop")), Some("billing")).await.is_some());
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn relay_of_another_service_is_refused(db: TestDb) {
+    let shop = long_lease_relay(&db.conn, To("NATS", Some("shop"))).outbox_name("shop").start().await.unwrap();
+    let message = refusal(&db, To("Kafka", None), None).await.unwrap();
+    assert!(message.contains("to `shop` on NATS, not to Kafka") && message.contains("own database"), "{message}");
+    assert!(refusal(&db, To("NATS", Some("billing")), None).await.is_some());
+    assert!(refusal(&db, To("NATS", Some("shop")), Some("billing")).await.is_some());
 
-        // Another instance, a deployment that adds a route, and one that switches brokers.
-        assert_eq!(refusal(&db, To("NATS", None), None).await, None);
-        let router = Router::new(To("Kafka", None)).when(|key| key.name == "tally", To("NATS", Some("shop")));
-        assert_eq!(refusal(&db, router, None).await, None);
-        assert_eq!(refusal(&db, To("Kafka", None), Some("shop")).await, None);
-        shop.stop().await.unwrap();
-        assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
-    }
+    // Another instance, a deployment that adds a route, and one that switches brokers.
+    assert_eq!(refusal(&db, To("NATS", None), None).await, None);
+    let router = Router::new(To("Kafka", None)).when(|key| key.name == "tally", To("NATS", Some("shop")));
+    assert_eq!(refusal(&db, router, None).await, None);
+    assert_eq!(refusal(&db, To("Kafka", None), Some("shop")).await, None);
+    shop.stop().await.unwrap();
+    assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
 }
 
-each_database! {
-    async fn stopped_relay_keeps_its_outbox_until_the_owner_is_reset(db: TestDb) {
-        // A publisher that does not report its broker neither sets nor clears that of the owner.
-        assert_eq!(refusal(&db, Recorder::new(), None).await, None);
-        assert_eq!(refusal(&db, To("NATS", Some("shop")), None).await, None);
-        assert_eq!(refusal(&db, Recorder::new(), None).await, None);
-        assert_eq!(refusal(&db, To("NATS", None), None).await, None);
-        assert!(refusal(&db, To("NATS", Some("billing")), None).await.is_some());
-        let message = refusal(&db, To("Kafka", None), Some("billing")).await.unwrap();
-        assert!(message.contains("`shop` on NATS") && message.contains("`outbox reset-owner`"), "{message}");
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn stopped_relay_keeps_its_outbox_until_the_owner_is_reset(db: TestDb) {
+    // A publisher that does not report its broker neither sets nor clears that of the owner.
+    assert_eq!(refusal(&db, Recorder::new(), None).await, None);
+    assert_eq!(refusal(&db, To("NATS", Some("shop")), None).await, None);
+    assert_eq!(refusal(&db, Recorder::new(), None).await, None);
+    assert_eq!(refusal(&db, To("NATS", None), None).await, None);
+    assert!(refusal(&db, To("NATS", Some("billing")), None).await.is_some());
+    let message = refusal(&db, To("Kafka", None), Some("billing")).await.unwrap();
+    assert!(message.contains("`shop` on NATS") && message.contains("`outbox reset-owner`"), "{message}");
 
-        let reset = |flag: &'static str| ["reset-owner", "--actor", "ada", "--reason", "Kafka", flag];
-        outbox_ok(&db, &reset("--dry-run")).await;
-        assert!(refusal(&db, To("Kafka", None), None).await.is_some());
-        outbox_ok(&db, &reset("--yes")).await;
-        // Without an owner, nothing is recorded.
-        admin::reset_owner(&db.conn, Audit::new("bob", "again")).await.unwrap();
-        let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
-        assert_eq!((entries.len(), &*entries[0].kind, &*entries[0].actor), (1, "reset_owner", "ada"));
-        assert_eq!(entries[0].subject, admin::AuditSubject::Owner);
-        assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
-        assert!(refusal(&db, To("NATS", Some("shop")), None).await.is_some());
-    }
+    let reset = |flag: &'static str| ["reset-owner", "--actor", "ada", "--reason", "Kafka", flag];
+    outbox_ok(&db, &reset("--dry-run")).await;
+    assert!(refusal(&db, To("Kafka", None), None).await.is_some());
+    outbox_ok(&db, &reset("--yes")).await;
+    // Without an owner, nothing is recorded.
+    admin::reset_owner(&db.conn, Audit::new("bob", "again")).await.unwrap();
+    let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
+    assert_eq!((entries.len(), &*entries[0].kind, &*entries[0].actor), (1, "reset_owner", "ada"));
+    assert_eq!(entries[0].subject, admin::AuditSubject::Owner);
+    assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
+    assert!(refusal(&db, To("NATS", Some("shop")), None).await.is_some());
 }
 
-each_database! {
-    async fn one_of_two_services_that_start_together_owns_the_outbox(db: TestDb) {
-        let start = |broker: &'static str| Box::pin(refusal(&db, To(broker, None), None));
-        let (nats, kafka) = tokio::join!(start("NATS"), start("Kafka"));
-        assert_ne!(nats.is_some(), kafka.is_some(), "{nats:?} {kafka:?}");
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn one_of_two_services_that_start_together_owns_the_outbox(db: TestDb) {
+    let start = |broker: &'static str| Box::pin(refusal(&db, To(broker, None), None));
+    let (nats, kafka) = tokio::join!(start("NATS"), start("Kafka"));
+    assert_ne!(nats.is_some(), kafka.is_some(), "{nats:?} {kafka:?}");
 }
 
-each_database! {
-    async fn relay_of_a_program_with_other_aggregates_is_refused(db: TestDb) {
-        let until = db.by_kind("4102444800000000", "'2100-01-01'", "'2100-01-01'");
-        let profile = r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["unrelated"]}"#;
-        let values = format!("'other', {until}, '{profile}'");
-        db.run(&format!("INSERT INTO outbox_relays (relay_id, heartbeat_until, profile) VALUES ({values})")).await;
-        assert!(refusal(&db, Recorder::new(), None).await.unwrap().contains("`unrelated`"));
-        assert!(refusal(&db, To("NATS", Some("outbox")), None).await.unwrap().contains("`unrelated`"));
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn relay_of_a_program_with_other_aggregates_is_refused(db: TestDb) {
+    let until = db.by_kind("4102444800000000", "'2100-01-01'", "'2100-01-01'");
+    let profile = r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["unrelated"]}"#;
+    let values = format!("'other', {until}, '{profile}'");
+    db.run(&format!("INSERT INTO outbox_relays (relay_id, heartbeat_until, profile) VALUES ({values})")).await;
+    assert!(refusal(&db, Recorder::new(), None).await.unwrap().contains("`unrelated`"));
+    assert!(refusal(&db, To("NATS", Some("outbox")), None).await.unwrap().contains("`unrelated`"));
 }
 
 async fn set_owner(db: &TestDb, profile: &str) {
@@ -661,37 +634,35 @@ async fn set_owner(db: &TestDb, profile: &str) {
     db.run(&format!("INSERT INTO outbox_owner (only_row, profile) VALUES (true, '{profile}')")).await;
 }
 
-each_database! {
-    async fn service_without_a_relay_is_refused_by_migrate(db: TestDb) {
-        let options = MigrateOptions::default();
-        db.run("DELETE FROM outbox_aggregates").await;
-        set_owner(&db, r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["unrelated"]}"#).await;
-        let message = options.run(&db.conn).await.unwrap_err().to_string();
-        assert!(message.contains("`unrelated`") && message.contains("own database"), "{message}");
-        assert_eq!(db.rows("outbox_aggregates").await, 0);
-        options.inbox_only().run(&db.conn).await.unwrap();
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn service_without_a_relay_is_refused_by_migrate(db: TestDb) {
+    let options = MigrateOptions::default();
+    db.run("DELETE FROM outbox_aggregates").await;
+    set_owner(&db, r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["unrelated"]}"#).await;
+    let message = options.run(&db.conn).await.unwrap_err().to_string();
+    assert!(message.contains("`unrelated`") && message.contains("own database"), "{message}");
+    assert_eq!(db.rows("outbox_aggregates").await, 0);
+    options.inbox_only().run(&db.conn).await.unwrap();
 
-        // Another program of this service, a standalone relay, and a transport that reaches every consumer.
-        for profile in [
-            r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["tally", "unrelated"]}"#,
-            r#"{"brokers": [["NATS", "outbox"]]}"#,
-            r#"{"is_database_only": true, "aggregates": ["unrelated"]}"#,
-        ] {
-            set_owner(&db, profile).await;
-            options.run(&db.conn).await.unwrap();
-        }
+    // Another program of this service, a standalone relay, and a transport that reaches every consumer.
+    for profile in [
+        r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["tally", "unrelated"]}"#,
+        r#"{"brokers": [["NATS", "outbox"]]}"#,
+        r#"{"is_database_only": true, "aggregates": ["unrelated"]}"#,
+    ] {
+        set_owner(&db, profile).await;
+        options.run(&db.conn).await.unwrap();
     }
 }
 
-each_database! {
-    async fn migrate_compares_only_the_names_if_both_have_one(db: TestDb) {
-        let options = MigrateOptions::default();
-        set_owner(&db, r#"{"outbox_name": "shop", "aggregates": ["unrelated"]}"#).await;
-        options.run(&db.conn).await.unwrap_err();
-        options.outbox_name("shop").run(&db.conn).await.unwrap();
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn migrate_compares_only_the_names_if_both_have_one(db: TestDb) {
+    let options = MigrateOptions::default();
+    set_owner(&db, r#"{"outbox_name": "shop", "aggregates": ["unrelated"]}"#).await;
+    options.run(&db.conn).await.unwrap_err();
+    options.outbox_name("shop").run(&db.conn).await.unwrap();
 
-        set_owner(&db, r#"{"outbox_name": "shop"}"#).await;
-        let message = options.outbox_name("billing").run(&db.conn).await.unwrap_err().to_string();
-        assert!(message.contains("`shop`, not `billing`"), "{message}");
-    }
+    set_owner(&db, r#"{"outbox_name": "shop"}"#).await;
+    let message = options.outbox_name("billing").run(&db.conn).await.unwrap_err().to_string();
+    assert!(message.contains("`shop`, not `billing`"), "{message}");
 }

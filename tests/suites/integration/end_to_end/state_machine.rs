@@ -99,33 +99,15 @@ fn check(kind: Kind, transport: Transport) {
     }
 }
 
-macro_rules! matches_reference_model {
-    ($name:ident, $transport:expr) => {
-        mod $name {
-            use super::{Kind, Transport, check};
-
-            #[test]
-            fn sqlite() {
-                check(Kind::Sqlite, $transport);
-            }
-
-            #[test]
-            #[ignore = "requires PostgreSQL"]
-            fn postgres() {
-                check(Kind::Postgres, $transport);
-            }
-
-            #[test]
-            #[ignore = "requires MariaDB"]
-            fn mariadb() {
-                check(Kind::MariaDb, $transport);
-            }
-        }
-    };
+#[databases(extended(sqlite, postgres, mariadb))]
+fn pipeline_with_broker_matches_reference_model(kind: Kind) {
+    check(kind, Transport::Broker);
 }
 
-matches_reference_model!(pipeline_with_broker_matches_reference_model, Transport::Broker);
-matches_reference_model!(pipeline_with_database_transport_matches_reference_model, Transport::Database);
+#[databases(sqlite, postgres, mariadb)]
+fn pipeline_with_database_transport_matches_reference_model(kind: Kind) {
+    check(kind, Transport::Database);
+}
 
 /// Checks that a deliberate bug makes one of the first seeds fail with `message`.
 fn assert_detects(mutation: Mutation, message: &str) {
@@ -136,12 +118,14 @@ fn assert_detects(mutation: Mutation, message: &str) {
     assert!(failure.contains(message), "{failure}");
 }
 
+#[stage(extended)]
 #[test]
 #[ignore = "enables a process-wide mutation; requires nextest"]
 fn detects_effects_of_history() {
     assert_detects(Mutation::HistoryRunsEffects, EXCESS_EFFECT);
 }
 
+#[stage(extended)]
 #[test]
 #[ignore = "enables a process-wide mutation; requires nextest"]
 fn detects_events_emitted_for_history() {

@@ -28,7 +28,7 @@ use crate::{
     },
     relay::fast_relay,
     support::{
-        ConsumerBuilderExt as _, Kind, TestDb, each_database,
+        ConsumerBuilderExt as _, Kind, TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -69,24 +69,25 @@ pub async fn transfer_concurrently(db: &TestDb, transfers_per_writer: usize) -> 
     committed.into_inner().unwrap()
 }
 
-each_database! {
-    async fn events_are_applied_in_commit_order_without_deadlocks(db: TestDb) {
-        let (bus, applied) = (LocalBus::new(["audit"]).unwrap(), Arc::new(Mutex::new(Vec::new())));
-        let (inbox, journal) = (TestDb::new(Kind::Sqlite).await, Arc::clone(&applied));
-        let consumer = Consumer::builder(inbox.conn.clone(), "audit").batch_size(16).on(async move |_: Booked, event: Delivery, _: &Tx| {
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn events_are_applied_in_commit_order_without_deadlocks(db: TestDb) {
+    let (bus, applied) = (LocalBus::new(["audit"]).unwrap(), Arc::new(Mutex::new(Vec::new())));
+    let (inbox, journal) = (TestDb::new(Kind::Sqlite).await, Arc::clone(&applied));
+    let consumer = Consumer::builder(inbox.conn.clone(), "audit").batch_size(16).on(
+        async move |_: Booked, event: Delivery, _: &Tx| {
             assert!(event.aggregate_type() == "wallet" && event.aggregate_id().parse::<i64>().is_ok());
             journal.lock().unwrap().push((event.aggregate_sequence(), event.event_id().to_string()));
             Ok(())
-        });
-        let mut status = consumer.status();
-        tokio::spawn(consumer.run(bus.source("audit").unwrap()));
-        let relay = fast_relay(&db.conn, bus).start().await.unwrap();
-        let committed = transfer_concurrently(&db, 4).await;
-        let status = until(&mut status, |status| status.applied == committed.len() as u64).await;
-        assert_eq!(*applied.lock().unwrap(), (1..).zip(committed).collect::<Vec<_>>());
-        assert_eq!(status.parked, 0);
-        relay.stop().await.unwrap();
-    }
+        },
+    );
+    let mut status = consumer.status();
+    tokio::spawn(consumer.run(bus.source("audit").unwrap()));
+    let relay = fast_relay(&db.conn, bus).start().await.unwrap();
+    let committed = transfer_concurrently(&db, 4).await;
+    let status = until(&mut status, |status| status.applied == committed.len() as u64).await;
+    assert_eq!(*applied.lock().unwrap(), (1..).zip(committed).collect::<Vec<_>>());
+    assert_eq!(status.parked, 0);
+    relay.stop().await.unwrap();
 }
 
 /// Stores the events `wallet 1`, `wallet 2`, `fee 1` and `wallet 1` in the shared sequence, and one event outside it.
@@ -105,63 +106,64 @@ async fn fill(db: &TestDb) {
     Tally::open(1, 0).save(&db.conn).await.unwrap();
 }
 
-each_database! {
-    async fn searches_and_replays_see_the_real_aggregates(db: TestDb) {
-        fill(&db).await;
-        let search = async |aggregate_type, aggregate_id| {
-            let mut filter = EventFilter::default();
-            filter.aggregate_type = aggregate_type;
-            filter.aggregate_id = aggregate_id;
-            let found = events::list(&db.conn, &filter, 10).await.unwrap().into_iter().rev();
-            let found = found.map(|event| format!("{} {} #{}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence));
-            found.collect::<Vec<_>>()
-        };
-        assert_eq!(search(Some("wallet"), None).await, ["wallet 1 #1", "wallet 2 #2", "wallet 1 #4"]);
-        assert_eq!(search(Some("wallet"), Some("2")).await, ["wallet 2 #2"]);
-        assert_eq!(search(None, Some("1")).await, ["wallet 1 #1", "fee 1 #3", "wallet 1 #4", "tally 1 #1"]);
-        let lanes = "SELECT count(DISTINCT p.lane) FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id
-                     WHERE e.aggregate_type <> 'tally'";
-        assert_eq!(db.count(lanes).await, 1);
-        let findings = admin::examine(&db.conn).await.unwrap();
-        assert!(findings.iter().all(|finding| finding.subject != "sequences" || finding.severity == Severity::Good));
+#[databases(sqlite, postgres, mariadb)]
+async fn searches_and_replays_see_the_real_aggregates(db: TestDb) {
+    fill(&db).await;
+    let search = async |aggregate_type, aggregate_id| {
+        let mut filter = EventFilter::default();
+        filter.aggregate_type = aggregate_type;
+        filter.aggregate_id = aggregate_id;
+        let found = events::list(&db.conn, &filter, 10).await.unwrap().into_iter().rev();
+        let found =
+            found.map(|event| format!("{} {} #{}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence));
+        found.collect::<Vec<_>>()
+    };
+    assert_eq!(search(Some("wallet"), None).await, ["wallet 1 #1", "wallet 2 #2", "wallet 1 #4"]);
+    assert_eq!(search(Some("wallet"), Some("2")).await, ["wallet 2 #2"]);
+    assert_eq!(search(None, Some("1")).await, ["wallet 1 #1", "fee 1 #3", "wallet 1 #4", "tally 1 #1"]);
+    let lanes = "SELECT count(DISTINCT p.lane) FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id
+                 WHERE e.aggregate_type <> 'tally'";
+    assert_eq!(db.count(lanes).await, 1);
+    let findings = admin::examine(&db.conn).await.unwrap();
+    assert!(findings.iter().all(|finding| finding.subject != "sequences" || finding.severity == Severity::Good));
 
-        let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
-        db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        relay.stop().await.unwrap();
-        let replay = |selection| Replay::publish_history(db.conn.clone(), selection, Recorder::new()).run();
-        assert_eq!(within(replay(Selection::of("fee"))).await.unwrap().sent, 4);
-        let partial = within(replay(Selection::of("wallet").aggregate("1"))).await;
-        assert!(matches!(partial, Err(ReplayError::InvalidConfig(_))), "{partial:?}");
-    }
+    let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
+    let replay = |selection| Replay::publish_history(db.conn.clone(), selection, Recorder::new()).run();
+    assert_eq!(within(replay(Selection::of("fee"))).await.unwrap().sent, 4);
+    let partial = within(replay(Selection::of("wallet").aggregate("1"))).await;
+    assert!(matches!(partial, Err(ReplayError::InvalidConfig(_))), "{partial:?}");
 }
 
-each_database! {
-    async fn poison_event_stops_only_the_stream_until_it_is_repaired(db: TestDb) {
-        fill(&db).await;
-        let (recorder, is_broken) = (Recorder::new(), Arc::new(AtomicBool::new(true)));
-        let broken = Arc::clone(&is_broken);
-        let decide = move |event: &Envelope| match event.context.aggregate_id.as_str() {
-            "2" if broken.load(Ordering::SeqCst) => Err(PublishError::rejected("poison")),
-            _ => Ok(()),
-        };
-        let relay = fast_relay(&db.conn, Failing { recorder: recorder.clone(), decide }).start().await.unwrap();
-        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 1).await;
-        db.until("SELECT count(*) FROM outbox_pending", 3).await;
-        let stuck = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
-        assert_eq!((&*stuck[0].aggregate_type, &*stuck[0].aggregate_id), ("wallet", "2"));
-        let mut filter = RepairFilter::default();
-        filter.aggregate_type = Some("wallet");
-        assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap().events, 1);
-        assert_eq!(db.count("SELECT count(*) FROM outbox_status WHERE state = 'waiting'").await, 2);
+#[databases(sqlite, postgres, mariadb)]
+async fn poison_event_stops_only_the_stream_until_it_is_repaired(db: TestDb) {
+    fill(&db).await;
+    let (recorder, is_broken) = (Recorder::new(), Arc::new(AtomicBool::new(true)));
+    let broken = Arc::clone(&is_broken);
+    let decide = move |event: &Envelope| match event.context.aggregate_id.as_str() {
+        "2" if broken.load(Ordering::SeqCst) => Err(PublishError::rejected("poison")),
+        _ => Ok(()),
+    };
+    let relay = fast_relay(&db.conn, Failing { recorder: recorder.clone(), decide }).start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 1).await;
+    db.until("SELECT count(*) FROM outbox_pending", 3).await;
+    let stuck = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
+    assert_eq!((&*stuck[0].aggregate_type, &*stuck[0].aggregate_id), ("wallet", "2"));
+    let mut filter = RepairFilter::default();
+    filter.aggregate_type = Some("wallet");
+    assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap().events, 1);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_status WHERE state = 'waiting'").await, 2);
 
-        is_broken.store(false, Ordering::SeqCst);
-        repair::apply(&db.conn, Target::Outbox, stuck[0].event_id, None, Change::Skip, Audit::new("ada", "poison")).await.unwrap();
-        within(recorder.wait_for(5)).await;
-        let published = recorder.log();
-        let stream = published.iter().filter(|event| event.context.ordering_key().name == "outbox.shared.ledger");
-        assert_eq!(stream.map(|event| event.context.aggregate_sequence).collect::<Vec<_>>(), [1, 2, 3, 4]);
-        relay.stop().await.unwrap();
-    }
+    is_broken.store(false, Ordering::SeqCst);
+    repair::apply(&db.conn, Target::Outbox, stuck[0].event_id, None, Change::Skip, Audit::new("ada", "poison"))
+        .await
+        .unwrap();
+    within(recorder.wait_for(5)).await;
+    let published = recorder.log();
+    let stream = published.iter().filter(|event| event.context.ordering_key().name == "outbox.shared.ledger");
+    assert_eq!(stream.map(|event| event.context.aggregate_sequence).collect::<Vec<_>>(), [1, 2, 3, 4]);
+    relay.stop().await.unwrap();
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use proptest::{
 use crate::{
     fixtures,
     fixtures::payload::{Everything, Parcel, ParcelEvent},
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 /// Saves one event per pair and returns the decoded pairs in order.
@@ -46,67 +46,60 @@ fn assert_same_bits(sent: &[(f64, f32)], read: &[(f64, f32)]) {
     }
 }
 
-each_database! {
-    async fn boundary_floats_round_trip_exactly(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let doubles = [
-            0.0,
-            f64::MAX,
-            f64::MIN,
-            f64::MIN_POSITIVE,
-            -f64::MIN_POSITIVE,
-            f64::EPSILON,
-            5e-324,
-            -5e-324,
-            f64::MIN_POSITIVE / 3.0,
-            0.1,
-            1.0 / 3.0,
-            9_007_199_254_740_993.0,
-            1e17,
-            1.234_567_890_123_456_7e18,
-            1e22,
-            1e23,
-            18_446_744_073_709_551_616.0,
-            -9_223_372_036_854_775_808.0,
-            123_456_789.123_456_79,
-            2.225_073_858_507_201e-308,
-        ];
-        let singles = [0.0, f32::MAX, f32::MIN, f32::MIN_POSITIVE, f32::from_bits(1), 0.1, 16_777_217.0, 1e-45];
-        let pairs: Vec<_> = doubles.into_iter().zip(singles.into_iter().cycle()).collect();
-        assert_same_bits(&pairs, &round_trip(&db, &pairs).await);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn boundary_floats_round_trip_exactly(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let doubles = [
+        0.0,
+        f64::MAX,
+        f64::MIN,
+        f64::MIN_POSITIVE,
+        -f64::MIN_POSITIVE,
+        f64::EPSILON,
+        5e-324,
+        -5e-324,
+        f64::MIN_POSITIVE / 3.0,
+        0.1,
+        1.0 / 3.0,
+        9_007_199_254_740_993.0,
+        1e17,
+        1.234_567_890_123_456_7e18,
+        1e22,
+        1e23,
+        18_446_744_073_709_551_616.0,
+        -9_223_372_036_854_775_808.0,
+        123_456_789.123_456_79,
+        2.225_073_858_507_201e-308,
+    ];
+    let singles = [0.0, f32::MAX, f32::MIN, f32::MIN_POSITIVE, f32::from_bits(1), 0.1, 16_777_217.0, 1e-45];
+    let pairs: Vec<_> = doubles.into_iter().zip(singles.into_iter().cycle()).collect();
+    assert_same_bits(&pairs, &round_trip(&db, &pairs).await);
 }
 
-each_database! {
-    async fn random_finite_floats_round_trip_exactly(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let finite = (
-            any::<u64>().prop_map(f64::from_bits).prop_filter("finite", |f| f.is_finite() && *f != 0.0),
-            any::<u32>().prop_map(f32::from_bits).prop_filter("finite", |f| f.is_finite() && *f != 0.0),
-        );
-        let db = Arc::new(db);
-        let runtime = tokio::runtime::Handle::current();
-        let runner = move || {
-            let config = Config { cases: 12, failure_persistence: None, ..Config::default() };
-            TestRunner::new(config).run(&prop::collection::vec(finite, 100..200), |pairs| {
-                assert_same_bits(&pairs, &runtime.block_on(round_trip(&db, &pairs)));
-                Ok(())
-            })
-        };
-        tokio::task::spawn_blocking(runner).await.unwrap().unwrap();
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn random_finite_floats_round_trip_exactly(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let finite = (
+        any::<u64>().prop_map(f64::from_bits).prop_filter("finite", |f| f.is_finite() && *f != 0.0),
+        any::<u32>().prop_map(f32::from_bits).prop_filter("finite", |f| f.is_finite() && *f != 0.0),
+    );
+    let db = Arc::new(db);
+    let runtime = tokio::runtime::Handle::current();
+    let runner = move || {
+        let config = Config { cases: 12, failure_persistence: None, ..Config::default() };
+        TestRunner::new(config).run(&prop::collection::vec(finite, 100..200), |pairs| {
+            assert_same_bits(&pairs, &runtime.block_on(round_trip(&db, &pairs)));
+            Ok(())
+        })
+    };
+    tokio::task::spawn_blocking(runner).await.unwrap().unwrap();
 }
 
-each_database! {
-    async fn negative_zero_loses_sign_only_on_postgres(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let read = round_trip(&db, &[(-0.0, -0.0)]).await[0];
-        assert_eq!(read, (0.0, 0.0));
-        let keeps_sign = db.kind != Kind::Postgres;
-        assert_eq!(
-            (read.0.is_sign_negative(), read.1.is_sign_negative()),
-            (keeps_sign, keeps_sign),
-            "jsonb has no -0.0"
-        );
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn negative_zero_loses_sign_only_on_postgres(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let read = round_trip(&db, &[(-0.0, -0.0)]).await[0];
+    assert_eq!(read, (0.0, 0.0));
+    let keeps_sign = db.kind != Kind::Postgres;
+    assert_eq!((read.0.is_sign_negative(), read.1.is_sign_negative()), (keeps_sign, keeps_sign), "jsonb has no -0.0");
 }

@@ -16,7 +16,7 @@ use crate::{
         invalid::{Found, Inner, Odd, Unserializable},
         payload::{Everything, Keyed, Parcel},
     },
-    support::{Kind, TestDb, each_database, proxy::Wiretap},
+    support::{Kind, TestDb, proxy::Wiretap},
 };
 
 /// Returns invalid values, each with the expected error kind and path.
@@ -72,34 +72,33 @@ fn payload_error_reports_kind_and_path() {
     }
 }
 
-each_database! {
-    async fn invalid_payload_is_rejected_and_root_stays_usable(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        db.create_table(fixtures::invalid::Entity).await;
-        for (id, (what, kind, _)) in (0..).zip(invalid_values()) {
-            let mut root = Odd::with_id(id);
-            root.emit(Found { what: Inner::Pair(1.0, 1.0) });
-            root.emit(Found { what });
-            let bad = root.pending()[1].event_id();
-            let tx = db.begin().await;
-            for error in [
-                root.save(&db.connect_with(1).await).await.unwrap_err(),
-                root.save(&tx).await.unwrap_err(),
-                root.delete(&tx).await.unwrap_err(),
-            ] {
-                match error {
-                    SaveError::Payload { event_type: "odd.found", event_id, source, .. } => {
-                        assert_eq!((event_id, kind_and_path(&source).0), (bad, kind));
-                    }
-                    other => panic!("{other:?}"),
+#[databases(sqlite, postgres, mariadb)]
+async fn invalid_payload_is_rejected_and_root_stays_usable(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    db.create_table(fixtures::invalid::Entity).await;
+    for (id, (what, kind, _)) in (0..).zip(invalid_values()) {
+        let mut root = Odd::with_id(id);
+        root.emit(Found { what: Inner::Pair(1.0, 1.0) });
+        root.emit(Found { what });
+        let bad = root.pending()[1].event_id();
+        let tx = db.begin().await;
+        for error in [
+            root.save(&db.connect_with(1).await).await.unwrap_err(),
+            root.save(&tx).await.unwrap_err(),
+            root.delete(&tx).await.unwrap_err(),
+        ] {
+            match error {
+                SaveError::Payload { event_type: "odd.found", event_id, source, .. } => {
+                    assert_eq!((event_id, kind_and_path(&source).0), (bad, kind));
                 }
+                other => panic!("{other:?}"),
             }
-            // The transaction is still usable, and so is the root once the invalid event is retracted.
-            assert!(root.retract(bad));
-            root.save(&NotCancelSafe(&tx)).await.unwrap();
-            tx.commit().await.unwrap();
-            assert_eq!(db.stored("oddities").await, [id + 1; 4]);
         }
+        // The transaction is still usable, and so is the root once the invalid event is retracted.
+        assert!(root.retract(bad));
+        root.save(&NotCancelSafe(&tx)).await.unwrap();
+        tx.commit().await.unwrap();
+        assert_eq!(db.stored("oddities").await, [id + 1; 4]);
     }
 }
 
@@ -123,39 +122,34 @@ async fn invalid_payload_sends_no_statement() {
     assert_eq!(tap.take().len(), 4);
 }
 
-each_database! {
-    async fn nesting_beyond_limit_is_rejected(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for deep in [nest(MAX_PAYLOAD_DEPTH), nest(MAX_PAYLOAD_DEPTH + 1), json!([nest(MAX_PAYLOAD_DEPTH + 20), 1])] {
-            let mut parcel = Parcel::of(Everything { json: Some(deep), ..Default::default() });
-            let result = parcel.save(&db.conn).await;
-            assert!(
-                matches!(result, Err(SaveError::Payload { source: PayloadError::TooDeep { .. }, .. })),
-                "{result:?}"
-            );
-        }
-        assert_eq!(db.stored("parcels").await, [0; 4]);
+#[databases(sqlite, postgres, mariadb)]
+async fn nesting_beyond_limit_is_rejected(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for deep in [nest(MAX_PAYLOAD_DEPTH), nest(MAX_PAYLOAD_DEPTH + 1), json!([nest(MAX_PAYLOAD_DEPTH + 20), 1])] {
+        let mut parcel = Parcel::of(Everything { json: Some(deep), ..Default::default() });
+        let result = parcel.save(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Payload { source: PayloadError::TooDeep { .. }, .. })), "{result:?}");
     }
+    assert_eq!(db.stored("parcels").await, [0; 4]);
 }
 
-each_database! {
-    async fn emit_with_payload_is_validated(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut parcel = Parcel::with_id("p");
-        parcel.emit_with(|row| Everything { text: format!("{}\0", row.id), ..Default::default() });
-        let bad = parcel.pending()[0].event_id();
-        let result = parcel.save(&db.conn).await;
-        assert!(matches!(
-            &result,
-            Err(SaveError::Payload { source: PayloadError::Nul { path, .. }, event_id, .. })
-                if path == "text" && *event_id == bad
-        ));
-        assert_eq!(db.stored("parcels").await, [0; 4]);
-        parcel.retract(bad);
-        parcel.emit_with(|row| Everything { text: row.id.clone(), ..Default::default() });
-        parcel.save(&db.conn).await.unwrap();
-        assert_eq!(db.log().await[0].payload["text"], "p");
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn emit_with_payload_is_validated(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut parcel = Parcel::with_id("p");
+    parcel.emit_with(|row| Everything { text: format!("{}\0", row.id), ..Default::default() });
+    let bad = parcel.pending()[0].event_id();
+    let result = parcel.save(&db.conn).await;
+    assert!(matches!(
+        &result,
+        Err(SaveError::Payload { source: PayloadError::Nul { path, .. }, event_id, .. })
+            if path == "text" && *event_id == bad
+    ));
+    assert_eq!(db.stored("parcels").await, [0; 4]);
+    parcel.retract(bad);
+    parcel.emit_with(|row| Everything { text: row.id.clone(), ..Default::default() });
+    parcel.save(&db.conn).await.unwrap();
+    assert_eq!(db.log().await[0].payload["text"], "p");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use outbox_runtime::{aggregate::SaveError, event::PayloadError, prelude::*};
 use sea_orm::{Set, entity::prelude::*};
 
-use crate::support::{TestDb, each_database};
+use crate::support::TestDb;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "till.paid", version = 1, redact(secret))]
@@ -70,41 +70,47 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-each_database! {
-    async fn payload_that_cannot_be_read_back_is_not_saved(db: TestDb) {
-        db.create_table(Entity).await;
-        let extra = |key: &str| Paid { cents: 4_200, extra: [(key.to_owned(), 1)].into(), ..Paid::default() };
-        let shelved = || vec![Stock::Shelved { shelves: [(4_111, 1)].into() }];
-        let labeled = || vec![Stock::Labeled([("kind".to_owned(), "box".to_owned())].into())];
-        let company = Party::Company { name: "Acme".into(), vat: "GB1".into() };
-        for (event, is_duplicate, expected) in [
-            (extra("cents"), true, "cents"),
-            (extra("tip"), true, "tip"),
-            (extra("gratuity"), true, "gratuity"),
-            (Paid { stock: labeled(), ..Paid::default() }, true, "stock[0].kind"),
-            (Paid { secret: labeled(), ..Paid::default() }, true, "secret"),
-            (Paid { stock: shelved(), ..Paid::default() }, false, "stock[0]"),
-            (Paid { secret: shelved(), ..Paid::default() }, false, "secret"),
-            (Paid { party: Some(company), ..Paid::default() }, false, "party.vat"),
-            (Paid { shelf: Shelf { stock: shelved().pop() }, ..Paid::default() }, false, "shelf.kind"),
-            (Paid { note: Some(None), limits: vec![None, Some(None)], ..Paid::default() }, false, "limits[1]"),
-            (Paid { details: Some(Json::Null), ..Paid::default() }, false, "details"),
-        ] {
-            let mut till = Till::new(ActiveModel { id: Set(1) });
-            till.emit(event);
-            let Err(SaveError::Payload { source, .. }) = till.save(&db.conn).await else { panic!("saved {expected}") };
-            match &source {
-                PayloadError::DuplicateKey { path, .. } if is_duplicate => assert_eq!(path, expected),
-                PayloadError::Unreadable { path, .. } if !is_duplicate => assert_eq!(path, expected),
-                other => panic!("{expected}: {other}"),
-            }
-            assert!(expected != "secret" || !source.to_string().contains("4111"), "{source}");
-        }
-        assert_eq!(db.stored("tills").await, [0; 4]);
-
+#[databases(sqlite, postgres, mariadb)]
+async fn payload_that_cannot_be_read_back_is_not_saved(db: TestDb) {
+    db.create_table(Entity).await;
+    let extra = |key: &str| Paid { cents: 4_200, extra: [(key.to_owned(), 1)].into(), ..Paid::default() };
+    let shelved = || vec![Stock::Shelved { shelves: [(4_111, 1)].into() }];
+    let labeled = || vec![Stock::Labeled([("kind".to_owned(), "box".to_owned())].into())];
+    let company = Party::Company { name: "Acme".into(), vat: "GB1".into() };
+    for (event, is_duplicate, expected) in [
+        (extra("cents"), true, "cents"),
+        (extra("tip"), true, "tip"),
+        (extra("gratuity"), true, "gratuity"),
+        (Paid { stock: labeled(), ..Paid::default() }, true, "stock[0].kind"),
+        (Paid { secret: labeled(), ..Paid::default() }, true, "secret"),
+        (Paid { stock: shelved(), ..Paid::default() }, false, "stock[0]"),
+        (Paid { secret: shelved(), ..Paid::default() }, false, "secret"),
+        (Paid { party: Some(company), ..Paid::default() }, false, "party.vat"),
+        (Paid { shelf: Shelf { stock: shelved().pop() }, ..Paid::default() }, false, "shelf.kind"),
+        (Paid { note: Some(None), limits: vec![None, Some(None)], ..Paid::default() }, false, "limits[1]"),
+        (Paid { details: Some(Json::Null), ..Paid::default() }, false, "details"),
+    ] {
         let mut till = Till::new(ActiveModel { id: Set(1) });
-        let receipt = Receipt { summary: Some(Party::Person { name: "Ada".into() }) };
-        till.emit(Paid { tip: Some(2), receipt, note: Some(None), limits: vec![None, Some(Some(1))], details: Some(serde_json::json!([null])), ..extra("coins") });
-        till.save(&db.conn).await.unwrap();
+        till.emit(event);
+        let Err(SaveError::Payload { source, .. }) = till.save(&db.conn).await else { panic!("saved {expected}") };
+        match &source {
+            PayloadError::DuplicateKey { path, .. } if is_duplicate => assert_eq!(path, expected),
+            PayloadError::Unreadable { path, .. } if !is_duplicate => assert_eq!(path, expected),
+            other => panic!("{expected}: {other}"),
+        }
+        assert!(expected != "secret" || !source.to_string().contains("4111"), "{source}");
     }
+    assert_eq!(db.stored("tills").await, [0; 4]);
+
+    let mut till = Till::new(ActiveModel { id: Set(1) });
+    let receipt = Receipt { summary: Some(Party::Person { name: "Ada".into() }) };
+    till.emit(Paid {
+        tip: Some(2),
+        receipt,
+        note: Some(None),
+        limits: vec![None, Some(Some(1))],
+        details: Some(serde_json::json!([null])),
+        ..extra("coins")
+    });
+    till.save(&db.conn).await.unwrap();
 }

@@ -14,7 +14,7 @@ use uuid::Uuid;
 use crate::{
     fixtures,
     fixtures::payload::{Empty, Everything, Parcel, ParcelEvent},
-    support::{TestDb, each_database, publisher::Recorder},
+    support::{TestDb, publisher::Recorder},
 };
 
 /// Saves the event and reads it back from its row.
@@ -57,7 +57,7 @@ pub fn samples() -> Vec<Everything> {
         Everything { decimal: "79228162514264337593543950335.0000000000000000001".into(), ..Default::default() },
         Everything {
             utc: Some("2026-12-01T05:00:00.123456789Z".parse::<DateTime<Utc>>().unwrap()),
-            // D6: the offset is part of the payload.
+            // The offset is part of the payload.
             local: Some("2023-01-01T00:00:00.000000001+07:00".parse::<DateTime<FixedOffset>>().unwrap()),
             ..Default::default()
         },
@@ -73,48 +73,45 @@ pub fn samples() -> Vec<Everything> {
     samples
 }
 
-each_database! {
-    async fn payloads_round_trip_through_database(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for sample in samples() {
-            assert_round_trips(&db, sample).await;
-        }
-        assert!(matches!(round_trip(&db, Empty {}).await, ParcelEvent::Empty(Empty {})));
+#[databases(sqlite, postgres, mariadb)]
+async fn payloads_round_trip_through_database(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for sample in samples() {
+        assert_round_trips(&db, sample).await;
     }
+    assert!(matches!(round_trip(&db, Empty {}).await, ParcelEvent::Empty(Empty {})));
 }
 
-each_database! {
-    async fn timestamp_offset_is_preserved(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let local = Some("2023-01-01T00:00:00+07:00".parse().unwrap());
-        round_trip(&db, Everything { local, ..Default::default() }).await;
-        assert_eq!(db.log().await[0].payload["local"], "2023-01-01T00:00:00+07:00");
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn timestamp_offset_is_preserved(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let local = Some("2023-01-01T00:00:00+07:00".parse().unwrap());
+    round_trip(&db, Everything { local, ..Default::default() }).await;
+    assert_eq!(db.log().await[0].payload["local"], "2023-01-01T00:00:00+07:00");
 }
 
-each_database! {
-    async fn payloads_round_trip_through_relay(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let samples = samples();
-        let mut parcel = Parcel::with_id("p");
-        for sample in &samples {
-            parcel.emit(sample.clone());
-        }
-        let instants: Vec<_> = parcel.pending().iter().map(outbox_runtime::aggregate::PendingEvent::occurred_at).collect();
-        parcel.save(&db.conn).await.unwrap();
-        let recorder = Recorder::new();
-        let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();
-        recorder.wait_for(samples.len()).await;
-        relay.stop().await.unwrap();
-        for ((envelope, sample), instant) in recorder.log().into_iter().zip(samples).zip(instants) {
-            assert_eq!(envelope.context.occurred_at, instant, "the timestamp set by `emit` must be preserved");
-            // Also round-trip the envelope through JSON, as publishers send it.
-            let sent = serde_json::to_string(&envelope).unwrap();
-            let received: Envelope = serde_json::from_str(&sent).unwrap();
-            match ParcelEvent::decode(&received).unwrap().remove(0) {
-                ParcelEvent::Everything(read) => assert_eq!(read, sample),
-                other => panic!("{other:?}"),
-            }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn payloads_round_trip_through_relay(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let samples = samples();
+    let mut parcel = Parcel::with_id("p");
+    for sample in &samples {
+        parcel.emit(sample.clone());
+    }
+    let instants: Vec<_> = parcel.pending().iter().map(outbox_runtime::aggregate::PendingEvent::occurred_at).collect();
+    parcel.save(&db.conn).await.unwrap();
+    let recorder = Recorder::new();
+    let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();
+    recorder.wait_for(samples.len()).await;
+    relay.stop().await.unwrap();
+    for ((envelope, sample), instant) in recorder.log().into_iter().zip(samples).zip(instants) {
+        assert_eq!(envelope.context.occurred_at, instant, "the timestamp set by `emit` must be preserved");
+        // Also round-trip the envelope through JSON, as publishers send it.
+        let sent = serde_json::to_string(&envelope).unwrap();
+        let received: Envelope = serde_json::from_str(&sent).unwrap();
+        match ParcelEvent::decode(&received).unwrap().remove(0) {
+            ParcelEvent::Everything(read) => assert_eq!(read, sample),
+            other => panic!("{other:?}"),
         }
     }
 }
@@ -124,22 +121,21 @@ pub fn nest(depth: usize) -> Value {
     (0..depth).fold(json!(1), |inner, nth| if nth % 2 == 0 { json!([inner]) } else { json!({ "in": inner }) })
 }
 
-each_database! {
-    async fn payload_at_depth_limit_round_trips(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        // The payload itself is the first level.
-        let deepest = Everything { json: Some(nest(MAX_PAYLOAD_DEPTH - 1)), ..Default::default() };
-        assert_round_trips(&db, deepest.clone()).await;
-        let recorder = Recorder::new();
-        let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();
-        recorder.wait_for(1).await;
-        relay.stop().await.unwrap();
-        let sent = serde_json::to_string(&recorder.log()[0]).unwrap();
-        let received: Envelope = serde_json::from_str(&sent).unwrap();
-        assert_eq!(received, recorder.log()[0]);
-        assert!(matches!(
-            &ParcelEvent::decode(&received).unwrap()[..],
-            [ParcelEvent::Everything(read)] if *read == deepest
-        ));
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn payload_at_depth_limit_round_trips(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    // The payload itself is the first level.
+    let deepest = Everything { json: Some(nest(MAX_PAYLOAD_DEPTH - 1)), ..Default::default() };
+    assert_round_trips(&db, deepest.clone()).await;
+    let recorder = Recorder::new();
+    let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();
+    recorder.wait_for(1).await;
+    relay.stop().await.unwrap();
+    let sent = serde_json::to_string(&recorder.log()[0]).unwrap();
+    let received: Envelope = serde_json::from_str(&sent).unwrap();
+    assert_eq!(received, recorder.log()[0]);
+    assert!(matches!(
+        &ParcelEvent::decode(&received).unwrap()[..],
+        [ParcelEvent::Everything(read)] if *read == deepest
+    ));
 }

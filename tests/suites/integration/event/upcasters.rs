@@ -20,7 +20,7 @@ use crate::{
         shop::{shop, unbook},
     },
     schema::{LockDir, single_problem},
-    support::{Kind, TestDb, each_database, publisher::Recorder},
+    support::{Kind, TestDb, publisher::Recorder},
 };
 
 /// Has no `#[upcaster]` functions.
@@ -131,17 +131,16 @@ fn json_and_typed_upcasters_form_one_chain() {
     }
 }
 
-each_database! {
-    async fn consumer_uses_upcaster_of_another_crate(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add_reading).run(source));
-        broker.settle(&reading(1, 7)).await;
-        broker.settle(&reading(2, i64::MAX)).await;
-        assert_eq!(db.count("SELECT amount FROM ledger").await, 7_000);
-        assert_eq!(parked(&db.conn, "a").await, ["2 quarantined 1"]);
-        assert!(last_errors(&db.conn, "a").await[0].contains("reading is too large"));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn consumer_uses_upcaster_of_another_crate(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add_reading).run(source));
+    broker.settle(&reading(1, 7)).await;
+    broker.settle(&reading(2, i64::MAX)).await;
+    assert_eq!(db.count("SELECT amount FROM ledger").await, 7_000);
+    assert_eq!(parked(&db.conn, "a").await, ["2 quarantined 1"]);
+    assert!(last_errors(&db.conn, "a").await[0].contains("reading is too large"));
 }
 
 /// Runs on one thread, which the consumers and the final assertion therefore share.
@@ -184,33 +183,31 @@ async fn missing_or_duplicate_step_fails_at_startup() {
     assert!(matches!(error, UpcasterError::Duplicate { event_type: "meter.read", from: 2, .. }), "{error}");
 }
 
-each_database! {
-    async fn rebuild_uses_closures(db: TestDb) {
-        shop(&db, 1, 1).await;
-        rewrite_log(&db, "toll.charged", json!({})).await;
-        let rebuild =
-            |consumer: ConsumerBuilder| Replay::rebuild(db.conn.clone(), Selection::all(), consumer.on(add_toll), unbook);
-        within(rebuild(toll_consumer(&db, "billing", 100)).run()).await.unwrap();
-        // Without the closures, the rebuild fails before it resets the ledger.
-        let error = within(rebuild(Consumer::builder(db.conn.clone(), "billing")).run()).await.unwrap_err();
-        assert!(matches!(&error, ReplayError::InvalidConfig(text) if text.contains("toll.charged")), "{error}");
-        assert_eq!(db.count("SELECT amount FROM ledger").await, 200);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn rebuild_uses_closures(db: TestDb) {
+    shop(&db, 1, 1).await;
+    rewrite_log(&db, "toll.charged", json!({})).await;
+    let rebuild =
+        |consumer: ConsumerBuilder| Replay::rebuild(db.conn.clone(), Selection::all(), consumer.on(add_toll), unbook);
+    within(rebuild(toll_consumer(&db, "billing", 100)).run()).await.unwrap();
+    // Without the closures, the rebuild fails before it resets the ledger.
+    let error = within(rebuild(Consumer::builder(db.conn.clone(), "billing")).run()).await.unwrap_err();
+    assert!(matches!(&error, ReplayError::InvalidConfig(text) if text.contains("toll.charged")), "{error}");
+    assert_eq!(db.count("SELECT amount FROM ledger").await, 200);
 }
 
-each_database! {
-    async fn replay_checks_payloads_with_the_linked_upcasters(db: TestDb) {
-        shop(&db, 1, 1).await;
-        let replay = || Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new());
-        for event_type in ["meter.read", "toll.charged"] {
-            rewrite_log(&db, event_type, json!({ "value": 7 })).await;
-            assert_eq!(within(replay().run()).await.unwrap().sent, 1);
-        }
-        rewrite_log(&db, "meter.read", json!({ "value": i64::MAX })).await;
-        let error = within(replay().run()).await.unwrap_err();
-        let ReplayError::Undecodable { event, .. } = &error else { panic!("{error:?}") };
-        assert!(event.problem.contains("reading is too large"), "{error}");
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replay_checks_payloads_with_the_linked_upcasters(db: TestDb) {
+    shop(&db, 1, 1).await;
+    let replay = || Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new());
+    for event_type in ["meter.read", "toll.charged"] {
+        rewrite_log(&db, event_type, json!({ "value": 7 })).await;
+        assert_eq!(within(replay().run()).await.unwrap().sent, 1);
     }
+    rewrite_log(&db, "meter.read", json!({ "value": i64::MAX })).await;
+    let error = within(replay().run()).await.unwrap_err();
+    let ReplayError::Undecodable { event, .. } = &error else { panic!("{error:?}") };
+    assert!(event.problem.contains("reading is too large"), "{error}");
 }
 
 #[test]

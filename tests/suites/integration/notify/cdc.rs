@@ -92,6 +92,7 @@ async fn other_databases_are_rejected() {
     assert!(matches!(start_error(cdc_relay(&db.conn, &Recorder::new())).await, CdcError::Unsupported(_)));
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn one_reader_wakes_every_relay_and_is_replaced_when_it_stops() {
@@ -128,6 +129,7 @@ async fn one_reader_wakes_every_relay_and_is_replaced_when_it_stops() {
     eventually(&db, &format!("NOT EXISTS (SELECT {SLOT})")).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn idle_relay_polls_rarely_and_retains_no_wal() {
@@ -257,6 +259,7 @@ async fn survives(outage: Outage) {
 
 macro_rules! outage_tests {
     ($($name:ident: $outage:ident,)*) => {$(
+        #[stage(extended)]
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         #[ignore = "requires PostgreSQL"]
         async fn $name() {
@@ -273,6 +276,7 @@ outage_tests! {
     relays_poll_while_the_reader_is_unreachable: SilentNetwork,
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn reader_never_releases_a_commit_that_waits_for_a_standby() {
@@ -334,6 +338,7 @@ async fn startup_errors_name_the_fix() {
     assert!(matches!(start_error(relay()).await, CdcError::WalLevel(level) if level == "replica"));
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn doctor_and_gauges_report_an_abandoned_slot() {

@@ -91,7 +91,7 @@ async fn commit_in_another_process_wakes_relay() {
     wait_until_listening(&relay).await;
     for round in 1..=2 {
         let program = tokio::process::Command::new(env::current_exe().unwrap())
-            .args(["--exact", "notify::listener::another_program", "--ignored", "--test-threads=1"])
+            .args(["--exact", "notify::listener::child_process", "--ignored", "--test-threads=1"])
             .env("OUTBOX_TEST_OTHER", &db.url)
             .stdout(Stdio::null())
             .status();
@@ -103,7 +103,7 @@ async fn commit_in_another_process_wakes_relay() {
 
 #[tokio::test]
 #[ignore = "child process of commit_in_another_process_wakes_relay"]
-async fn another_program() {
+async fn child_process() {
     let Ok(url) = env::var("OUTBOX_TEST_OTHER") else { return };
     let conn = Database::connect(url).await.unwrap();
     let notifier = Notifier::builder(conn.clone()).start().await.unwrap();
@@ -145,7 +145,7 @@ async fn listener_and_notifier_hold_no_open_transaction() {
     relay.stop().await.unwrap();
 }
 
-/// N6: notifications sent while the listener reconnects are lost, so the relay must read after reconnecting.
+/// Notifications sent while the listener reconnects are lost, so the relay must read after reconnecting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn missed_commit_is_published_after_listener_reconnects() {
@@ -304,7 +304,7 @@ async fn commit_before_notifier_is_first_polled_is_notified() {
     assert_eq!(next_payload(&mut notifications).await, "committed");
 }
 
-/// N4: listening on another database simulates a pooler that drops notifications.
+/// Listening on another database simulates a pooler that drops notifications.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn relay_reports_missing_notifications_and_polls() {

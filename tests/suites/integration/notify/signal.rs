@@ -13,74 +13,71 @@ use crate::{
     fixtures,
     fixtures::order::Order,
     relay::fast_relay,
-    support::{Kind, TestDb, each_database, publisher::Recorder},
+    support::{Kind, TestDb, publisher::Recorder},
 };
 
 const NEVER: Duration = Duration::from_hours(1);
 
-each_database! {
-    async fn commit_in_same_process_wakes_relay(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let recorder = Recorder::new();
-        let relay = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
-        relay.status().wait_for(|status| status.caught_up).await.unwrap();
-        let started = Instant::now();
-        for round in 1..=10 {
-            Order::place(1).save(&db.conn).await.unwrap();
-            recorder.wait_for(2 * round - 1).await;
-            transact(&db.conn, TxPolicy::default(), async |tx| {
-                Order::place(1).save(tx).await?;
-                Ok::<_, BoxError>(())
-            })
-            .await
-            .unwrap();
-            recorder.wait_for(2 * round).await;
-        }
-        assert!(started.elapsed() < Duration::from_secs(20));
-        relay.stop().await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+async fn commit_in_same_process_wakes_relay(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let recorder = Recorder::new();
+    let relay = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
+    relay.status().wait_for(|status| status.caught_up).await.unwrap();
+    let started = Instant::now();
+    for round in 1..=10 {
+        Order::place(1).save(&db.conn).await.unwrap();
+        recorder.wait_for(2 * round - 1).await;
+        transact(&db.conn, TxPolicy::default(), async |tx| {
+            Order::place(1).save(tx).await?;
+            Ok::<_, BoxError>(())
+        })
+        .await
+        .unwrap();
+        recorder.wait_for(2 * round).await;
     }
+    assert!(started.elapsed() < Duration::from_secs(20));
+    relay.stop().await.unwrap();
 }
 
-each_database! {
-    async fn save_in_caller_transaction_triggers_fast_polling(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let recorder = Recorder::new();
-        let relay = fast_relay(&db.conn, recorder.clone())
-            .lease(NEVER)
-            .poll(Duration::from_millis(5), NEVER)
-            .start()
-            .await
-            .unwrap();
-        relay.status().wait_for(|status| status.caught_up).await.unwrap();
-        for round in 1..=5 {
-            let tx = db.conn.begin().await.unwrap();
-            Order::place(1).save(&NotCancelSafe(&tx)).await.unwrap();
-            tx.commit().await.unwrap();
-            recorder.wait_for(round).await;
-        }
-        relay.stop().await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+async fn save_in_caller_transaction_triggers_fast_polling(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let recorder = Recorder::new();
+    let relay = fast_relay(&db.conn, recorder.clone())
+        .lease(NEVER)
+        .poll(Duration::from_millis(5), NEVER)
+        .start()
+        .await
+        .unwrap();
+    relay.status().wait_for(|status| status.caught_up).await.unwrap();
+    for round in 1..=5 {
+        let tx = db.conn.begin().await.unwrap();
+        Order::place(1).save(&NotCancelSafe(&tx)).await.unwrap();
+        tx.commit().await.unwrap();
+        recorder.wait_for(round).await;
     }
+    relay.stop().await.unwrap();
 }
 
-each_database! {
-    async fn polling_finds_commit_without_signal(kind: Kind) {
-        let db = TestDb::new(kind).await;
-        let recorder = Recorder::new();
-        let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
-        relay.status().wait_for(|status| status.caught_up).await.unwrap();
-        // Plain SQL bypasses the in-process signal.
-        let (id, json) = ("00000000-0000-7000-8000-0000000000aa", "'{\"by_cents\": 1}'");
-        let now = if kind == Kind::Sqlite { "0" } else { "now()" };
-        db.run(&format!(
-            "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
-               event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
-             schema_version, payload, occurred_at)
-             VALUES ((SELECT producer_id FROM outbox_meta), 'order', 'x', \
-               '{id}', 'order', 'x', 1, 'order.raised', 1, {json}, {now})"
-        ))
-        .await;
-        db.run(&format!("INSERT INTO outbox_pending (lane, event_id) VALUES (3, '{id}')")).await;
-        recorder.wait_for(1).await;
-        relay.stop().await.unwrap();
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn polling_finds_commit_without_signal(kind: Kind) {
+    let db = TestDb::new(kind).await;
+    let recorder = Recorder::new();
+    let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
+    relay.status().wait_for(|status| status.caught_up).await.unwrap();
+    // Plain SQL bypasses the in-process signal.
+    let (id, json) = ("00000000-0000-7000-8000-0000000000aa", "'{\"by_cents\": 1}'");
+    let now = if kind == Kind::Sqlite { "0" } else { "now()" };
+    db.run(&format!(
+        "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+           event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+         schema_version, payload, occurred_at)
+         VALUES ((SELECT producer_id FROM outbox_meta), 'order', 'x', \
+           '{id}', 'order', 'x', 1, 'order.raised', 1, {json}, {now})"
+    ))
+    .await;
+    db.run(&format!("INSERT INTO outbox_pending (lane, event_id) VALUES (3, '{id}')")).await;
+    recorder.wait_for(1).await;
+    relay.stop().await.unwrap();
 }

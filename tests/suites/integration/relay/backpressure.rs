@@ -18,7 +18,7 @@ use crate::{
     fixtures,
     fixtures::order::{Order, OrderRaised},
     support::{
-        Kind, TestDb, each_database,
+        Kind, TestDb,
         proxy::Wiretap,
         publisher::{Gated, Recorder},
     },
@@ -33,32 +33,29 @@ async fn save_scheduled_orders(db: &TestDb, count: usize, at: chrono::DateTime<U
     save_all(&mut roots, &db.conn).await.unwrap();
 }
 
-each_database! {
-    async fn scheduled_burst_does_not_overfill_buffer(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let (count, hour) = (1_500, Duration::from_hours(1));
-        save_scheduled_orders(&db, count, Utc::now() + hour).await;
-        let gated = Gated::new();
-        gated.let_through(count);
-        let relay = long_lease_relay(&db.conn, gated.clone()).fetch_size(50).max_in_flight(10).start().await.unwrap();
-        gated.recorder.wait_for(count).await;
-        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1_500).await;
-        advance_clock(&db.conn, hour).await.unwrap();
-        gated.wait_for_arrivals(count + 10).await;
-        let mut status = relay.status();
-        let is_full = status.wait_for(|status| status.in_memory > 400);
-        assert!(
-            tokio::time::timeout(Duration::from_secs(2), is_full).await.is_err(),
-            "too many due events were buffered"
-        );
-        gated.let_through(count);
-        status.wait_for(|status| status.published == 2 * count as u64).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-    }
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn scheduled_burst_does_not_overfill_buffer(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let (count, hour) = (1_500, Duration::from_hours(1));
+    save_scheduled_orders(&db, count, Utc::now() + hour).await;
+    let gated = Gated::new();
+    gated.let_through(count);
+    let relay = long_lease_relay(&db.conn, gated.clone()).fetch_size(50).max_in_flight(10).start().await.unwrap();
+    gated.recorder.wait_for(count).await;
+    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1_500).await;
+    advance_clock(&db.conn, hour).await.unwrap();
+    gated.wait_for_arrivals(count + 10).await;
+    let mut status = relay.status();
+    let is_full = status.wait_for(|status| status.in_memory > 400);
+    assert!(tokio::time::timeout(Duration::from_secs(2), is_full).await.is_err(), "too many due events were buffered");
+    gated.let_through(count);
+    status.wait_for(|status| status.published == 2 * count as u64).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
 /// Polling for due holds returns events that are already in flight, which must not trigger another poll.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn in_flight_holds_are_not_polled_in_busy_loop() {
@@ -95,30 +92,30 @@ impl Publisher for Hanging {
     }
 }
 
-each_database! {
-    async fn hanging_route_leaves_capacity_for_other_routes(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 300, 1).await;
-        let up = Recorder::new();
-        let router = Router::new(Hanging).split_unordered(|event| event.event_type == "order.raised", up.clone());
-        let relay = fast_relay(&db.conn, router)
-            .lease(Duration::from_mins(2))
-            .publish_timeout(Duration::from_mins(1))
-            .start()
-            .await
-            .unwrap();
-        relay.status().wait_for(|status| status.in_memory == 300).await.unwrap();
-        let mut order = Order::place(1);
-        let placed = order.pending()[0].event_id();
-        order.retract(placed);
-        order.raise(5);
-        order.save(&db.conn).await.unwrap();
-        let published = tokio::time::timeout(Duration::from_secs(30), up.wait_for(1)).await;
-        assert!(published.is_ok(), "the hanging route took every in-flight slot");
-        drop(relay);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn hanging_route_leaves_capacity_for_other_routes(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 300, 1).await;
+    let up = Recorder::new();
+    let router = Router::new(Hanging).split_unordered(|event| event.event_type == "order.raised", up.clone());
+    let relay = fast_relay(&db.conn, router)
+        .lease(Duration::from_mins(2))
+        .publish_timeout(Duration::from_mins(1))
+        .start()
+        .await
+        .unwrap();
+    relay.status().wait_for(|status| status.in_memory == 300).await.unwrap();
+    let mut order = Order::place(1);
+    let placed = order.pending()[0].event_id();
+    order.retract(placed);
+    order.raise(5);
+    order.save(&db.conn).await.unwrap();
+    let published = tokio::time::timeout(Duration::from_secs(30), up.wait_for(1)).await;
+    assert!(published.is_ok(), "the hanging route took every in-flight slot");
+    drop(relay);
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn backlog_of_unavailable_route_is_not_rescanned_on_each_commit() {

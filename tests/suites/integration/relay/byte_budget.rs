@@ -15,7 +15,7 @@ use crate::{
     fixtures,
     fixtures::order::{Order, OrderRaised},
     support::{
-        TestDb, each_database,
+        TestDb,
         publisher::{Failing, Gated, Recorder},
     },
 };
@@ -56,98 +56,92 @@ async fn assert_drains_within_budget(db: &TestDb, count: usize) {
     assert_eq!(pending(db).await, 0);
 }
 
-each_database! {
-    async fn backlog_of_large_events_stays_within_budget(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 30, 1).await;
-        enlarge(&db, "order.placed").await;
-        assert_drains_within_budget(&db, 30).await;
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn backlog_of_large_events_stays_within_budget(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 30, 1).await;
+    enlarge(&db, "order.placed").await;
+    assert_drains_within_budget(&db, 30).await;
 }
 
-each_database! {
-    async fn due_holds_stay_within_budget(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let hour = Duration::from_hours(1);
-        let mut orders: Vec<Order> = (0..30).map(|_| Order::place(0)).collect();
-        for order in &mut orders {
-            order.emit_at(Utc::now() + hour, OrderRaised { by_cents: 2 });
-        }
-        save_all(&mut orders, &db.conn).await.unwrap();
-        enlarge(&db, "order.raised").await;
-        let relay = long_lease_relay(&db.conn, Recorder::new()).max_buffer_bytes(BUDGET).start().await.unwrap();
-        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 30).await;
-        relay.stop().await.unwrap();
-        advance_clock(&db.conn, hour).await.unwrap();
-        assert_drains_within_budget(&db, 30).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn due_holds_stay_within_budget(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let hour = Duration::from_hours(1);
+    let mut orders: Vec<Order> = (0..30).map(|_| Order::place(0)).collect();
+    for order in &mut orders {
+        order.emit_at(Utc::now() + hour, OrderRaised { by_cents: 2 });
     }
+    save_all(&mut orders, &db.conn).await.unwrap();
+    enlarge(&db, "order.raised").await;
+    let relay = long_lease_relay(&db.conn, Recorder::new()).max_buffer_bytes(BUDGET).start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 30).await;
+    relay.stop().await.unwrap();
+    advance_clock(&db.conn, hour).await.unwrap();
+    assert_drains_within_budget(&db, 30).await;
 }
 
-each_database! {
-    async fn events_above_the_budget_are_published_in_order(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 3, 5).await;
-        enlarge(&db, "order.raised").await;
-        let recorder = Recorder::new();
-        let relay = long_lease_relay(&db.conn, recorder.clone()).max_buffer_bytes(0).start().await.unwrap();
-        recorder.wait_for(15).await;
-        relay.stop().await.unwrap();
-        assert!(ids.iter().all(|id| recorder.sequences(&id.to_string()) == [1, 2, 3, 4, 5]));
-        assert_eq!(recorder.log().iter().filter(|event| is_large(event)).count(), 12);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn events_above_the_budget_are_published_in_order(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 3, 5).await;
+    enlarge(&db, "order.raised").await;
+    let recorder = Recorder::new();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).max_buffer_bytes(0).start().await.unwrap();
+    recorder.wait_for(15).await;
+    relay.stop().await.unwrap();
+    assert!(ids.iter().all(|id| recorder.sequences(&id.to_string()) == [1, 2, 3, 4, 5]));
+    assert_eq!(recorder.log().iter().filter(|event| is_large(event)).count(), 12);
 }
 
-each_database! {
-    async fn unavailable_route_does_not_use_up_the_budget(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 30, 1).await;
-        enlarge(&db, "order.placed").await;
-        save_orders(&db, 5, 1).await;
-        let (up, down) = (Recorder::new(), Outage::new());
-        let router = Router::new(up.clone()).split_unordered(is_large, down.clone());
-        let relay = long_lease_relay(&db.conn, router).max_buffer_bytes(EVENT_BYTES).start().await.unwrap();
-        relay.status().wait_for(|status| status.published == 5 && status.in_memory <= 2).await.unwrap();
-        assert_eq!(up.log().len(), 5);
-        down.is_down.store(false, Ordering::SeqCst);
-        down.recorder.wait_for(30).await;
-        relay.stop().await.unwrap();
-        assert_eq!(pending(&db).await, 0);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unavailable_route_does_not_use_up_the_budget(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 30, 1).await;
+    enlarge(&db, "order.placed").await;
+    save_orders(&db, 5, 1).await;
+    let (up, down) = (Recorder::new(), Outage::new());
+    let router = Router::new(up.clone()).split_unordered(is_large, down.clone());
+    let relay = long_lease_relay(&db.conn, router).max_buffer_bytes(EVENT_BYTES).start().await.unwrap();
+    relay.status().wait_for(|status| status.published == 5 && status.in_memory <= 2).await.unwrap();
+    assert_eq!(up.log().len(), 5);
+    down.is_down.store(false, Ordering::SeqCst);
+    down.recorder.wait_for(30).await;
+    relay.stop().await.unwrap();
+    assert_eq!(pending(&db).await, 0);
 }
 
-each_database! {
-    /// The budget has space for one probe candidate, which must not always be the event that fails.
-    async fn failing_large_event_does_not_block_its_route(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let bad = save_orders(&db, 1, 1).await[0].to_string();
-        save_orders(&db, 5, 1).await;
-        enlarge(&db, "order.placed").await;
-        let decide = move |event: &Envelope| {
-            if event.context.aggregate_id == bad { Err(PublishError::unavailable("timeout")) } else { Ok(()) }
-        };
-        let publisher = Failing { recorder: Recorder::new(), decide };
-        let relay = long_lease_relay(&db.conn, publisher.clone()).max_buffer_bytes(EVENT_BYTES).start().await.unwrap();
-        publisher.recorder.wait_for(5).await;
-        relay.stop().await.unwrap();
-        assert_eq!(pending(&db).await, 1);
-    }
+/// The budget has space for one probe candidate, which must not always be the event that fails.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failing_large_event_does_not_block_its_route(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let bad = save_orders(&db, 1, 1).await[0].to_string();
+    save_orders(&db, 5, 1).await;
+    enlarge(&db, "order.placed").await;
+    let decide = move |event: &Envelope| {
+        if event.context.aggregate_id == bad { Err(PublishError::unavailable("timeout")) } else { Ok(()) }
+    };
+    let publisher = Failing { recorder: Recorder::new(), decide };
+    let relay = long_lease_relay(&db.conn, publisher.clone()).max_buffer_bytes(EVENT_BYTES).start().await.unwrap();
+    publisher.recorder.wait_for(5).await;
+    relay.stop().await.unwrap();
+    assert_eq!(pending(&db).await, 1);
 }
 
-each_database! {
-    /// One fetch returns two payloads, but each exceeds the whole budget once decoded.
-    async fn decoding_stops_at_the_budget(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 3, 2).await;
-        let payload = serde_json::Value::Array(vec![serde_json::json!({ "q": 1 }); 400]);
-        db.run(&format!("UPDATE outbox_events SET payload = '{payload}'")).await;
-        let gated = Gated::new();
-        let relay = long_lease_relay(&db.conn, gated.clone()).max_buffer_bytes(BUDGET).start().await.unwrap();
-        let in_memory = relay.status().wait_for(|status| status.in_memory > 0).await.unwrap().in_memory;
-        assert_eq!(in_memory, 1);
-        gated.let_through(6);
-        gated.recorder.wait_for(6).await;
-        relay.stop().await.unwrap();
-        assert!(ids.iter().all(|id| gated.recorder.sequences(&id.to_string()) == [1, 2]));
-        assert!(gated.recorder.log().iter().all(|event| event.payload == payload));
-    }
+/// One fetch returns two payloads, but each exceeds the whole budget once decoded.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn decoding_stops_at_the_budget(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 3, 2).await;
+    let payload = serde_json::Value::Array(vec![serde_json::json!({ "q": 1 }); 400]);
+    db.run(&format!("UPDATE outbox_events SET payload = '{payload}'")).await;
+    let gated = Gated::new();
+    let relay = long_lease_relay(&db.conn, gated.clone()).max_buffer_bytes(BUDGET).start().await.unwrap();
+    let in_memory = relay.status().wait_for(|status| status.in_memory > 0).await.unwrap().in_memory;
+    assert_eq!(in_memory, 1);
+    gated.let_through(6);
+    gated.recorder.wait_for(6).await;
+    relay.stop().await.unwrap();
+    assert!(ids.iter().all(|id| gated.recorder.sequences(&id.to_string()) == [1, 2]));
+    assert!(gated.recorder.log().iter().all(|event| event.payload == payload));
 }

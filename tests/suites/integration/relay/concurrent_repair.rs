@@ -20,7 +20,7 @@ use super::{fast_relay, long_lease_relay, pending};
 use crate::{
     fixtures,
     fixtures::order::Order,
-    support::{TestDb, each_database, publisher::Recorder},
+    support::{TestDb, publisher::Recorder},
 };
 
 const AUDIT: Audit<'static> = Audit::new("ada", "the amount was wrong");
@@ -80,158 +80,193 @@ fn rejected() -> Response {
     Err(PublishError::rejected("poison"))
 }
 
-each_database! {
-    async fn replacement_is_published_after_original_is_acknowledged(db: TestDb) {
-        let event_id = save_poison_event(&db).await;
-        let (publisher, responder) = ScriptedPublisher::new();
-        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        responder.send(rejected()).unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
-        publisher.wait_for_attempts(2).await;
-        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
-        responder.send(Ok(())).unwrap();
-        publisher.recorder.wait_for(4).await;
-        let raised = |by: i64| json!({ "by_cents": by });
-        assert_eq!(publisher.payloads()[1..], [(2, raised(13)), (2, raised(14)), (3, raised(1))]);
-        relay.stop().await.unwrap();
-        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn replacement_is_published_after_original_is_acknowledged(db: TestDb) {
+    let event_id = save_poison_event(&db).await;
+    let (publisher, responder) = ScriptedPublisher::new();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    responder.send(rejected()).unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    publisher.wait_for_attempts(2).await;
+    repair::apply(
+        &db.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    responder.send(Ok(())).unwrap();
+    publisher.recorder.wait_for(4).await;
+    let raised = |by: i64| json!({ "by_cents": by });
+    assert_eq!(publisher.payloads()[1..], [(2, raised(13)), (2, raised(14)), (3, raised(1))]);
+    relay.stop().await.unwrap();
+    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-each_database! {
-    async fn replacement_is_published_after_original_is_rejected(db: TestDb) {
-        let event_id = save_poison_event(&db).await;
-        let (publisher, responder) = ScriptedPublisher::new();
-        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        responder.send(rejected()).unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
-        publisher.wait_for_attempts(2).await;
-        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
-        responder.send(rejected()).unwrap();
-        publisher.recorder.wait_for(3).await;
-        assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
-        assert_eq!(relay.status().borrow().quarantined, 1);
-        relay.stop().await.unwrap();
-        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn replacement_is_published_after_original_is_rejected(db: TestDb) {
+    let event_id = save_poison_event(&db).await;
+    let (publisher, responder) = ScriptedPublisher::new();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    responder.send(rejected()).unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    publisher.wait_for_attempts(2).await;
+    repair::apply(
+        &db.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    responder.send(rejected()).unwrap();
+    publisher.recorder.wait_for(3).await;
+    assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
+    assert_eq!(relay.status().borrow().quarantined, 1);
+    relay.stop().await.unwrap();
+    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-each_database! {
-    async fn skip_policy_does_not_override_concurrent_replacement(db: TestDb) {
-        let event_id = save_poison_event(&db).await;
-        let (publisher, responder) = ScriptedPublisher::new();
-        let retries = RetryPolicy::default().max_attempts(2).backoff(Duration::from_millis(5), Duration::from_millis(5));
-        let relay = long_lease_relay(&db.conn, publisher.clone())
-            .quarantine_policy(QuarantinePolicy::Skip)
-            .retries(retries)
-            .start()
-            .await
-            .unwrap();
-        responder.send(Err(PublishError::rejected_retryable("later"))).unwrap();
-        publisher.wait_for_attempts(2).await;
-        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
-        responder.send(rejected()).unwrap();
-        publisher.recorder.wait_for(3).await;
-        assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
-        relay.stop().await.unwrap();
-        assert_eq!(db.texts("SELECT actor FROM outbox_repairs WHERE kind = 'replace'").await, ["ada"]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn skip_policy_does_not_override_concurrent_replacement(db: TestDb) {
+    let event_id = save_poison_event(&db).await;
+    let (publisher, responder) = ScriptedPublisher::new();
+    let retries = RetryPolicy::default().max_attempts(2).backoff(Duration::from_millis(5), Duration::from_millis(5));
+    let relay = long_lease_relay(&db.conn, publisher.clone())
+        .quarantine_policy(QuarantinePolicy::Skip)
+        .retries(retries)
+        .start()
+        .await
+        .unwrap();
+    responder.send(Err(PublishError::rejected_retryable("later"))).unwrap();
+    publisher.wait_for_attempts(2).await;
+    repair::apply(
+        &db.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    responder.send(rejected()).unwrap();
+    publisher.recorder.wait_for(3).await;
+    assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
+    relay.stop().await.unwrap();
+    assert_eq!(db.texts("SELECT actor FROM outbox_repairs WHERE kind = 'replace'").await, ["ada"]);
 }
 
-each_database! {
-    async fn replacement_during_outage_is_published_after_recovery(db: TestDb) {
-        let event_id = save_poison_event(&db).await;
-        let (publisher, responder) = ScriptedPublisher::new();
-        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        responder.send(rejected()).unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
-        publisher.wait_for_attempts(2).await;
-        responder.send(Err(PublishError::unavailable("down"))).unwrap();
-        relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
-        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
-        // The relay may retry the original payload any number of times. Fail all of those attempts.
-        drop(responder);
-        publisher.recorder.wait_for(3).await;
-        assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
-        relay.stop().await.unwrap();
-        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replacement_during_outage_is_published_after_recovery(db: TestDb) {
+    let event_id = save_poison_event(&db).await;
+    let (publisher, responder) = ScriptedPublisher::new();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    responder.send(rejected()).unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    publisher.wait_for_attempts(2).await;
+    responder.send(Err(PublishError::unavailable("down"))).unwrap();
+    relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
+    repair::apply(
+        &db.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    // The relay may retry the original payload any number of times. Fail all of those attempts.
+    drop(responder);
+    publisher.recorder.wait_for(3).await;
+    assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
+    relay.stop().await.unwrap();
+    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-each_database! {
-    async fn scan_and_prefetch_apply_repairs(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut order = Order::place(0);
-        (1..40).for_each(|by| order.raise(by));
-        order.save(&db.conn).await.unwrap();
-        let insert =
-            "INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason) SELECT event_id,";
-        for sequence in [2, 33] {
-            let sql = format!(
-                "{insert} 'replace', '{{\"by_cents\": 0}}', 1, 'ada', 'x' FROM outbox_events \
-                 WHERE aggregate_sequence = {sequence}"
-            );
-            db.run(&sql).await;
-        }
-        db.run(&format!("{insert} 'skip', '{{}}', 1, 'ada', 'x' FROM outbox_events WHERE aggregate_sequence = 40"))
-            .await;
-        let recorder = Recorder::new();
-        // This batch size limits an aggregate queue to five events, so most events are prefetched by sequence.
-        let relay = fast_relay(&db.conn, recorder.clone()).fetch_size(20).start().await.unwrap();
-        recorder.wait_for(40).await;
-        relay.stop().await.unwrap();
-        let log = recorder.log();
-        assert_eq!([1, 32].map(|nth| log[nth].payload["by_cents"].clone()), [0, 0]);
-        assert_eq!(
-            (log[2].payload["by_cents"].clone(), &*log[39].event_type),
-            (json!(2), outbox_runtime::event::SKIPPED_EVENT)
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn scan_and_prefetch_apply_repairs(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut order = Order::place(0);
+    (1..40).for_each(|by| order.raise(by));
+    order.save(&db.conn).await.unwrap();
+    let insert = "INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason) SELECT event_id,";
+    for sequence in [2, 33] {
+        let sql = format!(
+            "{insert} 'replace', '{{\"by_cents\": 0}}', 1, 'ada', 'x' FROM outbox_events \
+             WHERE aggregate_sequence = {sequence}"
         );
+        db.run(&sql).await;
     }
+    db.run(&format!("{insert} 'skip', '{{}}', 1, 'ada', 'x' FROM outbox_events WHERE aggregate_sequence = 40")).await;
+    let recorder = Recorder::new();
+    // This batch size limits an aggregate queue to five events, so most events are prefetched by sequence.
+    let relay = fast_relay(&db.conn, recorder.clone()).fetch_size(20).start().await.unwrap();
+    recorder.wait_for(40).await;
+    relay.stop().await.unwrap();
+    let log = recorder.log();
+    assert_eq!([1, 32].map(|nth| log[nth].payload["by_cents"].clone()), [0, 0]);
+    assert_eq!(
+        (log[2].payload["by_cents"].clone(), &*log[39].event_type),
+        (json!(2), outbox_runtime::event::SKIPPED_EVENT)
+    );
 }
 
-each_database! {
-    async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
-        let event_id = save_poison_event(&db).await;
-        let (publisher, responder) = ScriptedPublisher::new();
-        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        responder.send(rejected()).unwrap();
-        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        relay.stop().await.unwrap();
-        db.run(&format!("DELETE FROM outbox_pending WHERE event_id = '{event_id}'")).await;
-        let replaced = repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await;
-        assert!(matches!(replaced, Err(AdminError::NotHeld(_))), "{replaced:?}");
-        let skipped = repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, AUDIT).await;
-        assert!(matches!(skipped, Err(AdminError::NotHeld(_))), "{skipped:?}");
-        assert_eq!(db.rows("outbox_repairs").await, 0);
-        // A retry still releases the blocked event.
-        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
-        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        publisher.recorder.wait_for(2).await;
-        relay.stop().await.unwrap();
-        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
+    let event_id = save_poison_event(&db).await;
+    let (publisher, responder) = ScriptedPublisher::new();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    responder.send(rejected()).unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    relay.stop().await.unwrap();
+    db.run(&format!("DELETE FROM outbox_pending WHERE event_id = '{event_id}'")).await;
+    let replaced = repair::apply(
+        &db.conn,
+        Target::Outbox,
+        event_id,
+        None,
+        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        AUDIT,
+    )
+    .await;
+    assert!(matches!(replaced, Err(AdminError::NotHeld(_))), "{replaced:?}");
+    let skipped = repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, AUDIT).await;
+    assert!(matches!(skipped, Err(AdminError::NotHeld(_))), "{skipped:?}");
+    assert_eq!(db.rows("outbox_repairs").await, 0);
+    // A retry still releases the blocked event.
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    publisher.recorder.wait_for(2).await;
+    relay.stop().await.unwrap();
+    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-each_database! {
-    ignore = "arms a process-wide fault; requires nextest";
-    /// The hold commits but the operation times out, so the relay writes it again.
-    async fn repeated_hold_write_does_not_undo_repair(db: TestDb) {
-        let event_id = save_poison_event(&db).await;
-        let (publisher, responder) = ScriptedPublisher::new();
-        // The delay exceeds the relay's database timeout.
-        let mut delay = arm(FaultPoint::AfterHold, Fault::Delay(Duration::from_secs(5)), 1);
-        let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
-        responder.send(Err(PublishError::rejected("no"))).unwrap();
-        delay.reached().await;
-        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
-        tokio::time::timeout(Duration::from_secs(30), publisher.wait_for_attempts(2))
-            .await
-            .expect("the event was not retried");
-        responder.send(Ok(())).unwrap();
-        publisher.recorder.wait_for(3).await;
-        relay.stop().await.unwrap();
-    }
+/// The hold commits but the operation times out, so the relay writes it again.
+#[databases(sqlite, extended(postgres, mariadb))]
+#[ignore = "arms a process-wide fault; requires nextest"]
+async fn repeated_hold_write_does_not_undo_repair(db: TestDb) {
+    let event_id = save_poison_event(&db).await;
+    let (publisher, responder) = ScriptedPublisher::new();
+    // The delay exceeds the relay's database timeout.
+    let mut delay = arm(FaultPoint::AfterHold, Fault::Delay(Duration::from_secs(5)), 1);
+    let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    responder.send(Err(PublishError::rejected("no"))).unwrap();
+    delay.reached().await;
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), publisher.wait_for_attempts(2))
+        .await
+        .expect("the event was not retried");
+    responder.send(Ok(())).unwrap();
+    publisher.recorder.wait_for(3).await;
+    relay.stop().await.unwrap();
 }

@@ -15,6 +15,7 @@ use crate::{
 const RELAY_CONNECTIONS: &str =
     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outbox relay'";
 
+#[databases(postgres, mariadb)]
 async fn exhausted_application_pool_does_not_block_relay(db: TestDb) {
     fixtures::create_tables(&db).await;
     let pool = db.connect_with(4).await;
@@ -33,6 +34,7 @@ async fn exhausted_application_pool_does_not_block_relay(db: TestDb) {
     relay.stop().await.unwrap();
 }
 
+#[databases(postgres, mariadb)]
 async fn relay_stops_when_application_pool_closes(db: TestDb) {
     let pool = db.connect_with(4).await;
     let relay = fast_relay(&pool, Recorder::new()).start().await.unwrap();
@@ -46,27 +48,6 @@ async fn relay_stops_when_application_pool_closes(db: TestDb) {
     let result = relay.stop().await;
     assert!(matches!(result, Err(RelayError::Closed(_))), "{result:?}");
 }
-
-macro_rules! on_servers {
-    ($($name:ident),*) => {$(
-        mod $name {
-            use super::*;
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[ignore = "requires PostgreSQL"]
-            async fn postgres() {
-                super::$name(TestDb::new(Kind::Postgres).await).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[ignore = "requires MariaDB"]
-            async fn mariadb() {
-                super::$name(TestDb::new(Kind::MariaDb).await).await;
-            }
-        }
-    )*};
-}
-on_servers!(exhausted_application_pool_does_not_block_relay, relay_stops_when_application_pool_closes);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]

@@ -9,7 +9,7 @@ use super::{fast_relay, long_lease_relay, pending};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
-    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, each_database, publisher::Recorder},
+    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, publisher::Recorder},
 };
 
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -83,43 +83,42 @@ async fn isolation(db: &sea_orm::DatabaseConnection) -> String {
     db.query_one_raw(sql).await.unwrap().unwrap().try_get_by_index(0).unwrap()
 }
 
-each_database! {
-    /// No component holds a connection while acquiring another.
-    async fn one_connection_per_component_is_enough(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        db.run("CREATE TABLE effects (event_id char(36) PRIMARY KEY)").await;
-        let bus = LocalBus::new(["billing"]).unwrap();
-        let billing = Consumer::builder(db.connect_with(1).await, "billing").concurrency(4).on(
-            async |_: OrderEvent, delivery: Delivery, tx: &Tx| {
-                tx.execute_unprepared(&format!("INSERT INTO effects VALUES ('{}')", delivery.event_id())).await?;
-                Ok(())
-            },
-        );
-        let mut applied = billing.status();
-        let consumer = tokio::spawn(billing.run(bus.source("billing").unwrap()));
-        let builder = long_lease_relay(&db.connect_with(1).await, bus);
-        // The listener connects outside the pool.
-        let builder = if db.kind == Kind::Postgres { builder.listen(true) } else { builder };
-        let relay = builder.start().await.unwrap();
-        let pool = db.connect_with(1).await;
-        let save = |cents: i64| {
-            let pool = pool.clone();
-            async move {
-                Order::place(cents).save(&pool).await.unwrap();
-            }
-        };
-        futures_util::future::join_all((0..40).map(|cents| tokio::spawn(save(cents))))
-            .await
-            .into_iter()
-            .for_each(Result::unwrap);
-        let reached = tokio::time::timeout(TIMEOUT, applied.wait_for(|status| status.applied == 40)).await;
-        drop(reached.unwrap().unwrap());
-        relay.status().wait_for(|status| status.caught_up).await.unwrap();
-        assert_eq!(relay.status().borrow().last_error, None);
-        relay.stop().await.unwrap();
-        assert_eq!(pending(&db).await, 0);
-        consumer.abort();
-    }
+/// No component holds a connection while acquiring another.
+#[databases(sqlite, postgres, mariadb)]
+async fn one_connection_per_component_is_enough(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    db.run("CREATE TABLE effects (event_id char(36) PRIMARY KEY)").await;
+    let bus = LocalBus::new(["billing"]).unwrap();
+    let billing = Consumer::builder(db.connect_with(1).await, "billing").concurrency(4).on(
+        async |_: OrderEvent, delivery: Delivery, tx: &Tx| {
+            tx.execute_unprepared(&format!("INSERT INTO effects VALUES ('{}')", delivery.event_id())).await?;
+            Ok(())
+        },
+    );
+    let mut applied = billing.status();
+    let consumer = tokio::spawn(billing.run(bus.source("billing").unwrap()));
+    let builder = long_lease_relay(&db.connect_with(1).await, bus);
+    // The listener connects outside the pool.
+    let builder = if db.kind == Kind::Postgres { builder.listen(true) } else { builder };
+    let relay = builder.start().await.unwrap();
+    let pool = db.connect_with(1).await;
+    let save = |cents: i64| {
+        let pool = pool.clone();
+        async move {
+            Order::place(cents).save(&pool).await.unwrap();
+        }
+    };
+    futures_util::future::join_all((0..40).map(|cents| tokio::spawn(save(cents))))
+        .await
+        .into_iter()
+        .for_each(Result::unwrap);
+    let reached = tokio::time::timeout(TIMEOUT, applied.wait_for(|status| status.applied == 40)).await;
+    drop(reached.unwrap().unwrap());
+    relay.status().wait_for(|status| status.caught_up).await.unwrap();
+    assert_eq!(relay.status().borrow().last_error, None);
+    relay.stop().await.unwrap();
+    assert_eq!(pending(&db).await, 0);
+    consumer.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -167,6 +166,7 @@ async fn with_ordinary_role(test: impl AsyncFnOnce(&TestDb, sea_orm::DatabaseCon
     db.run(&format!("DROP OWNED BY {role}; DROP ROLE {role}")).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn relay_is_not_ready_while_row_level_security_hides_events() {

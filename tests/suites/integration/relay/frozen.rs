@@ -30,6 +30,7 @@ const LOCK_WAITS: &str = "SELECT least(count(*), 1) FROM information_schema.inno
     WHERE p.db = database() AND t.trx_state = 'LOCK WAIT'";
 
 /// With the statement cache disabled, as older poolers require, the relay wraps each statement in a transaction.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn relay_frozen_before_commit_loses_lanes_on_postgres() {
@@ -58,6 +59,7 @@ const TABLE_WAITS: &str = "SELECT count(*) FROM information_schema.processlist \
     WHERE db = database() AND state = 'Waiting for table metadata lock'";
 
 /// MariaDB's idle timeout is a session setting. The relay applies it when a dedicated connection returns to its pool.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn relay_frozen_before_commit_loses_lanes_on_mariadb() {
@@ -138,18 +140,21 @@ async fn frozen_repair_does_not_stall_relay(kind: Kind) {
     relay.stop().await.unwrap();
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn frozen_repair_does_not_stall_relay_on_postgres() {
     frozen_repair_does_not_stall_relay(Kind::Postgres).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn frozen_repair_does_not_stall_relay_on_mariadb() {
     frozen_repair_does_not_stall_relay(Kind::MariaDb).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn server_aborts_frozen_repair() {

@@ -67,6 +67,7 @@ async fn dropped_relay_is_not_live() {
     assert!(!stopped.ready && stopped.reason.is_some());
 }
 
+#[stage(extended)]
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn read_failure_clears_when_relay_loses_all_lanes() {

@@ -12,6 +12,7 @@ use crate::{
 };
 
 /// Measures three lease renewals with the default settings, which takes about 15 s.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn idle_relay_runs_fewer_than_two_statements_per_second() {
@@ -33,6 +34,7 @@ async fn idle_relay_runs_fewer_than_two_statements_per_second() {
     assert!(u64::try_from(statements.len()).unwrap() < 2 * elapsed.as_secs(), "{measured}");
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn idle_relay_keeps_one_connection_without_reconnecting() {
@@ -56,6 +58,7 @@ async fn idle_relay_keeps_one_connection_without_reconnecting() {
 }
 
 /// Uses the setup that the guide recommends. A default server allows 97 connections for ordinary roles.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn fifty_tenants_fit_a_default_server() {

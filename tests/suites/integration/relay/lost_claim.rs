@@ -6,7 +6,7 @@ use outbox_runtime::testing::fault::{Fault, FaultPoint, arm};
 use tokio::time::timeout;
 
 use super::long_lease_relay;
-use crate::support::{Kind, TestDb, each_database, proxy::Wiretap, publisher::Recorder};
+use crate::support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder};
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
@@ -24,21 +24,20 @@ async fn claim_retried_after_a_lost_connection_keeps_its_lanes() {
     relay.stop().await.unwrap();
 }
 
-each_database! {
-    ignore = "arms a process-wide fault; requires nextest";
-    async fn lanes_of_a_failed_claim_are_recovered_before_they_expire(db: TestDb) {
-        // A lease without an end never expires.
-        db.run("UPDATE outbox_lanes SET claimed_by = 'other'").await;
-        let builder = long_lease_relay(&db.conn, Recorder::new()).lease(Duration::from_secs(12));
-        let relay = builder.publish_timeout(Duration::from_secs(1)).start().await.unwrap();
-        let mut failure = arm(FaultPoint::AfterClaim, Fault::Error, 1);
-        db.run("UPDATE outbox_lanes SET claimed_by = NULL WHERE lane < 10").await;
-        failure.reached().await;
-        db.run("UPDATE outbox_lanes SET claim_until = NULL").await;
+#[databases(sqlite, postgres, mariadb)]
+#[ignore = "arms a process-wide fault; requires nextest"]
+async fn lanes_of_a_failed_claim_are_recovered_before_they_expire(db: TestDb) {
+    // A lease without an end never expires.
+    db.run("UPDATE outbox_lanes SET claimed_by = 'other'").await;
+    let builder = long_lease_relay(&db.conn, Recorder::new()).lease(Duration::from_secs(12));
+    let relay = builder.publish_timeout(Duration::from_secs(1)).start().await.unwrap();
+    let mut failure = arm(FaultPoint::AfterClaim, Fault::Error, 1);
+    db.run("UPDATE outbox_lanes SET claimed_by = NULL WHERE lane < 10").await;
+    failure.reached().await;
+    db.run("UPDATE outbox_lanes SET claim_until = NULL").await;
 
-        let mut status = relay.status();
-        let recovered = timeout(Duration::from_secs(30), status.wait_for(|status| status.lanes > 0));
-        assert_eq!(recovered.await.expect("the lanes stayed idle").unwrap().lanes, 10);
-        relay.stop().await.unwrap();
-    }
+    let mut status = relay.status();
+    let recovered = timeout(Duration::from_secs(30), status.wait_for(|status| status.lanes > 0));
+    assert_eq!(recovered.await.expect("the lanes stayed idle").unwrap().lanes, 10);
+    relay.stop().await.unwrap();
 }

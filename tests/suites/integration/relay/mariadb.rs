@@ -21,7 +21,7 @@ async fn claim_statement(db: &TestDb) -> Statement {
     claim
 }
 
-/// C4: if the claim needed a sort instead of an index scan, the first relay would lock every candidate row.
+/// If the claim needed a sort instead of an index scan, the first relay would lock every candidate row.
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn concurrent_claims_lock_disjoint_lanes() {
@@ -43,7 +43,8 @@ async fn concurrent_claims_lock_disjoint_lanes() {
     other.rollback().await.unwrap();
 }
 
-/// C5: concurrent inserts and deletes can deadlock on a secondary index.
+/// Concurrent inserts and deletes can deadlock on a secondary index.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn contending_writers_and_relays_publish_all_events_in_order() {

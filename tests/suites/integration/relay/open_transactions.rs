@@ -24,7 +24,7 @@ use crate::{
     fixtures,
     fixtures::order::Order,
     support::{
-        Kind, TestDb, each_database,
+        TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -48,95 +48,93 @@ async fn save_uncommitted(db: &TestDb, existing: Uuid) -> DatabaseTransaction {
     tx
 }
 
-each_database! {
-    async fn open_transaction_does_not_block_holds_repairs_or_handover(db: TestDb) {
-        if db.kind == Kind::Sqlite {
-            // SQLite allows only one writer at a time.
-            return;
+/// SQLite allows only one writer at a time.
+#[databases(postgres, mariadb)]
+async fn open_transaction_does_not_block_holds_repairs_or_handover(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 6, 4).await;
+    let (failing, poison, skipped) = (ids[1].to_string(), ids[2].to_string(), ids[3].to_string());
+    let is_bad = Arc::new(AtomicBool::new(true));
+    let bad = Arc::clone(&is_bad);
+    let recorder = Recorder::new();
+    let decide = move |event: &Envelope| {
+        let id = &event.context.aggregate_id;
+        if !bad.load(Ordering::SeqCst) {
+            return Ok(());
         }
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 6, 4).await;
-        let (failing, poison, skipped) = (ids[1].to_string(), ids[2].to_string(), ids[3].to_string());
-        let is_bad = Arc::new(AtomicBool::new(true));
-        let bad = Arc::clone(&is_bad);
-        let recorder = Recorder::new();
-        let decide = move |event: &Envelope| {
-            let id = &event.context.aggregate_id;
-            if !bad.load(Ordering::SeqCst) {
-                return Ok(());
-            }
-            match id {
-                id if *id == failing => Err(PublishError::rejected_retryable("later")),
-                id if *id == poison || *id == skipped => Err(PublishError::rejected("never")),
-                _ => Ok(()),
-            }
-        };
-        // One transaction begins before the relay starts and one after the holds exist. Both write to held aggregates.
-        let first = save_uncommitted(&db, ids[1]).await;
-        let (alert_sender, mut alerts) = mpsc::unbounded_channel();
-        let relay = fast_relay(&db.conn, Failing { recorder: recorder.clone(), decide })
-            .rejection_threshold(1_000)
-            .retries(
-                RetryPolicy::default().max_attempts(1_000).backoff(Duration::from_millis(10), Duration::from_millis(50)),
+        match id {
+            id if *id == failing => Err(PublishError::rejected_retryable("later")),
+            id if *id == poison || *id == skipped => Err(PublishError::rejected("never")),
+            _ => Ok(()),
+        }
+    };
+    // One transaction begins before the relay starts and one after the holds exist. Both write to held aggregates.
+    let first = save_uncommitted(&db, ids[1]).await;
+    let (alert_sender, mut alerts) = mpsc::unbounded_channel();
+    let relay = fast_relay(&db.conn, Failing { recorder: recorder.clone(), decide })
+        .rejection_threshold(1_000)
+        .retries(
+            RetryPolicy::default().max_attempts(1_000).backoff(Duration::from_millis(10), Duration::from_millis(50)),
+        )
+        .on_quarantine(move |event| drop(alert_sender.send(event.clone())))
+        .start();
+    let relay = with_timeout("start", relay).await.unwrap();
+    with_timeout("healthy aggregates", recorder.wait_for(12)).await;
+    let mut events = Vec::new();
+    for _ in 0..2 {
+        let event = with_timeout("quarantine", alerts.recv()).await.unwrap();
+        events.push((event.aggregate_id.clone(), event.event_id));
+    }
+    let second = save_uncommitted(&db, ids[2]).await;
+    is_bad.store(false, Ordering::SeqCst);
+    let audit = Audit::new("ada", "not wanted");
+    for (aggregate, event) in events {
+        if aggregate == ids[3].to_string() {
+            with_timeout("skip", repair::apply(&db.conn, Target::Outbox, event, None, Change::Skip, audit))
+                .await
+                .unwrap();
+        } else {
+            with_timeout(
+                "retry",
+                repair::apply(&db.conn, Target::Outbox, event, None, Change::Retry, crate::support::RETRY),
             )
-            .on_quarantine(move |event| drop(alert_sender.send(event.clone())))
-            .start();
-        let relay = with_timeout("start", relay).await.unwrap();
-        with_timeout("healthy aggregates", recorder.wait_for(12)).await;
-        let mut events = Vec::new();
-        for _ in 0..2 {
-            let event = with_timeout("quarantine", alerts.recv()).await.unwrap();
-            events.push((event.aggregate_id.clone(), event.event_id));
-        }
-        let second = save_uncommitted(&db, ids[2]).await;
-        is_bad.store(false, Ordering::SeqCst);
-        let audit = Audit::new("ada", "not wanted");
-        for (aggregate, event) in events {
-            if aggregate == ids[3].to_string() {
-                with_timeout("skip", repair::apply(&db.conn, Target::Outbox, event, None, Change::Skip, audit)).await.unwrap();
-            } else {
-                with_timeout("retry", repair::apply(&db.conn, Target::Outbox, event, None, Change::Retry, crate::support::RETRY)).await.unwrap();
-            }
-        }
-        with_timeout("release", recorder.wait_for(24)).await;
-        with_timeout("hold deletion", db.until("SELECT count(*) FROM outbox_holds", 0)).await;
-        for id in &ids {
-            assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3, 4]);
-        }
-        let other = with_timeout("start of second relay", fast_relay(&db.connect().await, recorder.clone()).start())
             .await
             .unwrap();
-        with_timeout("handover", other.status().wait_for(|status| status.lanes > 0)).await.unwrap();
-        with_timeout("stop", relay.stop()).await.unwrap();
-        second.commit().await.unwrap();
-        first.rollback().await.unwrap();
-        with_timeout("late commit", recorder.wait_for(27)).await;
-        assert_eq!(recorder.sequences(&ids[2].to_string()), [1, 2, 3, 4, 5]);
-        with_timeout("completions", db.until("SELECT count(*) FROM outbox_pending", 0)).await;
-        with_timeout("stop", other.stop()).await.unwrap();
-        assert_eq!(pending(&db).await, 0);
+        }
     }
+    with_timeout("release", recorder.wait_for(24)).await;
+    with_timeout("hold deletion", db.until("SELECT count(*) FROM outbox_holds", 0)).await;
+    for id in &ids {
+        assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3, 4]);
+    }
+    let other =
+        with_timeout("start of second relay", fast_relay(&db.connect().await, recorder.clone()).start()).await.unwrap();
+    with_timeout("handover", other.status().wait_for(|status| status.lanes > 0)).await.unwrap();
+    with_timeout("stop", relay.stop()).await.unwrap();
+    second.commit().await.unwrap();
+    first.rollback().await.unwrap();
+    with_timeout("late commit", recorder.wait_for(27)).await;
+    assert_eq!(recorder.sequences(&ids[2].to_string()), [1, 2, 3, 4, 5]);
+    with_timeout("completions", db.until("SELECT count(*) FROM outbox_pending", 0)).await;
+    with_timeout("stop", other.stop()).await.unwrap();
+    assert_eq!(pending(&db).await, 0);
 }
 
-each_database! {
-    async fn open_transaction_does_not_block_cleanup(db: TestDb) {
-        if db.kind == Kind::Sqlite {
-            return;
-        }
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 20, 5).await;
-        db.run("DELETE FROM outbox_pending").await;
-        age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
-        let open = save_uncommitted(&db, ids[7]).await;
-        let relay = fast_relay(&db.conn, Recorder::new())
-            .retention(Retention::For(Duration::from_hours(1)))
-            .cleanup_config(CleanupConfig::default().delete_batch_size(7).interval(Duration::from_millis(50)))
-            .start();
-        let relay = with_timeout("start", relay).await.unwrap();
-        with_timeout("cleanup", db.until("SELECT count(*) FROM outbox_events", 0)).await;
-        open.commit().await.unwrap();
-        with_timeout("late commit", db.until("SELECT count(*) FROM outbox_pending", 0)).await;
-        with_timeout("stop", relay.stop()).await.unwrap();
-        assert_eq!(db.count("SELECT count(*) FROM outbox_events").await, 3);
-    }
+#[databases(postgres, mariadb)]
+async fn open_transaction_does_not_block_cleanup(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 20, 5).await;
+    db.run("DELETE FROM outbox_pending").await;
+    age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
+    let open = save_uncommitted(&db, ids[7]).await;
+    let relay = fast_relay(&db.conn, Recorder::new())
+        .retention(Retention::For(Duration::from_hours(1)))
+        .cleanup_config(CleanupConfig::default().delete_batch_size(7).interval(Duration::from_millis(50)))
+        .start();
+    let relay = with_timeout("start", relay).await.unwrap();
+    with_timeout("cleanup", db.until("SELECT count(*) FROM outbox_events", 0)).await;
+    open.commit().await.unwrap();
+    with_timeout("late commit", db.until("SELECT count(*) FROM outbox_pending", 0)).await;
+    with_timeout("stop", relay.stop()).await.unwrap();
+    assert_eq!(db.count("SELECT count(*) FROM outbox_events").await, 3);
 }

@@ -76,6 +76,7 @@ async fn relay_with_outdated_plans(
     (relay, pool)
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn single_events_use_indexes_after_the_log_has_grown() {
@@ -105,12 +106,14 @@ async fn drains_burst_after_vacuum_of_empty_tables(connections: u32) {
     assert_buffers_per_event(&db, before).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn burst_after_vacuum_uses_indexes_on_dedicated_connections() {
     drains_burst_after_vacuum_of_empty_tables(8).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn burst_after_vacuum_uses_indexes_on_shared_pool() {
@@ -146,12 +149,14 @@ async fn drains_by_index(analyze_empty_queue: bool) {
     assert!(scanned <= 3 * EVENTS, "{scanned} rows were scanned");
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn reads_use_indexes_after_analyze_of_empty_queue() {
     drains_by_index(true).await;
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn reads_use_indexes_after_analyze_of_full_queue() {
@@ -159,6 +164,7 @@ async fn reads_use_indexes_after_analyze_of_full_queue() {
 }
 
 /// A plan cached while the tables were nearly empty would last until the next `ANALYZE`, which can take a minute.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn burst_with_many_holds_uses_indexes_after_quiet_period() {
@@ -198,6 +204,7 @@ async fn burst_with_many_holds_uses_indexes_after_quiet_period() {
 }
 
 /// Until the next vacuum, completed events leave dead rows in a table that the planner considers small.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn dead_pending_rows_do_not_slow_reads() {

@@ -14,7 +14,7 @@ use crate::{
     fixtures,
     fixtures::order::Order,
     support::{
-        Kind, TestDb, each_database,
+        Kind, TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -37,43 +37,41 @@ fn assert_in_order(recorder: &Recorder, ids: &[Uuid], events: i64) {
     }
 }
 
-each_database! {
-    async fn permuted_queue_drains_in_order_without_a_poll_per_event(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        for order in ["aggregate_sequence DESC", "aggregate_sequence * 37 % 61"] {
-            for (batch, bytes) in [(2_000, usize::MAX), (16, usize::MAX), (2_000, 30_000)] {
-                let ids = save_orders(&db, 2, 60).await;
-                permute(&db, order).await;
-                let (recorder, poll) = (Recorder::new(), Duration::from_secs(3));
-                let relay = long_lease_relay(&db.conn, recorder.clone()).fetch_size(batch).max_buffer_bytes(bytes);
-                let relay = relay.poll(poll, poll).start().await.unwrap();
-                let drained = tokio::time::timeout(poll * 10, recorder.wait_for(120)).await;
-                assert!(drained.is_ok(), "order {order}, batch {batch}, {bytes} bytes");
-                relay.stop().await.unwrap();
-                assert_in_order(&recorder, &ids, 60);
-            }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn permuted_queue_drains_in_order_without_a_poll_per_event(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    for order in ["aggregate_sequence DESC", "aggregate_sequence * 37 % 61"] {
+        for (batch, bytes) in [(2_000, usize::MAX), (16, usize::MAX), (2_000, 30_000)] {
+            let ids = save_orders(&db, 2, 60).await;
+            permute(&db, order).await;
+            let (recorder, poll) = (Recorder::new(), Duration::from_secs(3));
+            let relay = long_lease_relay(&db.conn, recorder.clone()).fetch_size(batch).max_buffer_bytes(bytes);
+            let relay = relay.poll(poll, poll).start().await.unwrap();
+            let drained = tokio::time::timeout(poll * 10, recorder.wait_for(120)).await;
+            assert!(drained.is_ok(), "order {order}, batch {batch}, {bytes} bytes");
+            relay.stop().await.unwrap();
+            assert_in_order(&recorder, &ids, 60);
         }
     }
 }
 
-each_database! {
-    async fn hold_in_a_reversed_queue_keeps_order(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 1, 40).await;
-        permute(&db, "aggregate_sequence DESC").await;
-        let has_failed = AtomicBool::new(false);
-        let decide = move |event: &Envelope| {
-            let fails = event.context.aggregate_sequence == 7 && !has_failed.swap(true, Ordering::SeqCst);
-            if fails { Err(PublishError::rejected_retryable("busy")) } else { Ok(()) }
-        };
-        let recorder = Recorder::new();
-        let publisher = Failing { recorder: recorder.clone(), decide };
-        let relay = long_lease_relay(&db.conn, publisher).fetch_size(8).start().await.unwrap();
-        recorder.wait_for(40).await;
-        relay.stop().await.unwrap();
-        assert_in_order(&recorder, &ids, 40);
-        assert_eq!(pending(&db).await, 0);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn hold_in_a_reversed_queue_keeps_order(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 1, 40).await;
+    permute(&db, "aggregate_sequence DESC").await;
+    let has_failed = AtomicBool::new(false);
+    let decide = move |event: &Envelope| {
+        let fails = event.context.aggregate_sequence == 7 && !has_failed.swap(true, Ordering::SeqCst);
+        if fails { Err(PublishError::rejected_retryable("busy")) } else { Ok(()) }
+    };
+    let recorder = Recorder::new();
+    let publisher = Failing { recorder: recorder.clone(), decide };
+    let relay = long_lease_relay(&db.conn, publisher).fetch_size(8).start().await.unwrap();
+    recorder.wait_for(40).await;
+    relay.stop().await.unwrap();
+    assert_in_order(&recorder, &ids, 40);
+    assert_eq!(pending(&db).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,86 +10,82 @@ use crate::{
     fixtures,
     fixtures::order::Order,
     support::{
-        TestDb, each_database,
+        TestDb,
         publisher::{Gated, Recorder},
     },
 };
 
-each_database! {
-    async fn committed_events_are_published_in_sequence_order(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut order = Order::place(100);
-        let id = order.save(&db.conn).await.unwrap().aggregate_id.clone();
-        let recorder = Recorder::new();
-        let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
-        for by in 1..=20 {
-            order.raise(by);
-            order.save(&db.conn).await.unwrap();
-        }
-        recorder.wait_for(21).await;
-        assert_eq!(recorder.sequences(&id), (1..=21).collect::<Vec<_>>());
-        relay.stop().await.unwrap();
-        assert_eq!(pending(&db).await, 0);
-        assert_eq!(db.count("SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NOT NULL").await, 0);
-        assert_eq!(db.count("SELECT count(*) FROM outbox_relays").await, 0);
+#[databases(sqlite, postgres, mariadb)]
+async fn committed_events_are_published_in_sequence_order(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut order = Order::place(100);
+    let id = order.save(&db.conn).await.unwrap().aggregate_id.clone();
+    let recorder = Recorder::new();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
+    for by in 1..=20 {
+        order.raise(by);
+        order.save(&db.conn).await.unwrap();
     }
+    recorder.wait_for(21).await;
+    assert_eq!(recorder.sequences(&id), (1..=21).collect::<Vec<_>>());
+    relay.stop().await.unwrap();
+    assert_eq!(pending(&db).await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NOT NULL").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_relays").await, 0);
 }
 
-each_database! {
-    async fn backlog_of_many_aggregates_is_published_once_in_order(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 300, 10).await;
-        let recorder = Recorder::new();
-        let relay = fast_relay(&db.conn, recorder.clone()).fetch_size(100).start().await.unwrap();
-        relay.status().wait_for(|status| status.published >= 3_000 && status.caught_up).await.unwrap();
-        let log = recorder.log();
-        assert_eq!(log.len(), 3_000, "events must not be duplicated without a failure");
-        assert_eq!(recorder.ids().into_iter().collect::<BTreeSet<Uuid>>().len(), 3_000);
-        for id in ids {
-            assert_eq!(recorder.sequences(&id.to_string()), (1..=10).collect::<Vec<_>>());
-        }
-        relay.stop().await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+async fn backlog_of_many_aggregates_is_published_once_in_order(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 300, 10).await;
+    let recorder = Recorder::new();
+    let relay = fast_relay(&db.conn, recorder.clone()).fetch_size(100).start().await.unwrap();
+    relay.status().wait_for(|status| status.published >= 3_000 && status.caught_up).await.unwrap();
+    let log = recorder.log();
+    assert_eq!(log.len(), 3_000, "events must not be duplicated without a failure");
+    assert_eq!(recorder.ids().into_iter().collect::<BTreeSet<Uuid>>().len(), 3_000);
+    for id in ids {
+        assert_eq!(recorder.sequences(&id.to_string()), (1..=10).collect::<Vec<_>>());
     }
+    relay.stop().await.unwrap();
 }
 
-each_database! {
-    async fn backlog_of_one_aggregate_is_published_in_order(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 1, 2_000).await;
-        let recorder = Recorder::new();
-        let relay = long_lease_relay(&db.conn, recorder.clone()).fetch_size(50).start().await.unwrap();
-        recorder.wait_for(2_000).await;
-        assert_eq!(recorder.sequences(&ids[0].to_string()), (1..=2_000).collect::<Vec<_>>());
-        relay.stop().await.unwrap();
-        assert_eq!(pending(&db).await, 0);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn backlog_of_one_aggregate_is_published_in_order(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 1, 2_000).await;
+    let recorder = Recorder::new();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).fetch_size(50).start().await.unwrap();
+    recorder.wait_for(2_000).await;
+    assert_eq!(recorder.sequences(&ids[0].to_string()), (1..=2_000).collect::<Vec<_>>());
+    relay.stop().await.unwrap();
+    assert_eq!(pending(&db).await, 0);
 }
 
-each_database! {
-    async fn slow_aggregate_does_not_delay_others(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        // These events are first in the queue and far exceed the buffer limit per aggregate.
-        let slow = save_orders(&db, 1, 500).await[0].to_string();
-        let others = save_orders(&db, 200, 2).await;
-        let gated = Gated::new();
-        let publisher = SlowForAggregate { slow: slow.clone(), gated: gated.clone(), others: Recorder::new() };
-        let relay = fast_relay(&db.conn, publisher.clone())
-            .publish_timeout(std::time::Duration::from_millis(1_100))
-            .fetch_size(20)
-            .start()
-            .await
-            .unwrap();
-        publisher.others.wait_for(400).await;
-        for id in others {
-            assert_eq!(publisher.others.sequences(&id.to_string()), [1, 2]);
-        }
-        gated.let_through(10_000);
-        gated.recorder.wait_for(500).await;
-        let mut seen = gated.recorder.sequences(&slow);
-        seen.dedup();
-        assert_eq!(seen, (1..=500).collect::<Vec<_>>());
-        relay.stop().await.unwrap();
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn slow_aggregate_does_not_delay_others(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    // These events are first in the queue and far exceed the buffer limit per aggregate.
+    let slow = save_orders(&db, 1, 500).await[0].to_string();
+    let others = save_orders(&db, 200, 2).await;
+    let gated = Gated::new();
+    let publisher = SlowForAggregate { slow: slow.clone(), gated: gated.clone(), others: Recorder::new() };
+    let relay = fast_relay(&db.conn, publisher.clone())
+        .publish_timeout(std::time::Duration::from_millis(1_100))
+        .fetch_size(20)
+        .start()
+        .await
+        .unwrap();
+    publisher.others.wait_for(400).await;
+    for id in others {
+        assert_eq!(publisher.others.sequences(&id.to_string()), [1, 2]);
     }
+    gated.let_through(10_000);
+    gated.recorder.wait_for(500).await;
+    let mut seen = gated.recorder.sequences(&slow);
+    seen.dedup();
+    assert_eq!(seen, (1..=500).collect::<Vec<_>>());
+    relay.stop().await.unwrap();
 }
 
 #[derive(Clone)]
@@ -129,53 +125,52 @@ async fn late_commit_with_lower_position_is_published() {
     relay.stop().await.unwrap();
 }
 
-each_database! {
-    async fn concurrent_writers_and_relays_preserve_aggregate_order(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 8, 1).await;
-        let recorder = Recorder::new();
-        let relays = [
-            fast_relay(&db.conn, recorder.clone()).start().await.unwrap(),
-            fast_relay(&db.connect().await, recorder.clone()).start().await.unwrap(),
-        ];
-        let rounds: i64 = if db.kind == crate::support::Kind::Sqlite { 10 } else { 40 };
-        let writers: Vec<_> = (0..16)
-            .map(|writer: usize| {
-                let (db, id) = (db.conn.clone(), ids[writer % ids.len()]);
-                tokio::spawn(async move {
-                    for _ in 0..rounds {
-                        outbox_runtime::transact(&db, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {
-                            let mut order = Order::load(tx, id).await?;
-                            order.raise(1);
-                            order.save(tx).await?;
-                            Ok::<_, outbox_runtime::BoxError>(())
-                        })
-                        .await
-                        .unwrap();
-                    }
-                })
+#[databases(sqlite, postgres, mariadb)]
+async fn concurrent_writers_and_relays_preserve_aggregate_order(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 8, 1).await;
+    let recorder = Recorder::new();
+    let relays = [
+        fast_relay(&db.conn, recorder.clone()).start().await.unwrap(),
+        fast_relay(&db.connect().await, recorder.clone()).start().await.unwrap(),
+    ];
+    let rounds: i64 = if db.kind == crate::support::Kind::Sqlite { 10 } else { 40 };
+    let writers: Vec<_> = (0..16)
+        .map(|writer: usize| {
+            let (db, id) = (db.conn.clone(), ids[writer % ids.len()]);
+            tokio::spawn(async move {
+                for _ in 0..rounds {
+                    outbox_runtime::transact(&db, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {
+                        let mut order = Order::load(tx, id).await?;
+                        order.raise(1);
+                        order.save(tx).await?;
+                        Ok::<_, outbox_runtime::BoxError>(())
+                    })
+                    .await
+                    .unwrap();
+                }
             })
-            .collect();
-        for writer in writers {
-            writer.await.unwrap();
-        }
-        // Handovers can cause duplicates, so the recorder's count does not show when publishing is done.
-        db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        let mut first_deliveries: BTreeMap<String, Vec<i64>> = BTreeMap::new();
-        for event in recorder.log() {
-            let seen = first_deliveries.entry(event.context.aggregate_id).or_default();
-            if !seen.contains(&event.context.aggregate_sequence) {
-                seen.push(event.context.aggregate_sequence);
-            }
-        }
-        let expected: Vec<i64> = (1..=1 + 2 * rounds).collect();
-        assert!(
-            first_deliveries.values().all(|seen| *seen == expected),
-            "events are missing or out of order: {first_deliveries:?}"
-        );
-        for relay in relays {
-            relay.stop().await.unwrap();
-        }
-        assert_eq!(pending(&db).await, 0);
+        })
+        .collect();
+    for writer in writers {
+        writer.await.unwrap();
     }
+    // Handovers can cause duplicates, so the recorder's count does not show when publishing is done.
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    let mut first_deliveries: BTreeMap<String, Vec<i64>> = BTreeMap::new();
+    for event in recorder.log() {
+        let seen = first_deliveries.entry(event.context.aggregate_id).or_default();
+        if !seen.contains(&event.context.aggregate_sequence) {
+            seen.push(event.context.aggregate_sequence);
+        }
+    }
+    let expected: Vec<i64> = (1..=1 + 2 * rounds).collect();
+    assert!(
+        first_deliveries.values().all(|seen| *seen == expected),
+        "events are missing or out of order: {first_deliveries:?}"
+    );
+    for relay in relays {
+        relay.stop().await.unwrap();
+    }
+    assert_eq!(pending(&db).await, 0);
 }

@@ -66,6 +66,7 @@ async fn late_commit_keeps_order_after_aggregate_rename() {
 }
 
 /// A read omits buffered events. If a handover drops them and is then cancelled, the result of that read has a gap.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn read_started_before_lane_drain_is_discarded() {

@@ -13,7 +13,7 @@ use crate::{
     fixtures,
     relay::{long_lease_relay, pending, save_orders},
     support::{
-        TestDb, each_database,
+        TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -70,131 +70,122 @@ async fn published_orders(db: &TestDb) -> Vec<Uuid> {
     ids
 }
 
-each_database! {
-    async fn resume_detects_deleted_start_of_later_aggregate(db: TestDb) {
-        let ids = published_orders(&db).await;
-        let (replay, _) = fail_replay_at(&db, ids[1], 3).await;
-        delete(&db, ids[3], "<= 2").await;
-        let rest = assert_gap(&db, replay, ids[3], 1, Some(3)).await;
-        assert_eq!(rest.sequences(&ids[3].to_string()), [3, 4, 5, 6]);
+#[databases(sqlite, postgres, mariadb)]
+async fn resume_detects_deleted_start_of_later_aggregate(db: TestDb) {
+    let ids = published_orders(&db).await;
+    let (replay, _) = fail_replay_at(&db, ids[1], 3).await;
+    delete(&db, ids[3], "<= 2").await;
+    let rest = assert_gap(&db, replay, ids[3], 1, Some(3)).await;
+    assert_eq!(rest.sequences(&ids[3].to_string()), [3, 4, 5, 6]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn resume_detects_fully_deleted_aggregate(db: TestDb) {
+    let ids = published_orders(&db).await;
+    let (replay, _) = fail_replay_at(&db, ids[1], 3).await;
+    delete(&db, ids[2], "> 0").await;
+    let rest = assert_gap(&db, replay, ids[2], 1, None).await;
+    assert_eq!(rest.sequences(&ids[3].to_string()), [1, 2, 3, 4, 5, 6]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn resume_detects_deleted_events_at_cursor(db: TestDb) {
+    let ids = published_orders(&db).await;
+    let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
+    delete(&db, ids[1], "IN (3, 4, 5)").await;
+    let rest = assert_gap(&db, replay, ids[1], 4, None).await;
+    assert_eq!(rest.sequences(&ids[1].to_string()), [6]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn resume_detects_deleted_tail_of_current_aggregate(db: TestDb) {
+    let ids = published_orders(&db).await;
+    let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
+    delete(&db, ids[1], "> 3").await;
+    assert_gap(&db, replay, ids[1], 4, None).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn resume_detects_gap_inside_later_aggregate(db: TestDb) {
+    let ids = published_orders(&db).await;
+    let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
+    delete(&db, ids[2], "= 5").await;
+    let rest = assert_gap(&db, replay, ids[2], 5, Some(6)).await;
+    assert_eq!(rest.sequences(&ids[2].to_string()).last(), Some(&6));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn resume_reports_no_gap_in_complete_log(db: TestDb) {
+    let ids = published_orders(&db).await;
+    for (sequence, left) in [(1, 18), (4, 15), (6, 13)] {
+        let (replay, before) = fail_replay_at(&db, ids[1], sequence).await;
+        let rest = Recorder::new();
+        let resumed = Replay::resume(db.conn.clone(), replay, rest.clone()).on_rejected(OnBadEvent::Continue).run();
+        assert_eq!(resumed.await.unwrap().sent, 24);
+        assert_eq!((before.log().len(), rest.log().len()), (24 - left, left));
     }
 }
 
-each_database! {
-    async fn resume_detects_fully_deleted_aggregate(db: TestDb) {
-        let ids = published_orders(&db).await;
-        let (replay, _) = fail_replay_at(&db, ids[1], 3).await;
-        delete(&db, ids[2], "> 0").await;
-        let rest = assert_gap(&db, replay, ids[2], 1, None).await;
-        assert_eq!(rest.sequences(&ids[3].to_string()), [1, 2, 3, 4, 5, 6]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn resume_detects_gap_in_deferred_aggregate(db: TestDb) {
+    let ids = published_orders(&db).await;
+    // Make sequences 5 and 6 pending, so that the replay defers the aggregate.
+    db.run(&format!(
+        "INSERT INTO outbox_pending (lane, event_id) SELECT 0, event_id FROM outbox_events \
+         WHERE aggregate_id = '{}' AND aggregate_sequence >= 5",
+        ids[2]
+    ))
+    .await;
+    let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
+    let recorder = Recorder::new();
+    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone()).on_progress(
+        move |progress| {
+            pass_tx.send_replace(progress.pass);
+        },
+    );
+    let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
+    let running = tokio::spawn(replay.run_until(stopped));
+    tokio::time::timeout(Duration::from_mins(1), passes.wait_for(|pass| *pass >= 2)).await.unwrap().unwrap();
+    stop.send(()).unwrap();
+    assert!(running.await.unwrap().unwrap().was_stopped);
+    db.run("DELETE FROM outbox_pending").await;
+    delete(&db, ids[2], "= 5").await;
+    let rest = assert_gap(&db, id, ids[2], 5, Some(6)).await;
+    assert_eq!(rest.sequences(&ids[2].to_string()), [6]);
 }
 
-each_database! {
-    async fn resume_detects_deleted_events_at_cursor(db: TestDb) {
-        let ids = published_orders(&db).await;
-        let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
-        delete(&db, ids[1], "IN (3, 4, 5)").await;
-        let rest = assert_gap(&db, replay, ids[1], 4, None).await;
-        assert_eq!(rest.sequences(&ids[1].to_string()), [6]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn time_range_may_start_late_but_must_be_contiguous(db: TestDb) {
+    let ids = published_orders(&db).await;
+    let (now, hour) = (chrono::Utc::now(), chrono::TimeDelta::hours(1));
+    let selection = Selection::all().recorded(now - hour, now + hour);
+    let replay = || Replay::publish_history(db.conn.clone(), selection.clone(), Recorder::new()).run();
+    delete(&db, ids[1], "<= 2").await;
+    assert_eq!(replay().await.unwrap().sent, 22);
+    delete(&db, ids[1], "= 4").await;
+    let gap = replay().await;
+    assert!(matches!(gap, Err(ReplayError::HistoryGap { expected: 4, found: Some(5), .. })), "{gap:?}");
 }
 
-each_database! {
-    async fn resume_detects_deleted_tail_of_current_aggregate(db: TestDb) {
-        let ids = published_orders(&db).await;
-        let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
-        delete(&db, ids[1], "> 3").await;
-        assert_gap(&db, replay, ids[1], 4, None).await;
-    }
-}
-
-each_database! {
-    async fn resume_detects_gap_inside_later_aggregate(db: TestDb) {
-        let ids = published_orders(&db).await;
-        let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
-        delete(&db, ids[2], "= 5").await;
-        let rest = assert_gap(&db, replay, ids[2], 5, Some(6)).await;
-        assert_eq!(rest.sequences(&ids[2].to_string()).last(), Some(&6));
-    }
-}
-
-each_database! {
-    async fn resume_reports_no_gap_in_complete_log(db: TestDb) {
-        let ids = published_orders(&db).await;
-        for (sequence, left) in [(1, 18), (4, 15), (6, 13)] {
-            let (replay, before) = fail_replay_at(&db, ids[1], sequence).await;
-            let rest = Recorder::new();
-            let resumed = Replay::resume(db.conn.clone(), replay, rest.clone()).on_rejected(OnBadEvent::Continue).run();
-            assert_eq!(resumed.await.unwrap().sent, 24);
-            assert_eq!((before.log().len(), rest.log().len()), (24 - left, left));
-        }
-    }
-}
-
-each_database! {
-    async fn resume_detects_gap_in_deferred_aggregate(db: TestDb) {
-        let ids = published_orders(&db).await;
-        // Make sequences 5 and 6 pending, so that the replay defers the aggregate.
-        db.run(&format!(
-            "INSERT INTO outbox_pending (lane, event_id) SELECT 0, event_id FROM outbox_events \
-             WHERE aggregate_id = '{}' AND aggregate_sequence >= 5",
-            ids[2]
-        ))
-        .await;
-        let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
-        let recorder = Recorder::new();
-        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone()).on_progress(
-            move |progress| {
-                pass_tx.send_replace(progress.pass);
-            },
-        );
-        let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
-        let running = tokio::spawn(replay.run_until(stopped));
-        tokio::time::timeout(Duration::from_mins(1), passes.wait_for(|pass| *pass >= 2)).await.unwrap().unwrap();
-        stop.send(()).unwrap();
-        assert!(running.await.unwrap().unwrap().was_stopped);
-        db.run("DELETE FROM outbox_pending").await;
-        delete(&db, ids[2], "= 5").await;
-        let rest = assert_gap(&db, id, ids[2], 5, Some(6)).await;
-        assert_eq!(rest.sequences(&ids[2].to_string()), [6]);
-    }
-}
-
-each_database! {
-    async fn time_range_may_start_late_but_must_be_contiguous(db: TestDb) {
-        let ids = published_orders(&db).await;
-        let (now, hour) = (chrono::Utc::now(), chrono::TimeDelta::hours(1));
-        let selection = Selection::all().recorded(now - hour, now + hour);
-        let replay = || Replay::publish_history(db.conn.clone(), selection.clone(), Recorder::new()).run();
-        delete(&db, ids[1], "<= 2").await;
-        assert_eq!(replay().await.unwrap().sent, 22);
-        delete(&db, ids[1], "= 4").await;
-        let gap = replay().await;
-        assert!(matches!(gap, Err(ReplayError::HistoryGap { expected: 4, found: Some(5), .. })), "{gap:?}");
-    }
-}
-
-each_database! {
-    async fn retryable_rejection_is_retried_up_to_a_limit(db: TestDb) {
-        let ids = published_orders(&db).await;
-        let attempts = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
-        let counter = std::sync::Arc::clone(&attempts);
-        let decide = move |_: &Envelope| match counter.fetch_add(1, std::sync::atomic::Ordering::SeqCst) {
-            0..5 => Err(PublishError::rejected_retryable("quota")),
-            _ => Ok(()),
-        };
-        let recorder = Recorder::new();
-        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), Failing { recorder, decide })
-            .backoff(Duration::from_millis(1), Duration::from_millis(5));
-        assert_eq!(replay.run().await.unwrap().sent, 24);
-        let decide = |_: &Envelope| Err(PublishError::rejected_retryable("quota"));
-        let always_rejecting = Failing { recorder: Recorder::new(), decide };
-        let one = Selection::of("order").aggregate(ids[0].to_string()).sequences(1, 1);
-        let replay = Replay::publish_history(db.conn.clone(), one, always_rejecting)
-            .backoff(Duration::from_millis(1), Duration::from_millis(5))
-            .on_rejected(OnBadEvent::Continue);
-        let outcome = replay.run().await.unwrap();
-        assert_eq!((outcome.sent, outcome.rejected), (0, 1));
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn retryable_rejection_is_retried_up_to_a_limit(db: TestDb) {
+    let ids = published_orders(&db).await;
+    let attempts = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let counter = std::sync::Arc::clone(&attempts);
+    let decide = move |_: &Envelope| match counter.fetch_add(1, std::sync::atomic::Ordering::SeqCst) {
+        0..5 => Err(PublishError::rejected_retryable("quota")),
+        _ => Ok(()),
+    };
+    let recorder = Recorder::new();
+    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), Failing { recorder, decide })
+        .backoff(Duration::from_millis(1), Duration::from_millis(5));
+    assert_eq!(replay.run().await.unwrap().sent, 24);
+    let decide = |_: &Envelope| Err(PublishError::rejected_retryable("quota"));
+    let always_rejecting = Failing { recorder: Recorder::new(), decide };
+    let one = Selection::of("order").aggregate(ids[0].to_string()).sequences(1, 1);
+    let replay = Replay::publish_history(db.conn.clone(), one, always_rejecting)
+        .backoff(Duration::from_millis(1), Duration::from_millis(5))
+        .on_rejected(OnBadEvent::Continue);
+    let outcome = replay.run().await.unwrap();
+    assert_eq!((outcome.sent, outcome.rejected), (0, 1));
 }

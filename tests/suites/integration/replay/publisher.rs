@@ -27,7 +27,7 @@ use crate::{
     fixtures::order::{Order, OrderRaised},
     relay::{age, fast_relay, long_lease_relay, pending, save_orders},
     support::{
-        Failed, TestDb, each_database,
+        Failed, TestDb,
         publisher::{Failing, Gated, Recorder},
     },
 };
@@ -62,429 +62,406 @@ fn assert_in_order(recorder: &Recorder, ids: &[Uuid], events: i64) {
     }
 }
 
-each_database! {
-    async fn replay_preserves_ids_sequences_and_payloads(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 50, 7).await;
-        let live = publish_all(&db).await;
+#[databases(sqlite, postgres, mariadb)]
+async fn replay_preserves_ids_sequences_and_payloads(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 50, 7).await;
+    let live = publish_all(&db).await;
+    let recorder = Recorder::new();
+    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone());
+    let replay_id = replay.id();
+    let outcome = replay.run().await.unwrap();
+    assert_eq!((outcome.sent, outcome.held.len(), outcome.was_stopped), (350, 0, false));
+    assert_in_order(&recorder, &ids, 7);
+    for event in recorder.log() {
+        let mut first = live.log().into_iter().find(|e| e.context.event_id == event.context.event_id).unwrap();
+        assert_eq!(first.deduplication_id(), event.context.event_id.to_string());
+        assert_eq!(event.deduplication_id(), format!("{}:{replay_id}", event.context.event_id));
+        first.context.headers.insert(REPLAY_HEADER.into(), replay_id.to_string());
+        assert_eq!(first, event);
+    }
+    let done = Replay::resume(db.conn.clone(), replay_id, recorder).run().await;
+    assert!(matches!(done, Err(ReplayError::AlreadyCompleted(_))), "{done:?}");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn replay_sends_only_selected_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 3, 9).await;
+    publish_all(&db).await;
+    let replayed = async |selection: Selection| {
         let recorder = Recorder::new();
-        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone());
-        let replay_id = replay.id();
-        let outcome = replay.run().await.unwrap();
-        assert_eq!((outcome.sent, outcome.held.len(), outcome.was_stopped), (350, 0, false));
-        assert_in_order(&recorder, &ids, 7);
-        for event in recorder.log() {
-            let mut first = live.log().into_iter().find(|e| e.context.event_id == event.context.event_id).unwrap();
-            assert_eq!(first.deduplication_id(), event.context.event_id.to_string());
-            assert_eq!(event.deduplication_id(), format!("{}:{replay_id}", event.context.event_id));
-            first.context.headers.insert(REPLAY_HEADER.into(), replay_id.to_string());
-            assert_eq!(first, event);
-        }
-        let done = Replay::resume(db.conn.clone(), replay_id, recorder).run().await;
-        assert!(matches!(done, Err(ReplayError::AlreadyCompleted(_))), "{done:?}");
+        Replay::publish_history(db.conn.clone(), selection, recorder.clone()).run().await.unwrap();
+        recorder
+    };
+    let one = replayed(Selection::of("order").aggregate(ids[1].to_string()).sequences(3, 5)).await;
+    assert_eq!(one.sequences(&ids[1].to_string()), [3, 4, 5]);
+    assert_eq!(one.log().len(), 3);
+    assert_eq!(replayed(Selection::all().event_type("order.placed")).await.log().len(), 3);
+    assert_eq!(replayed(Selection::of("nothing")).await.log().len(), 0);
+    let now = chrono::Utc::now();
+    let hour = chrono::TimeDelta::hours(1);
+    assert_eq!(replayed(Selection::all().recorded(now - hour, now + hour)).await.log().len(), 27);
+    assert_eq!(replayed(Selection::all().recorded(now - hour * 2, now - hour)).await.log().len(), 0);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn interrupted_replay_resumes_without_losing_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 60, 10).await;
+    publish_all(&db).await;
+    let gated = Gated::new();
+    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone()).lease(TIMEOUT);
+    let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
+    let running = tokio::spawn(replay.run_until(stopped));
+    // Block the replay in its second page.
+    gated.let_through(255);
+    tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(256)).await.unwrap();
+    let concurrent = Replay::resume(db.conn.clone(), id, Recorder::new()).run().await;
+    assert!(matches!(concurrent, Err(ReplayError::AlreadyRunning(_))), "{concurrent:?}");
+    if db.kind == crate::support::Kind::MariaDb {
+        stop.send(()).unwrap();
+        gated.let_through(1);
+        assert!(running.await.unwrap().unwrap().was_stopped);
+    } else {
+        running.abort();
+        assert!(running.await.unwrap_err().is_cancelled());
+    }
+    // Expire the lease.
+    db.run(db.by_kind(
+        "UPDATE outbox_replays SET heartbeat_until = 0",
+        "UPDATE outbox_replays SET heartbeat_until = clock_timestamp()",
+        "UPDATE outbox_replays SET heartbeat_until = UTC_TIMESTAMP(6)",
+    ))
+    .await;
+    let rest = Recorder::new();
+    let outcome = Replay::resume(db.conn.clone(), id, rest.clone()).run().await.unwrap();
+    assert!(!outcome.was_stopped);
+    let before = gated.recorder.log().len();
+    assert!((255..=256).contains(&before));
+    // At most one page is sent twice, and never the completed first page.
+    assert!(rest.log().len() <= 400 && rest.log().len() + before >= 600, "{} and {before}", rest.log().len());
+    let mut all: Vec<Uuid> = gated.recorder.ids();
+    all.extend(rest.ids());
+    all.sort_unstable();
+    all.dedup();
+    assert_eq!(all.len(), 600);
+    for id in ids {
+        let sequences = rest.sequences(&id.to_string());
+        assert!(sequences.windows(2).all(|pair| pair[1] == pair[0] + 1), "{sequences:?}");
     }
 }
 
-each_database! {
-    async fn replay_sends_only_selected_events(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 3, 9).await;
-        publish_all(&db).await;
-        let replayed = async |selection: Selection| {
-            let recorder = Recorder::new();
-            Replay::publish_history(db.conn.clone(), selection, recorder.clone()).run().await.unwrap();
-            recorder
-        };
-        let one = replayed(Selection::of("order").aggregate(ids[1].to_string()).sequences(3, 5)).await;
-        assert_eq!(one.sequences(&ids[1].to_string()), [3, 4, 5]);
-        assert_eq!(one.log().len(), 3);
-        assert_eq!(replayed(Selection::all().event_type("order.placed")).await.log().len(), 3);
-        assert_eq!(replayed(Selection::of("nothing")).await.log().len(), 0);
-        let now = chrono::Utc::now();
-        let hour = chrono::TimeDelta::hours(1);
-        assert_eq!(replayed(Selection::all().recorded(now - hour, now + hour)).await.log().len(), 27);
-        assert_eq!(replayed(Selection::all().recorded(now - hour * 2, now - hour)).await.log().len(), 0);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn only_one_concurrent_resume_takes_over(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 1, 3).await;
+    publish_all(&db).await;
+    let gated = Gated::new();
+    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone());
+    let id = replay.id();
+    let first = tokio::spawn(replay.run());
+    tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(1)).await.unwrap();
+    db.run(db.by_kind(
+        "UPDATE outbox_replays SET heartbeat_until = 0",
+        "UPDATE outbox_replays SET heartbeat_until = clock_timestamp()",
+        "UPDATE outbox_replays SET heartbeat_until = UTC_TIMESTAMP(6)",
+    ))
+    .await;
+    let resume = || Replay::resume(db.conn.clone(), id, Recorder::new()).run();
+    let (a, b) = tokio::join!(resume(), resume());
+    assert!(a.is_ok() != b.is_ok(), "{a:?} {b:?}");
+    gated.let_through(10);
+    let lost = first.await.unwrap();
+    assert!(matches!(lost, Err(ReplayError::TakenOver(_))), "{lost:?}");
+    assert_eq!(db.count("SELECT count(*) FROM outbox_replays WHERE state = 'done'").await, 1);
 }
 
-each_database! {
-    async fn interrupted_replay_resumes_without_losing_events(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 60, 10).await;
-        publish_all(&db).await;
-        let gated = Gated::new();
-        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone()).lease(TIMEOUT);
-        let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
-        let running = tokio::spawn(replay.run_until(stopped));
-        // Block the replay in its second page.
-        gated.let_through(255);
-        tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(256)).await.unwrap();
-        let concurrent = Replay::resume(db.conn.clone(), id, Recorder::new()).run().await;
-        assert!(matches!(concurrent, Err(ReplayError::AlreadyRunning(_))), "{concurrent:?}");
-        if db.kind == crate::support::Kind::MariaDb {
-            stop.send(()).unwrap();
-            gated.let_through(1);
-            assert!(running.await.unwrap().unwrap().was_stopped);
-        } else {
-            running.abort();
-            assert!(running.await.unwrap_err().is_cancelled());
-        }
-        // Expire the lease.
-        db.run(db.by_kind(
-            "UPDATE outbox_replays SET heartbeat_until = 0",
-            "UPDATE outbox_replays SET heartbeat_until = clock_timestamp()",
-            "UPDATE outbox_replays SET heartbeat_until = UTC_TIMESTAMP(6)",
-        ))
-        .await;
-        let rest = Recorder::new();
-        let outcome = Replay::resume(db.conn.clone(), id, rest.clone()).run().await.unwrap();
-        assert!(!outcome.was_stopped);
-        let before = gated.recorder.log().len();
-        assert!((255..=256).contains(&before));
-        // At most one page is sent twice, and never the completed first page.
-        assert!(rest.log().len() <= 400 && rest.log().len() + before >= 600, "{} and {before}", rest.log().len());
-        let mut all: Vec<Uuid> = gated.recorder.ids();
-        all.extend(rest.ids());
-        all.sort_unstable();
-        all.dedup();
-        assert_eq!(all.len(), 600);
-        for id in ids {
-            let sequences = rest.sequences(&id.to_string());
-            assert!(sequences.windows(2).all(|pair| pair[1] == pair[0] + 1), "{sequences:?}");
-        }
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replay_waits_for_pending_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 4, 5).await;
+    let recorder = Recorder::new();
+    let (pass_tx, mut passes) = tokio::sync::watch::channel(Vec::new());
+    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone())
+        .on_progress(move |progress| pass_tx.send_modify(|passes: &mut Vec<u64>| passes.push(progress.pass)));
+    let running = tokio::spawn(replay.run());
+    let third = passes.wait_for(|passes| passes.contains(&3));
+    let reported = tokio::time::timeout(TIMEOUT, third).await.unwrap().unwrap().clone();
+    // Progress is reported on every checkpoint. Expect one per pass, not one per deferred aggregate.
+    assert!(reported.windows(2).all(|pair| pair[0] < pair[1]), "{reported:?}");
+    assert_eq!(recorder.log().len(), 0);
+    publish_all(&db).await;
+    let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
+    assert_eq!(outcome.sent, 20);
+    assert_in_order(&recorder, &ids, 5);
+    assert_eq!(db.rows("outbox_replay_deferred").await, 0);
 }
 
-each_database! {
-    async fn only_one_concurrent_resume_takes_over(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 1, 3).await;
-        publish_all(&db).await;
-        let gated = Gated::new();
-        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone());
-        let id = replay.id();
-        let first = tokio::spawn(replay.run());
-        tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(1)).await.unwrap();
-        db.run(db.by_kind(
-            "UPDATE outbox_replays SET heartbeat_until = 0",
-            "UPDATE outbox_replays SET heartbeat_until = clock_timestamp()",
-            "UPDATE outbox_replays SET heartbeat_until = UTC_TIMESTAMP(6)",
-        ))
-        .await;
-        let resume = || Replay::resume(db.conn.clone(), id, Recorder::new()).run();
-        let (a, b) = tokio::join!(resume(), resume());
-        assert!(a.is_ok() != b.is_ok(), "{a:?} {b:?}");
-        gated.let_through(10);
-        let lost = first.await.unwrap();
-        assert!(matches!(lost, Err(ReplayError::TakenOver(_))), "{lost:?}");
-        assert_eq!(db.count("SELECT count(*) FROM outbox_replays WHERE state = 'done'").await, 1);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replay_reports_quarantined_aggregate_as_held(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 3, 1).await;
+    publish_all(&db).await;
+    let event_id = Uuid::parse_str(&db.log().await[0].event_id).unwrap();
+    raise(&db, ids[0], &[13, 1]).await;
+    let decide = |event: &Envelope| match event.payload["by_cents"].as_i64() {
+        Some(13) => Err(PublishError::rejected("unlucky")),
+        _ => Ok(()),
+    };
+    let (quarantined_tx, mut quarantined_rx) = tokio::sync::mpsc::unbounded_channel();
+    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
+        .on_quarantine(move |event| quarantined_tx.send(event.event_id).unwrap())
+        .start()
+        .await
+        .unwrap();
+    let held = quarantined_rx.recv().await.unwrap();
+    assert_ne!(held, event_id);
+    let recorder = Recorder::new();
+    let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
+    assert_eq!(outcome.held, [("order".to_owned(), ids[0].to_string(), 2)]);
+    assert_eq!(outcome.sent, 3);
+    // After the repair, a replay sends the replacement.
+    let audit = Audit::new("ada", "unlucky");
+    repair::apply(&db.conn, Target::Outbox, held, None, crate::support::replace(&OrderRaised { by_cents: 12 }), audit)
+        .await
+        .unwrap();
+    let after_repair = Recorder::new();
+    let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!((outcome.sent, outcome.held.len()), (5, 0));
+    assert_eq!(after_repair.sequences(&ids[0].to_string()), [1, 2, 3]);
+    let replaced = after_repair.log().into_iter().find(|e| e.context.event_id == held).unwrap();
+    assert_eq!(replaced.payload["by_cents"], 12);
 }
 
-each_database! {
-    async fn replay_waits_for_pending_events(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 4, 5).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replay_reports_long_failing_aggregate_as_held(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 2, 2).await;
+    let failing = ids[0].to_string();
+    let decide = move |event: &Envelope| {
+        if event.context.aggregate_id == failing { Err(PublishError::rejected_retryable("no topic")) } else { Ok(()) }
+    };
+    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
+        .retries(RetryPolicy::default().backoff(TIMEOUT, TIMEOUT));
+    let relay = relay.start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'retrying'", 1).await;
+    db.until("SELECT count(*) FROM outbox_pending", 2).await;
+    relay.stop().await.unwrap();
+    let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
+    let replay =
+        Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
+            pass_tx.send_replace(progress.pass);
+        });
+    let running = tokio::spawn(replay.run());
+    // The replay keeps waiting while the hold is recent.
+    tokio::time::timeout(TIMEOUT, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
+    age(&db, "outbox_holds", "since", 1, "1 = 1").await;
+    let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
+    assert_eq!((outcome.sent, outcome.held), (2, vec![("order".to_owned(), ids[0].to_string(), 1)]));
+    // After a repair, the replay waits for the event regardless of the hold's age.
+    repair::apply(
+        &db.conn,
+        Target::Outbox,
+        Uuid::parse_str(&db.log().await[0].event_id).unwrap(),
+        None,
+        Change::Retry,
+        crate::support::RETRY,
+    )
+    .await
+    .unwrap();
+    let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
+    let replay =
+        Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
+            pass_tx.send_replace(progress.pass);
+        });
+    let running = tokio::spawn(replay.run());
+    tokio::time::timeout(TIMEOUT, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
+    publish_all(&db).await;
+    let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
+    assert_eq!((outcome.sent, outcome.held.len()), (4, 0));
+}
+
+/// SQLite allows only one writer at a time.
+#[databases(postgres, mariadb)]
+async fn open_save_transaction_does_not_block_replay(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 2, 3).await;
+    publish_all(&db).await;
+    let open = db.begin().await;
+    Order::place(1).save(&NotCancelSafe(&open)).await.unwrap();
+    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new());
+    // Well below MariaDB's lock wait timeout of 50 s.
+    let outcome = tokio::time::timeout(TIMEOUT / 2, replay.run()).await.expect("the replay should not block").unwrap();
+    assert_eq!(outcome.sent, 6);
+    open.rollback().await.unwrap();
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn history_gap_fails_replay_before_sending(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 2, 5).await;
+    publish_all(&db).await;
+    db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence < 4", ids[1])).await;
+    let recorder = Recorder::new();
+    let gap = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone()).run().await;
+    let Err(ReplayError::HistoryGap { sequence_id, expected: 1, found: Some(4), .. }) = &gap else { panic!("{gap:?}") };
+    assert_eq!(*sequence_id, ids[1].to_string());
+    assert!(gap.unwrap_err().to_string().contains("history gap"));
+    assert_eq!(recorder.log().len(), 0);
+    let fourth = Selection::of("order").aggregate(ids[1].to_string()).sequences(4, 5);
+    assert_eq!(Replay::publish_history(db.conn.clone(), fourth, recorder.clone()).run().await.unwrap().sent, 2);
+    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder).gaps(Gaps::Accept);
+    assert_eq!(replay.run().await.unwrap().sent, 7);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn one_bad_row_is_reported_and_handled_by_policy(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 100, 100).await;
+    db.run("DELETE FROM outbox_pending").await;
+    let bad = ids[50];
+    db.run(&format!(
+        "UPDATE outbox_events SET payload = '{{\"by_cents\": \"many\"}}' \
+         WHERE aggregate_id = '{bad}' AND aggregate_sequence = 77"
+    ))
+    .await;
+    let recorder = Recorder::new();
+    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone());
+    let id = replay.id();
+    let stopped = replay.run().await.unwrap_err();
+    let ReplayError::Undecodable { event, .. } = &stopped else { panic!("{stopped:?}") };
+    assert_eq!((&*event.event_type, event.schema_version, event.aggregate_sequence), ("order.raised", 1, 77));
+    assert_eq!((event.path.as_deref(), &*event.aggregate_id), (Some("by_cents"), &*bad.to_string()));
+    let text = stopped.to_string();
+    let event_id = event.event_id.to_string();
+    assert!([&*event_id, "order.raised", "version 1", "`by_cents`"].iter().all(|part| text.contains(part)), "{text}");
+    let replay = Replay::resume(db.conn.clone(), id, recorder.clone()).on_undecodable(OnBadEvent::Continue);
+    let outcome = replay.run().await.unwrap();
+    assert_eq!((outcome.sent, outcome.undecodable, outcome.bad_events.len()), (10_000, 1, 1));
+    assert_eq!(outcome.bad_events[0].event_id, event.event_id);
+    assert_in_order(&recorder, &ids, 100);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replay_retries_outages_and_applies_rejection_policy(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 2, 3).await;
+    publish_all(&db).await;
+    let calls = Arc::new(AtomicUsize::new(0));
+    let decide = move |event: &Envelope| match calls.fetch_add(1, Ordering::SeqCst) {
+        0..4 => Err(PublishError::unavailable("no connection")),
+        _ if event.context.aggregate_sequence == 3 => Err(PublishError::rejected("three")),
+        _ => Ok(()),
+    };
+    let publisher = Failing { recorder: Recorder::new(), decide };
+    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), publisher.clone().boxed())
+        .backoff(Duration::from_millis(1), Duration::from_millis(5));
+    let id = replay.id();
+    let rejected = replay.run().await.unwrap_err();
+    assert!(matches!(&rejected, ReplayError::Rejected { event, .. } if event.aggregate_sequence == 3), "{rejected:?}");
+    assert_eq!(publisher.recorder.log().len(), 2);
+    let replay = Replay::resume(db.conn.clone(), id, publisher.clone()).on_rejected(OnBadEvent::Continue);
+    let outcome = replay.run().await.unwrap();
+    assert_eq!((outcome.sent, outcome.rejected, outcome.bad_events.len()), (4, 2, 2));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replay_respects_retry_after_of_unavailable_publisher(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 1, 1).await;
+    db.run("DELETE FROM outbox_pending").await;
+    let (calls, delay) = (Arc::new(AtomicUsize::new(0)), Duration::from_millis(700));
+    let decide = move |_: &Envelope| match calls.fetch_add(1, Ordering::SeqCst) {
+        0 => Err(PublishError::unavailable("too many requests").retry_after(delay)),
+        _ => Ok(()),
+    };
+    let publisher = Failing { recorder: Recorder::new(), decide };
+    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), publisher)
+        .backoff(Duration::from_millis(1), Duration::from_millis(5));
+    let started = Instant::now();
+    assert_eq!(replay.run().await.unwrap().sent, 1);
+    assert!(started.elapsed() >= delay, "{:?}", started.elapsed());
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn byte_budget_limits_pages_when_large_events_follow_small_ones(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 1, 230).await;
+    let payload = serde_json::json!({ "by_cents": 1, "note": "x".repeat(100_000) });
+    db.run(&format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence > 210")).await;
+    // The first replay reads a deferred sequence, and the others read it in the initial scan.
+    for (budget, max_large_events, is_deferred) in [(250_000, 3, true), (250_000, 3, false), (50_000, 1, false)] {
+        let (progress_tx, progress) = std::sync::mpsc::channel();
         let recorder = Recorder::new();
-        let (pass_tx, mut passes) = tokio::sync::watch::channel(Vec::new());
         let replay = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone())
-            .on_progress(move |progress| pass_tx.send_modify(|passes: &mut Vec<u64>| passes.push(progress.pass)));
+            .max_buffer_bytes(budget)
+            .on_progress(move |progress| progress_tx.send(progress.sent.saturating_sub(210)).unwrap());
         let running = tokio::spawn(replay.run());
-        let third = passes.wait_for(|passes| passes.contains(&3));
-        let reported = tokio::time::timeout(TIMEOUT, third).await.unwrap().unwrap().clone();
-        // Progress is reported on every checkpoint. Expect one per pass, not one per deferred aggregate.
-        assert!(reported.windows(2).all(|pair| pair[0] < pair[1]), "{reported:?}");
-        assert_eq!(recorder.log().len(), 0);
-        publish_all(&db).await;
-        let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
-        assert_eq!(outcome.sent, 20);
-        assert_in_order(&recorder, &ids, 5);
-        assert_eq!(db.rows("outbox_replay_deferred").await, 0);
-    }
-}
-
-each_database! {
-    async fn replay_reports_quarantined_aggregate_as_held(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 3, 1).await;
-        publish_all(&db).await;
-        let event_id = Uuid::parse_str(&db.log().await[0].event_id).unwrap();
-        raise(&db, ids[0], &[13, 1]).await;
-        let decide = |event: &Envelope| match event.payload["by_cents"].as_i64() {
-            Some(13) => Err(PublishError::rejected("unlucky")),
-            _ => Ok(()),
-        };
-        let (quarantined_tx, mut quarantined_rx) = tokio::sync::mpsc::unbounded_channel();
-        let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
-            .on_quarantine(move |event| quarantined_tx.send(event.event_id).unwrap())
-            .start()
-            .await
-            .unwrap();
-        let held = quarantined_rx.recv().await.unwrap();
-        assert_ne!(held, event_id);
-        let recorder = Recorder::new();
-        let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
-        assert_eq!(outcome.held, [("order".to_owned(), ids[0].to_string(), 2)]);
-        assert_eq!(outcome.sent, 3);
-        // After the repair, a replay sends the replacement.
-        let audit = Audit::new("ada", "unlucky");
-        repair::apply(&db.conn, Target::Outbox, held, None, crate::support::replace(&OrderRaised { by_cents: 12 }), audit).await.unwrap();
-        let after_repair = Recorder::new();
-        let outcome =
-            Replay::publish_history(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!((outcome.sent, outcome.held.len()), (5, 0));
-        assert_eq!(after_repair.sequences(&ids[0].to_string()), [1, 2, 3]);
-        let replaced = after_repair.log().into_iter().find(|e| e.context.event_id == held).unwrap();
-        assert_eq!(replaced.payload["by_cents"], 12);
-    }
-}
-
-each_database! {
-    async fn replay_reports_long_failing_aggregate_as_held(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 2, 2).await;
-        let failing = ids[0].to_string();
-        let decide = move |event: &Envelope| {
-            if event.context.aggregate_id == failing {
-                Err(PublishError::rejected_retryable("no topic"))
-            } else {
-                Ok(())
-            }
-        };
-        let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
-            .retries(RetryPolicy::default().backoff(TIMEOUT, TIMEOUT));
-        let relay = relay.start().await.unwrap();
-        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'retrying'", 1).await;
-        db.until("SELECT count(*) FROM outbox_pending", 2).await;
-        relay.stop().await.unwrap();
-        let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
-        let replay =
-            Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
-                pass_tx.send_replace(progress.pass);
-            });
-        let running = tokio::spawn(replay.run());
-        // The replay keeps waiting while the hold is recent.
-        tokio::time::timeout(TIMEOUT, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
-        age(&db, "outbox_holds", "since", 1, "1 = 1").await;
-        let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
-        assert_eq!((outcome.sent, outcome.held), (2, vec![("order".to_owned(), ids[0].to_string(), 1)]));
-        // After a repair, the replay waits for the event regardless of the hold's age.
-        repair::apply(&db.conn, Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap(), None, Change::Retry, crate::support::RETRY).await.unwrap();
-        let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
-        let replay =
-            Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
-                pass_tx.send_replace(progress.pass);
-            });
-        let running = tokio::spawn(replay.run());
-        tokio::time::timeout(TIMEOUT, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
-        publish_all(&db).await;
-        let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
-        assert_eq!((outcome.sent, outcome.held.len()), (4, 0));
-    }
-}
-
-each_database! {
-    async fn open_save_transaction_does_not_block_replay(db: TestDb) {
-        if db.kind == crate::support::Kind::Sqlite {
-            // SQLite allows only one writer at a time.
-            return;
+        if is_deferred {
+            db.until("SELECT count(*) FROM outbox_replay_deferred", 1).await;
+            db.run("DELETE FROM outbox_pending").await;
         }
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 2, 3).await;
-        publish_all(&db).await;
-        let open = db.begin().await;
-        Order::place(1).save(&NotCancelSafe(&open)).await.unwrap();
-        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new());
-        // Well below MariaDB's lock wait timeout of 50 s.
-        let outcome =
-            tokio::time::timeout(TIMEOUT / 2, replay.run()).await.expect("the replay should not block").unwrap();
-        assert_eq!(outcome.sent, 6);
-        open.rollback().await.unwrap();
+        assert_eq!(tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap().sent, 230);
+        assert_in_order(&recorder, &ids, 230);
+        // Progress is reported after each page.
+        let large_sent: Vec<u64> = progress.try_iter().collect();
+        assert!(large_sent.windows(2).all(|pair| pair[1] - pair[0] <= max_large_events), "{large_sent:?}");
     }
 }
 
-each_database! {
-    async fn history_gap_fails_replay_before_sending(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 2, 5).await;
-        publish_all(&db).await;
-        db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence < 4", ids[1]))
-            .await;
-        let recorder = Recorder::new();
-        let gap = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone()).run().await;
-        let Err(ReplayError::HistoryGap { sequence_id, expected: 1, found: Some(4), .. }) = &gap else {
-            panic!("{gap:?}")
-        };
-        assert_eq!(*sequence_id, ids[1].to_string());
-        assert!(gap.unwrap_err().to_string().contains("history gap"));
-        assert_eq!(recorder.log().len(), 0);
-        let fourth = Selection::of("order").aggregate(ids[1].to_string()).sequences(4, 5);
-        assert_eq!(Replay::publish_history(db.conn.clone(), fourth, recorder.clone()).run().await.unwrap().sent, 2);
-        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder).gaps(Gaps::Accept);
-        assert_eq!(replay.run().await.unwrap().sent, 7);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replay_respects_rate_limit(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 3, 7).await;
+    publish_all(&db).await;
+    let started = Instant::now();
+    Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).rate(20).run().await.unwrap();
+    // 21 events are separated by 20 intervals of 50 ms.
+    assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
 }
 
-each_database! {
-    async fn one_bad_row_is_reported_and_handled_by_policy(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 100, 100).await;
-        db.run("DELETE FROM outbox_pending").await;
-        let bad = ids[50];
-        db.run(&format!(
-            "UPDATE outbox_events SET payload = '{{\"by_cents\": \"many\"}}' \
-             WHERE aggregate_id = '{bad}' AND aggregate_sequence = 77"
-        ))
-        .await;
-        let recorder = Recorder::new();
-        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone());
-        let id = replay.id();
-        let stopped = replay.run().await.unwrap_err();
-        let ReplayError::Undecodable { event, .. } = &stopped else { panic!("{stopped:?}") };
-        assert_eq!((&*event.event_type, event.schema_version, event.aggregate_sequence), ("order.raised", 1, 77));
-        assert_eq!((event.path.as_deref(), &*event.aggregate_id), (Some("by_cents"), &*bad.to_string()));
-        let text = stopped.to_string();
-        let event_id = event.event_id.to_string();
-        assert!(
-            [&*event_id, "order.raised", "version 1", "`by_cents`"].iter().all(|part| text.contains(part)),
-            "{text}"
-        );
-        let replay = Replay::resume(db.conn.clone(), id, recorder.clone()).on_undecodable(OnBadEvent::Continue);
-        let outcome = replay.run().await.unwrap();
-        assert_eq!((outcome.sent, outcome.undecodable, outcome.bad_events.len()), (10_000, 1, 1));
-        assert_eq!(outcome.bad_events[0].event_id, event.event_id);
-        assert_in_order(&recorder, &ids, 100);
-    }
-}
-
-each_database! {
-    async fn replay_retries_outages_and_applies_rejection_policy(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 2, 3).await;
-        publish_all(&db).await;
-        let calls = Arc::new(AtomicUsize::new(0));
-        let decide = move |event: &Envelope| match calls.fetch_add(1, Ordering::SeqCst) {
-            0..4 => Err(PublishError::unavailable("no connection")),
-            _ if event.context.aggregate_sequence == 3 => Err(PublishError::rejected("three")),
-            _ => Ok(()),
-        };
-        let publisher = Failing { recorder: Recorder::new(), decide };
-        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), publisher.clone().boxed())
-            .backoff(Duration::from_millis(1), Duration::from_millis(5));
-        let id = replay.id();
-        let rejected = replay.run().await.unwrap_err();
-        assert!(
-            matches!(&rejected, ReplayError::Rejected { event, .. } if event.aggregate_sequence == 3),
-            "{rejected:?}"
-        );
-        assert_eq!(publisher.recorder.log().len(), 2);
-        let replay = Replay::resume(db.conn.clone(), id, publisher.clone()).on_rejected(OnBadEvent::Continue);
-        let outcome = replay.run().await.unwrap();
-        assert_eq!((outcome.sent, outcome.rejected, outcome.bad_events.len()), (4, 2, 2));
-    }
-}
-
-each_database! {
-    async fn replay_respects_retry_after_of_unavailable_publisher(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 1, 1).await;
-        db.run("DELETE FROM outbox_pending").await;
-        let (calls, delay) = (Arc::new(AtomicUsize::new(0)), Duration::from_millis(700));
-        let decide = move |_: &Envelope| match calls.fetch_add(1, Ordering::SeqCst) {
-            0 => Err(PublishError::unavailable("too many requests").retry_after(delay)),
-            _ => Ok(()),
-        };
-        let publisher = Failing { recorder: Recorder::new(), decide };
-        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), publisher)
-            .backoff(Duration::from_millis(1), Duration::from_millis(5));
-        let started = Instant::now();
-        assert_eq!(replay.run().await.unwrap().sent, 1);
-        assert!(started.elapsed() >= delay, "{:?}", started.elapsed());
-    }
-}
-
-each_database! {
-    async fn byte_budget_limits_pages_when_large_events_follow_small_ones(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 1, 230).await;
-        let payload = serde_json::json!({ "by_cents": 1, "note": "x".repeat(100_000) });
-        db.run(&format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence > 210")).await;
-        // The first replay reads a deferred sequence, and the others read it in the initial scan.
-        for (budget, max_large_events, is_deferred) in [(250_000, 3, true), (250_000, 3, false), (50_000, 1, false)] {
-            let (progress_tx, progress) = std::sync::mpsc::channel();
-            let recorder = Recorder::new();
-            let replay = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone())
-                .max_buffer_bytes(budget)
-                .on_progress(move |progress| progress_tx.send(progress.sent.saturating_sub(210)).unwrap());
-            let running = tokio::spawn(replay.run());
-            if is_deferred {
-                db.until("SELECT count(*) FROM outbox_replay_deferred", 1).await;
-                db.run("DELETE FROM outbox_pending").await;
-            }
-            assert_eq!(tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap().sent, 230);
-            assert_in_order(&recorder, &ids, 230);
-            // Progress is reported after each page.
-            let large_sent: Vec<u64> = progress.try_iter().collect();
-            assert!(large_sent.windows(2).all(|pair| pair[1] - pair[0] <= max_large_events), "{large_sent:?}");
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn concurrent_replays_and_relay_each_keep_order(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 20, 5).await;
+    let live = Recorder::new();
+    let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
+    let (a, b) = (Recorder::new(), Recorder::new());
+    let replay = |to: &Recorder| Replay::publish_history(db.conn.clone(), Selection::all(), to.clone()).run();
+    let writing = async {
+        for id in &ids {
+            raise(&db, *id, &[1]).await;
+        }
+    };
+    let (first, second, ()) = tokio::join!(replay(&a), replay(&b), writing);
+    tokio::time::timeout(TIMEOUT, live.wait_for(120)).await.unwrap();
+    relay.stop().await.unwrap();
+    assert!(first.unwrap().sent >= 100 && second.unwrap().sent >= 100);
+    for recorder in [&a, &b] {
+        for id in &ids {
+            let sequences = recorder.sequences(&id.to_string());
+            // The sixth event is committed concurrently, so the replay may or may not include it.
+            assert!((5..=6).contains(&sequences.len()), "{sequences:?}");
+            assert!(sequences.iter().zip(1..).all(|(found, expected)| *found == expected), "{sequences:?}");
         }
     }
+    assert_in_order(&live, &ids, 6);
 }
 
-each_database! {
-    async fn replay_respects_rate_limit(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 3, 7).await;
-        publish_all(&db).await;
-        let started = Instant::now();
-        Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).rate(20).run().await.unwrap();
-        // 21 events are separated by 20 intervals of 50 ms.
-        assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
-    }
-}
-
-each_database! {
-    async fn concurrent_replays_and_relay_each_keep_order(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 20, 5).await;
-        let live = Recorder::new();
-        let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
-        let (a, b) = (Recorder::new(), Recorder::new());
-        let replay = |to: &Recorder| Replay::publish_history(db.conn.clone(), Selection::all(), to.clone()).run();
-        let writing = async {
-            for id in &ids {
-                raise(&db, *id, &[1]).await;
-            }
-        };
-        let (first, second, ()) = tokio::join!(replay(&a), replay(&b), writing);
-        tokio::time::timeout(TIMEOUT, live.wait_for(120)).await.unwrap();
-        relay.stop().await.unwrap();
-        assert!(first.unwrap().sent >= 100 && second.unwrap().sent >= 100);
-        for recorder in [&a, &b] {
-            for id in &ids {
-                let sequences = recorder.sequences(&id.to_string());
-                // The sixth event is committed concurrently, so the replay may or may not include it.
-                assert!((5..=6).contains(&sequences.len()), "{sequences:?}");
-                assert!(sequences.iter().zip(1..).all(|(found, expected)| *found == expected), "{sequences:?}");
-            }
-        }
-        assert_in_order(&live, &ids, 6);
-    }
-}
-
-each_database! {
-    async fn cleanup_keeps_events_while_replay_runs(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 3, 2).await;
-        publish_all(&db).await;
-        let gated = Gated::new();
-        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone());
-        let running = tokio::spawn(replay.run());
-        gated.wait_for_arrivals(1).await;
-        let retention = Duration::from_millis(1);
-        assert_eq!(Cleanup::older_than(retention).run(&db.conn).await.unwrap().deleted, 0);
-        gated.let_through(6);
-        assert_eq!(running.await.unwrap().unwrap().sent, 6);
-        assert_eq!(Cleanup::older_than(retention).run(&db.conn).await.unwrap().deleted, 6);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn cleanup_keeps_events_while_replay_runs(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 3, 2).await;
+    publish_all(&db).await;
+    let gated = Gated::new();
+    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone());
+    let running = tokio::spawn(replay.run());
+    gated.wait_for_arrivals(1).await;
+    let retention = Duration::from_millis(1);
+    assert_eq!(Cleanup::older_than(retention).run(&db.conn).await.unwrap().deleted, 0);
+    gated.let_through(6);
+    assert_eq!(running.await.unwrap().unwrap().sent, 6);
+    assert_eq!(Cleanup::older_than(retention).run(&db.conn).await.unwrap().deleted, 6);
 }

@@ -13,7 +13,7 @@ use crate::{
     },
     fixtures,
     relay::save_orders,
-    support::{TestDb, each_database, publisher::Recorder},
+    support::{TestDb, publisher::Recorder},
 };
 
 /// Renames the aggregate from sequence `from` onwards. The new name sorts before the old one.
@@ -32,37 +32,34 @@ async fn published_orders(db: &TestDb, events: i64) -> Vec<Uuid> {
     ids
 }
 
-each_database! {
-    async fn replay_keeps_order_across_rename(db: TestDb) {
-        let ids = published_orders(&db, 6).await;
-        // Rename one aggregate midway and another before its first event.
-        rename(&db, ids[0], 4).await;
-        rename(&db, ids[1], 1).await;
-        let recorder = Recorder::new();
-        let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
-        assert_eq!((outcome.sent, outcome.held.len()), (18, 0));
-        for id in ids {
-            assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3, 4, 5, 6]);
-        }
+#[databases(sqlite, postgres, mariadb)]
+async fn replay_keeps_order_across_rename(db: TestDb) {
+    let ids = published_orders(&db, 6).await;
+    // Rename one aggregate midway and another before its first event.
+    rename(&db, ids[0], 4).await;
+    rename(&db, ids[1], 1).await;
+    let recorder = Recorder::new();
+    let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
+    assert_eq!((outcome.sent, outcome.held.len()), (18, 0));
+    for id in ids {
+        assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3, 4, 5, 6]);
     }
 }
 
-each_database! {
-    async fn missing_first_event_is_detected_after_rename(db: TestDb) {
-        let ids = published_orders(&db, 4).await;
-        rename(&db, ids[0], 1).await;
-        rename(&db, ids[1], 3).await;
-        let recorder = Recorder::new();
-        let replay = || Replay::publish_history(db.conn.clone(), Selection::of("basket"), recorder.clone());
-        assert_eq!(replay().run().await.unwrap().sent, 12);
-        db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence = 1", ids[0]))
-            .await;
-        let gap = replay().run().await;
-        assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
-        // The gap is also detected when the selection includes the old name.
-        let gap = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await;
-        assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn missing_first_event_is_detected_after_rename(db: TestDb) {
+    let ids = published_orders(&db, 4).await;
+    rename(&db, ids[0], 1).await;
+    rename(&db, ids[1], 3).await;
+    let recorder = Recorder::new();
+    let replay = || Replay::publish_history(db.conn.clone(), Selection::of("basket"), recorder.clone());
+    assert_eq!(replay().run().await.unwrap().sent, 12);
+    db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence = 1", ids[0])).await;
+    let gap = replay().run().await;
+    assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
+    // The gap is also detected when the selection includes the old name.
+    let gap = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await;
+    assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
 }
 
 /// Returns three orders. The first was saved during a rolling deploy: only its events 4 and 6 have the new name.
@@ -73,57 +70,54 @@ async fn orders_after_rolling_deploy(db: &TestDb) -> Vec<Uuid> {
     ids
 }
 
-each_database! {
-    async fn either_name_replays_whole_sequences_after_rolling_deploy(db: TestDb) {
-        let ids = orders_after_rolling_deploy(&db).await;
-        let cases = [
-            (Selection::all(), &ids[..]),
-            (Selection::of("order"), &ids[..]),
-            (Selection::of("basket"), &ids[..]),
-            (Selection::all().aggregate(ids[0].to_string()), &ids[..1]),
-            (Selection::of("order").aggregate(ids[0].to_string()), &ids[..1]),
-            (Selection::of("basket").aggregate(ids[0].to_string()), &ids[..1]),
-            (Selection::of("basket").aggregate(ids[2].to_string()), &ids[2..]),
-        ];
-        for (selection, selected) in cases {
-            let recorder = Recorder::new();
-            let replay = Replay::publish_history(db.conn.clone(), selection.clone(), recorder.clone());
-            assert_eq!(replay.run().await.unwrap().sent, selection.count(&db.conn).await.unwrap());
-            assert_eq!(recorder.log().len(), selected.len() * 6, "{selection:?}");
-            assert!(recorder.log().iter().all(|event| event.context.ordering_key().name == "order"));
-            for id in selected {
-                assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3, 4, 5, 6], "{selection:?}");
-            }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn either_name_replays_whole_sequences_after_rolling_deploy(db: TestDb) {
+    let ids = orders_after_rolling_deploy(&db).await;
+    let cases = [
+        (Selection::all(), &ids[..]),
+        (Selection::of("order"), &ids[..]),
+        (Selection::of("basket"), &ids[..]),
+        (Selection::all().aggregate(ids[0].to_string()), &ids[..1]),
+        (Selection::of("order").aggregate(ids[0].to_string()), &ids[..1]),
+        (Selection::of("basket").aggregate(ids[0].to_string()), &ids[..1]),
+        (Selection::of("basket").aggregate(ids[2].to_string()), &ids[2..]),
+    ];
+    for (selection, selected) in cases {
+        let recorder = Recorder::new();
+        let replay = Replay::publish_history(db.conn.clone(), selection.clone(), recorder.clone());
+        assert_eq!(replay.run().await.unwrap().sent, selection.count(&db.conn).await.unwrap());
+        assert_eq!(recorder.log().len(), selected.len() * 6, "{selection:?}");
+        assert!(recorder.log().iter().all(|event| event.context.ordering_key().name == "order"));
+        for id in selected {
+            assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3, 4, 5, 6], "{selection:?}");
         }
     }
 }
 
-each_database! {
-    async fn redelivery_and_rebuild_keep_order_after_rolling_deploy(db: TestDb) {
-        let ids = orders_after_rolling_deploy(&db).await;
-        make_ledger(&db.conn).await;
-        let billing = || Consumer::builder(db.conn.clone(), "billing").on(book);
-        within(Replay::redeliver(db.conn.clone(), Selection::of("basket"), billing()).run()).await.unwrap();
-        assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=6));
-        for selection in [Selection::all(), Selection::of("order"), Selection::of("basket")] {
-            let outcome = within(Replay::rebuild(db.conn.clone(), selection, billing(), unbook).run()).await.unwrap();
-            assert_eq!((outcome.sent, db.rows("consumer_parked").await), (18, 0));
-            for id in &ids {
-                assert_eq!(booked(&db, *id).await, bookings("replay", 1..=6));
-            }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn redelivery_and_rebuild_keep_order_after_rolling_deploy(db: TestDb) {
+    let ids = orders_after_rolling_deploy(&db).await;
+    make_ledger(&db.conn).await;
+    let billing = || Consumer::builder(db.conn.clone(), "billing").on(book);
+    within(Replay::redeliver(db.conn.clone(), Selection::of("basket"), billing()).run()).await.unwrap();
+    assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=6));
+    for selection in [Selection::all(), Selection::of("order"), Selection::of("basket")] {
+        let outcome = within(Replay::rebuild(db.conn.clone(), selection, billing(), unbook).run()).await.unwrap();
+        assert_eq!((outcome.sent, db.rows("consumer_parked").await), (18, 0));
+        for id in &ids {
+            assert_eq!(booked(&db, *id).await, bookings("replay", 1..=6));
         }
     }
 }
 
-each_database! {
-    async fn deleted_sequence_is_detected_under_new_name_before_sending(db: TestDb) {
-        let ids = orders_after_rolling_deploy(&db).await;
-        db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}'", ids[2])).await;
-        for selection in [Selection::of("basket"), Selection::of("basket").aggregate(ids[2].to_string())] {
-            let recorder = Recorder::new();
-            let gap = Replay::publish_history(db.conn.clone(), selection, recorder.clone()).run().await;
-            assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: None, .. })), "{gap:?}");
-            assert_eq!(recorder.log().len(), 0);
-        }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn deleted_sequence_is_detected_under_new_name_before_sending(db: TestDb) {
+    let ids = orders_after_rolling_deploy(&db).await;
+    db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}'", ids[2])).await;
+    for selection in [Selection::of("basket"), Selection::of("basket").aggregate(ids[2].to_string())] {
+        let recorder = Recorder::new();
+        let gap = Replay::publish_history(db.conn.clone(), selection, recorder.clone()).run().await;
+        assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: None, .. })), "{gap:?}");
+        assert_eq!(recorder.log().len(), 0);
     }
 }

@@ -52,6 +52,21 @@ fn cited_tests_exist() {
 }
 
 #[test]
+fn default_tier_tests_every_guarantee_on_every_database() {
+    let page = &pages()["guarantees.md"];
+    let rows: Vec<_> = page.lines().filter(|line| line.starts_with("| INV-")).collect();
+    assert!(!rows.is_empty());
+    for row in rows {
+        let is_covered = links(row).into_iter().any(|(text, target)| {
+            let test = text.trim_matches('`').rsplit("::").next().unwrap();
+            let declaration = format!("#[databases(sqlite, postgres, mariadb)]\nasync fn {test}(");
+            fs::read_to_string(book_dir().join(target)).unwrap().contains(&declaration)
+        });
+        assert!(is_covered, "{row}");
+    }
+}
+
+#[test]
 fn every_page_is_included_in_doctests() {
     let compiled = [include_str!("../../doctests.rs"), include_str!("../../aws/lib.rs")].concat();
     let is_missing = |page: &String| !compiled.contains(&format!("book/src/{page}\""));

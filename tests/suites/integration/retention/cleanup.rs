@@ -15,199 +15,192 @@ use super::{
 use crate::{
     fixtures,
     relay::{fast_relay, long_lease_relay, pending, save_orders},
-    support::{Kind, TestDb, each_database, proxy::Wiretap, publisher::Recorder},
+    support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
 
-each_database! {
-    async fn cleanup_that_lost_its_lease_deletes_nothing(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 4, 1).await;
-        published_long_ago(&db).await;
-        let sink = RecordingSink::new(SinkMode::Block);
-        let cleanup = Cleanup::older_than(HOUR).archive(sink.clone());
-        let conn = db.conn.clone();
-        let stalled = tokio::spawn(async move { cleanup.run(&conn).await });
-        sink.wait_for(1).await;
-        let busy = Cleanup::older_than(HOUR).run(&db.conn).await;
-        assert!(matches!(busy, Err(CleanupError::Busy)), "{busy:?}");
-        age(&db, "outbox_cleanup_leases", "lease_until", 1, "task = 'cleanup'").await;
-        // Another cleanup takes over the lease and fails before deleting anything.
-        let other = Cleanup::older_than(HOUR).archive(RecordingSink::new(SinkMode::Fail)).run(&db.conn).await;
-        assert!(matches!(other, Err(CleanupError::Archive(_))), "{other:?}");
-        sink.gate.add_permits(1);
-        let lost = stalled.await.unwrap();
-        assert!(matches!(lost, Err(CleanupError::LeaseLost)), "{lost:?}");
-        assert_eq!(db.rows("outbox_events").await, 4);
-        let report = Cleanup::older_than(HOUR).run(&db.conn).await.unwrap();
-        assert_eq!((report.deleted, report.kept, db.rows("outbox_events").await), (4, 0, 0));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn cleanup_that_lost_its_lease_deletes_nothing(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 4, 1).await;
+    published_long_ago(&db).await;
+    let sink = RecordingSink::new(SinkMode::Block);
+    let cleanup = Cleanup::older_than(HOUR).archive(sink.clone());
+    let conn = db.conn.clone();
+    let stalled = tokio::spawn(async move { cleanup.run(&conn).await });
+    sink.wait_for(1).await;
+    let busy = Cleanup::older_than(HOUR).run(&db.conn).await;
+    assert!(matches!(busy, Err(CleanupError::Busy)), "{busy:?}");
+    age(&db, "outbox_cleanup_leases", "lease_until", 1, "task = 'cleanup'").await;
+    // Another cleanup takes over the lease and fails before deleting anything.
+    let other = Cleanup::older_than(HOUR).archive(RecordingSink::new(SinkMode::Fail)).run(&db.conn).await;
+    assert!(matches!(other, Err(CleanupError::Archive(_))), "{other:?}");
+    sink.gate.add_permits(1);
+    let lost = stalled.await.unwrap();
+    assert!(matches!(lost, Err(CleanupError::LeaseLost)), "{lost:?}");
+    assert_eq!(db.rows("outbox_events").await, 4);
+    let report = Cleanup::older_than(HOUR).run(&db.conn).await.unwrap();
+    assert_eq!((report.deleted, report.kept, db.rows("outbox_events").await), (4, 0, 0));
 }
 
-each_database! {
-    async fn manual_cleanup_respects_retention_of_running_relays(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 4, 1).await;
-        published_long_ago(&db).await;
-        // A relay's retention applies only while its lease is valid.
-        let relay = long_lease_relay(&db.conn, Recorder::new()).retention(Retention::Forever).start().await.unwrap();
-        let kept = Cleanup::older_than(HOUR).run(&db.conn).await;
-        assert!(matches!(kept, Err(CleanupError::RetainedForever)), "{kept:?}");
-        relay.stop().await.unwrap();
-        let config = CleanupConfig::default().interval(HOUR);
-        let relay = long_lease_relay(&db.conn, Recorder::new())
-            .retention(Retention::For(3 * HOUR))
-            .cleanup_config(config)
-            .start()
-            .await
-            .unwrap();
-        relay.status().wait_for(|status| status.cleanup.passes == 1).await.unwrap();
-        assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 0);
-        relay.stop().await.unwrap();
-        assert_eq!(Cleanup::older_than(3 * HOUR).run(&db.conn).await.unwrap().deleted, 0);
-        assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 4);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn manual_cleanup_respects_retention_of_running_relays(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 4, 1).await;
+    published_long_ago(&db).await;
+    // A relay's retention applies only while its lease is valid.
+    let relay = long_lease_relay(&db.conn, Recorder::new()).retention(Retention::Forever).start().await.unwrap();
+    let kept = Cleanup::older_than(HOUR).run(&db.conn).await;
+    assert!(matches!(kept, Err(CleanupError::RetainedForever)), "{kept:?}");
+    relay.stop().await.unwrap();
+    let config = CleanupConfig::default().interval(HOUR);
+    let relay = long_lease_relay(&db.conn, Recorder::new())
+        .retention(Retention::For(3 * HOUR))
+        .cleanup_config(config)
+        .start()
+        .await
+        .unwrap();
+    relay.status().wait_for(|status| status.cleanup.passes == 1).await.unwrap();
+    assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 0);
+    relay.stop().await.unwrap();
+    assert_eq!(Cleanup::older_than(3 * HOUR).run(&db.conn).await.unwrap().deleted, 0);
+    assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 4);
 }
 
-each_database! {
-    async fn retained_rows_are_scanned_once(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 70, 1).await;
-        let logged = db.log().await;
-        let published: Vec<String> = logged[45..].iter().map(|event| format!("'{}'", event.event_id)).collect();
-        db.run(&format!("DELETE FROM outbox_pending WHERE event_id IN ({})", published.join(", "))).await;
-        age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
-        // Give all rows the same timestamp, as after a bulk insert.
-        db.run(
-            "UPDATE outbox_events SET recorded_at = (SELECT m FROM (SELECT min(recorded_at) AS m \
-            FROM outbox_events) t)",
-        )
+#[databases(sqlite, postgres, mariadb)]
+async fn retained_rows_are_scanned_once(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 70, 1).await;
+    let logged = db.log().await;
+    let published: Vec<String> = logged[45..].iter().map(|event| format!("'{}'", event.event_id)).collect();
+    db.run(&format!("DELETE FROM outbox_pending WHERE event_id IN ({})", published.join(", "))).await;
+    age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
+    // Give all rows the same timestamp, as after a bulk insert.
+    db.run(
+        "UPDATE outbox_events SET recorded_at = (SELECT m FROM (SELECT min(recorded_at) AS m \
+        FROM outbox_events) t)",
+    )
+    .await;
+    let report =
+        Cleanup::older_than(HOUR).config(CleanupConfig::default().delete_batch_size(10)).run(&db.conn).await.unwrap();
+    assert_eq!((report.deleted, report.kept), (25, 45));
+    assert_eq!((db.rows("outbox_events").await, pending(&db).await), (45, 45));
+}
+
+/// Most of the 50 kB payloads have expired.
+#[databases(sqlite, postgres, mariadb)]
+async fn large_payloads_are_archived_whole_and_deleted(db: TestDb) {
+    let mut random = StdRng::seed_from_u64(9);
+    let mut payloads = Vec::new();
+    for nth in 0..40 {
+        let text: String = (0..50_000).map(|_| char::from(random.random_range(b'a'..=b'z'))).collect();
+        db.run(&format!(
+            "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+               event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+             schema_version, payload, occurred_at) \
+             VALUES ((SELECT producer_id FROM outbox_meta), 'blob', '{nth}', \
+               '00000000-0000-7000-8000-{nth:012}', 'blob', '{nth}', 1, \
+             'blob.stored', 1, '{{\"text\": \"{text}\"}}', {})",
+            db.by_kind("1", "now()", "UTC_TIMESTAMP(6)")
+        ))
         .await;
-        let report = Cleanup::older_than(HOUR).config(CleanupConfig::default().delete_batch_size(10)).run(&db.conn).await.unwrap();
-        assert_eq!((report.deleted, report.kept), (25, 45));
-        assert_eq!((db.rows("outbox_events").await, pending(&db).await), (45, 45));
+        payloads.push(text);
+    }
+    age(&db, "outbox_events", "recorded_at", 2, "aggregate_id NOT IN ('0', '1', '2', '3')").await;
+    let sink = RecordingSink::new(SinkMode::Succeed);
+    let config = CleanupConfig::default().delete_batch_size(8);
+    let report = Cleanup::older_than(HOUR).config(config).archive(sink.clone()).run(&db.conn).await.unwrap();
+    assert_eq!((report.deleted, db.rows("outbox_events").await), (36, 4));
+    let kept: Vec<_> = sink.batches().into_iter().flatten().collect();
+    assert_eq!(kept.len(), 36);
+    for event in kept {
+        assert_eq!(event.payload["text"], payloads[event.aggregate_id.parse::<usize>().unwrap()]);
     }
 }
 
-each_database! {
-    /// R9: most of the 50 kB payloads have expired.
-    async fn large_payloads_are_archived_whole_and_deleted(db: TestDb) {
-        let mut random = StdRng::seed_from_u64(9);
-        let mut payloads = Vec::new();
-        for nth in 0..40 {
-            let text: String = (0..50_000).map(|_| char::from(random.random_range(b'a'..=b'z'))).collect();
+#[databases(sqlite, postgres, mariadb)]
+async fn randomized_cleanup_deletes_only_expired_published_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
+    #[allow(clippy::print_stderr, reason = "the seed reproduces a failure")]
+    {
+        eprintln!("OUTBOX_TEST_SEED={seed}");
+    }
+    let mut random = StdRng::seed_from_u64(seed);
+    save_orders(&db, 160, 1).await;
+    let mut expected = HashSet::new();
+    for event in db.log().await {
+        let filter = format!("event_id = '{}'", event.event_id);
+        let hours = random.random_range(0..6);
+        age(&db, "outbox_events", "recorded_at", hours, &filter).await;
+        let (id, aggregate) = (&event.event_id, &event.aggregate_id);
+        let hold = async |state: &str| {
+            db.run(&format!("UPDATE outbox_pending SET held = {} WHERE {filter}", db.by_kind("1", "true", "1"))).await;
             db.run(&format!(
-                "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
-                   event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
-                 schema_version, payload, occurred_at) \
-                 VALUES ((SELECT producer_id FROM outbox_meta), 'blob', '{nth}', \
-                   '00000000-0000-7000-8000-{nth:012}', 'blob', '{nth}', 1, \
-                 'blob.stored', 1, '{{\"text\": \"{text}\"}}', {})",
-                db.by_kind("1", "now()", "UTC_TIMESTAMP(6)")
+                "INSERT INTO outbox_holds \
+                 (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state) \
+                 VALUES ('order', '{aggregate}', {}, '{id}', 1, '{state}')",
+                event.lane.unwrap()
             ))
             .await;
-            payloads.push(text);
-        }
-        age(&db, "outbox_events", "recorded_at", 2, "aggregate_id NOT IN ('0', '1', '2', '3')").await;
-        let sink = RecordingSink::new(SinkMode::Succeed);
-        let config = CleanupConfig::default().delete_batch_size(8);
-        let report = Cleanup::older_than(HOUR).config(config).archive(sink.clone()).run(&db.conn).await.unwrap();
-        assert_eq!((report.deleted, db.rows("outbox_events").await), (36, 4));
-        let kept: Vec<_> = sink.batches().into_iter().flatten().collect();
-        assert_eq!(kept.len(), 36);
-        for event in kept {
-            assert_eq!(event.payload["text"], payloads[event.aggregate_id.parse::<usize>().unwrap()]);
-        }
-    }
-}
-
-each_database! {
-    async fn randomized_cleanup_deletes_only_expired_published_events(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-        #[allow(clippy::print_stderr, reason = "the seed reproduces a failure")]
-        {
-            eprintln!("OUTBOX_TEST_SEED={seed}");
-        }
-        let mut random = StdRng::seed_from_u64(seed);
-        save_orders(&db, 160, 1).await;
-        let mut expected = HashSet::new();
-        for event in db.log().await {
-            let filter = format!("event_id = '{}'", event.event_id);
-            let hours = random.random_range(0..6);
-            age(&db, "outbox_events", "recorded_at", hours, &filter).await;
-            let (id, aggregate) = (&event.event_id, &event.aggregate_id);
-            let hold = async |state: &str| {
+        };
+        // Retention is four hours. Ages are whole hours, so the test's run time does not affect the result.
+        let deletable = match random.random_range(0..10) {
+            0 => false,
+            1 => {
+                hold("quarantined").await;
+                false
+            }
+            2 => {
+                hold("retrying").await;
+                false
+            }
+            3 => {
+                hold("scheduled").await;
+                false
+            }
+            4 => {
+                // Blocked behind a held event.
                 db.run(&format!("UPDATE outbox_pending SET held = {} WHERE {filter}", db.by_kind("1", "true", "1")))
                     .await;
-                db.run(&format!(
-                    "INSERT INTO outbox_holds \
-                     (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state) \
-                     VALUES ('order', '{aggregate}', {}, '{id}', 1, '{state}')",
-                    event.lane.unwrap()
-                ))
-                .await;
-            };
-            // Retention is four hours. Ages are whole hours, so the test's run time does not affect the result.
-            let deletable = match random.random_range(0..10) {
-                0 => false,
-                1 => {
-                    hold("quarantined").await;
-                    false
-                }
-                2 => {
-                    hold("retrying").await;
-                    false
-                }
-                3 => {
-                    hold("scheduled").await;
-                    false
-                }
-                4 => {
-                    // Blocked behind a held event.
-                    db.run(&format!(
-                        "UPDATE outbox_pending SET held = {} WHERE {filter}",
-                        db.by_kind("1", "true", "1")
-                    ))
-                    .await;
-                    false
-                }
-                5..=7 => {
-                    db.run(&format!("DELETE FROM outbox_pending WHERE {filter}")).await;
-                    hours >= 4
-                }
-                _ => {
-                    // Published at a random time since it was recorded.
-                    let ago = random.random_range(0..=hours);
-                    db.run(&format!("DELETE FROM outbox_pending WHERE {filter}")).await;
-                    db.run(&format!("INSERT INTO outbox_published (event_id, relay) VALUES ('{id}', 'r')")).await;
-                    age(&db, "outbox_published", "published_at", ago, &filter).await;
-                    let is_late = hours - ago >= 2;
-                    if is_late { ago >= 4 } else { hours >= 4 }
-                }
-            };
-            if deletable {
-                expected.insert(event.event_id.clone());
+                false
             }
+            5..=7 => {
+                db.run(&format!("DELETE FROM outbox_pending WHERE {filter}")).await;
+                hours >= 4
+            }
+            _ => {
+                // Published at a random time since it was recorded.
+                let ago = random.random_range(0..=hours);
+                db.run(&format!("DELETE FROM outbox_pending WHERE {filter}")).await;
+                db.run(&format!("INSERT INTO outbox_published (event_id, relay) VALUES ('{id}', 'r')")).await;
+                age(&db, "outbox_published", "published_at", ago, &filter).await;
+                let is_late = hours - ago >= 2;
+                if is_late { ago >= 4 } else { hours >= 4 }
+            }
+        };
+        if deletable {
+            expected.insert(event.event_id.clone());
         }
-        let before: HashSet<String> = db.log().await.into_iter().map(|event| event.event_id).collect();
-        let queued = pending(&db).await;
-        let config = CleanupConfig::default().delete_batch_size(random.random_range(1..200)).pause_factor(0);
-        let report = Cleanup::older_than(4 * HOUR).config(config).run(&db.conn).await.unwrap();
-        let after: HashSet<String> = db.log().await.into_iter().map(|event| event.event_id).collect();
-        let deleted: HashSet<String> = before.difference(&after).cloned().collect();
-        assert_eq!(deleted, expected);
-        assert_eq!((report.deleted, pending(&db).await), (expected.len() as u64, queued));
-        let orphans = db
-            .count(
-                "SELECT count(*) FROM outbox_published u \
-                 LEFT JOIN outbox_events e ON e.event_id = u.event_id WHERE e.event_id IS NULL",
-            )
-            .await;
-        assert_eq!(orphans, 0);
     }
+    let before: HashSet<String> = db.log().await.into_iter().map(|event| event.event_id).collect();
+    let queued = pending(&db).await;
+    let config = CleanupConfig::default().delete_batch_size(random.random_range(1..200)).pause_factor(0);
+    let report = Cleanup::older_than(4 * HOUR).config(config).run(&db.conn).await.unwrap();
+    let after: HashSet<String> = db.log().await.into_iter().map(|event| event.event_id).collect();
+    let deleted: HashSet<String> = before.difference(&after).cloned().collect();
+    assert_eq!(deleted, expected);
+    assert_eq!((report.deleted, pending(&db).await), (expected.len() as u64, queued));
+    let orphans = db
+        .count(
+            "SELECT count(*) FROM outbox_published u \
+             LEFT JOIN outbox_events e ON e.event_id = u.event_id WHERE e.event_id IS NULL",
+        )
+        .await;
+    assert_eq!(orphans, 0);
 }
 
-/// R5: relays share the work instead of each doing all of it.
+/// Relays share the work instead of each doing all of it.
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn cleanup_statements_do_not_scale_with_relay_count() {
@@ -244,27 +237,26 @@ async fn cleanup_statements_do_not_scale_with_relay_count() {
     );
 }
 
-each_database! {
-    async fn crashed_cleanup_is_taken_over_after_lease_expires(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 3, 1).await;
-        published_long_ago(&db).await;
-        let sink = RecordingSink::new(SinkMode::Block);
-        let conn = db.conn.clone();
-        let cleanup = Cleanup::older_than(HOUR).archive(sink.clone());
-        let crashed = tokio::spawn(async move { cleanup.run(&conn).await });
-        sink.wait_for(1).await;
-        crashed.abort();
-        assert!(crashed.await.unwrap_err().is_cancelled());
-        let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
-        let mut status = relay.status();
-        status.wait_for(|status| status.caught_up).await.unwrap();
-        assert_eq!(db.rows("outbox_events").await, 3);
-        assert_eq!(status.borrow().cleanup.passes, 0);
-        drop(relay);
-        age(&db, "outbox_cleanup_leases", "lease_until", 1, "1 = 1").await;
-        let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
-        relay.status().wait_for(|status| status.cleanup.deleted == 3).await.unwrap();
-        relay.stop().await.unwrap();
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn crashed_cleanup_is_taken_over_after_lease_expires(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 3, 1).await;
+    published_long_ago(&db).await;
+    let sink = RecordingSink::new(SinkMode::Block);
+    let conn = db.conn.clone();
+    let cleanup = Cleanup::older_than(HOUR).archive(sink.clone());
+    let crashed = tokio::spawn(async move { cleanup.run(&conn).await });
+    sink.wait_for(1).await;
+    crashed.abort();
+    assert!(crashed.await.unwrap_err().is_cancelled());
+    let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
+    let mut status = relay.status();
+    status.wait_for(|status| status.caught_up).await.unwrap();
+    assert_eq!(db.rows("outbox_events").await, 3);
+    assert_eq!(status.borrow().cleanup.passes, 0);
+    drop(relay);
+    age(&db, "outbox_cleanup_leases", "lease_until", 1, "1 = 1").await;
+    let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
+    relay.status().wait_for(|status| status.cleanup.deleted == 3).await.unwrap();
+    relay.stop().await.unwrap();
 }

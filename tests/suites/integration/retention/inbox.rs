@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::{
     consumer::fixture::*,
     relay::age,
-    support::{ConsumerBuilderExt as _, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, TestDb},
 };
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -21,137 +21,133 @@ fn small_batch_cleanup() -> CleanupConfig {
     CleanupConfig::default().interval(Duration::from_millis(20)).delete_batch_size(3).pause_factor(0)
 }
 
-each_database! {
-    async fn inbox_retention_must_cover_redelivery_window(db: TestDb) {
-        let config_error = async |consumer: ConsumerBuilder| {
-            let (consumer, (_broker, source)) = (consumer.on(add::<1>), Broker::new());
-            let status = consumer.status();
-            match within(consumer.run(source)).await {
-                Err(ConsumerError::InvalidConfig(text)) => {
-                    assert!(!status.borrow().health().live, "misconfigured consumer reported itself live");
-                    text
-                }
-                other => panic!("{other:?}"),
+#[databases(sqlite, postgres, mariadb)]
+async fn inbox_retention_must_cover_redelivery_window(db: TestDb) {
+    let config_error = async |consumer: ConsumerBuilder| {
+        let (consumer, (_broker, source)) = (consumer.on(add::<1>), Broker::new());
+        let status = consumer.status();
+        match within(consumer.run(source)).await {
+            Err(ConsumerError::InvalidConfig(text)) => {
+                assert!(!status.borrow().health().live, "misconfigured consumer reported itself live");
+                text
             }
-        };
-        let consumer = || Consumer::builder(db.conn.clone(), "billing");
-        let text = config_error(consumer().redelivery_window(3 * HOUR).inbox_retention(2 * HOUR)).await;
-        assert!(text.contains("7200s") && text.contains("10800s"), "{text}");
-        assert!(config_error(consumer().inbox_retention(2 * HOUR)).await.contains("redelivery_window"));
-        let (broker, source) = Broker::new();
-        drop(broker);
-        within(consumer().redelivery_window(HOUR).inbox_retention(HOUR).on(add::<1>).run(source)).await.unwrap();
-    }
+            other => panic!("{other:?}"),
+        }
+    };
+    let consumer = || Consumer::builder(db.conn.clone(), "billing");
+    let text = config_error(consumer().redelivery_window(3 * HOUR).inbox_retention(2 * HOUR)).await;
+    assert!(text.contains("7200s") && text.contains("10800s"), "{text}");
+    assert!(config_error(consumer().inbox_retention(2 * HOUR)).await.contains("redelivery_window"));
+    let (broker, source) = Broker::new();
+    drop(broker);
+    within(consumer().redelivery_window(HOUR).inbox_retention(HOUR).on(add::<1>).run(source)).await.unwrap();
 }
 
-each_database! {
-    async fn expired_inbox_rows_are_deleted_and_positions_kept(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let events: Vec<_> = (1..=8).map(|sequence| event("a", sequence)).collect();
-        for name in ["billing", "loyalty"] {
-            let (mut broker, source) = Broker::new();
-            let running = tokio::spawn(Consumer::builder(db.conn.clone(), name).on(add::<1>).run(source));
-            for event in &events {
-                broker.settle(event).await;
-            }
-            drop(broker);
-            within(running).await.unwrap().unwrap();
-        }
-        let id = |nth: usize| events[nth].context.event_id;
-        age(&db, "processed_events", "processed_at", 3, &format!("event_id NOT IN ('{}', '{}')", id(6), id(7))).await;
-        // An event that is both processed and parked keeps its inbox row, which deduplicates the retry.
-        db.run(&format!(
-            "INSERT INTO consumer_parked \
-             (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, \
-              envelope, reason) \
-             VALUES ('billing', '{}', '/ledger/a', 'ledger', 'a', 3, '{{}}', 'quarantined')",
-            id(2)
-        ))
-        .await;
-        let consumer = || {
-            Consumer::builder(db.conn.clone(), "billing")
-                .redelivery_window(HOUR)
-                .inbox_retention(2 * HOUR)
-                .cleanup_config(small_batch_cleanup())
-                .on(add::<1>)
-        };
-        // Two instances of one consumer share the work.
-        let runs = [consumer(), consumer()];
-        let [mut one, mut two] = [runs[0].status(), runs[1].status()];
-        let (stop, stopped) = tokio::sync::watch::channel(false);
-        let mut brokers = Vec::new();
-        let mut running = Vec::new();
-        for run in runs {
-            let (broker, source) = Broker::new();
-            brokers.push(broker);
-            let mut stopped = stopped.clone();
-            running.push(tokio::spawn(run.run_until(source, async move { stopped.changed().await })));
-        }
-        let cleaned = |status: &ConsumerStatus| status.cleaned;
-        while cleaned(&one.borrow()) + cleaned(&two.borrow()) < 5 {
-            within(async {
-                tokio::select! { _ = one.changed() => {}, _ = two.changed() => {} }
-            })
-            .await;
-        }
-        stop.send_replace(true);
-        for run in running {
-            within(run).await.unwrap().unwrap();
-        }
-        assert_eq!(cleaned(&one.borrow()) + cleaned(&two.borrow()), 5);
-        assert_eq!(db.count("SELECT count(*) FROM processed_events WHERE consumer_name = 'loyalty'").await, 8);
-        let mut remaining =
-            db.texts("SELECT CAST(event_id AS text) FROM processed_events WHERE consumer_name = 'billing'").await;
-        remaining.sort_unstable();
-        let mut expected = [id(2), id(6), id(7)].map(|id| id.to_string());
-        expected.sort_unstable();
-        assert_eq!(remaining, expected);
-        assert_eq!(last_sequence(&db.conn, "a").await, Some(8));
-        assert_eq!(db.count("SELECT count(*) FROM consumer_cleanup_leases WHERE owner IS NOT NULL").await, 0);
-    }
-}
-
-each_database! {
-    /// The rows of one statement have the same time, like those of a batch.
-    async fn one_pass_deletes_more_simultaneous_rows_than_fit_a_page(db: TestDb) {
-        let rows: Vec<_> = (1..=8).rev().map(|nth| format!("('billing', '{}')", Uuid::from_u128(nth))).collect();
-        db.run(&format!("INSERT INTO processed_events (consumer_name, event_id) VALUES {}", rows.join(", "))).await;
-        age(&db, "processed_events", "processed_at", 2, "1 = 1").await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .redelivery_window(HOUR)
-            .inbox_retention(HOUR)
-            .cleanup_config(small_batch_cleanup().interval(HOUR))
-            .on(add::<1>);
-        let mut status = consumer.status();
-        let (_broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        until(&mut status, |status| status.cleaned == 8).await;
-        assert_eq!(db.rows("processed_events").await, 0);
-    }
-}
-
-each_database! {
-    /// Checks the documented behaviour for a duplicate that arrives after the redelivery window.
-    async fn duplicate_after_inbox_retention_is_parked_as_conflict(db: TestDb) {
-        make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .redelivery_window(HOUR)
-            .inbox_retention(HOUR)
-            .cleanup_config(small_batch_cleanup())
-            .on(add::<1>);
-        let mut status = consumer.status();
+#[databases(sqlite, postgres, mariadb)]
+async fn expired_inbox_rows_are_deleted_and_positions_kept(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let events: Vec<_> = (1..=8).map(|sequence| event("a", sequence)).collect();
+    for name in ["billing", "loyalty"] {
         let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let (one, two, three) = (event("a", 1), event("a", 2), event("a", 3));
-        broker.settle(&one).await;
-        broker.settle(&two).await;
-        age(&db, "processed_events", "processed_at", 2, "1 = 1").await;
-        until(&mut status, |status| status.cleaned == 2).await;
-        broker.settle(&one).await;
-        let snapshot = until(&mut status, |status| status.conflicts == 1).await;
-        assert_eq!((snapshot.applied, snapshot.duplicates), (2, 0));
-        broker.settle(&three).await;
-        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0"]);
+        let running = tokio::spawn(Consumer::builder(db.conn.clone(), name).on(add::<1>).run(source));
+        for event in &events {
+            broker.settle(event).await;
+        }
+        drop(broker);
+        within(running).await.unwrap().unwrap();
     }
+    let id = |nth: usize| events[nth].context.event_id;
+    age(&db, "processed_events", "processed_at", 3, &format!("event_id NOT IN ('{}', '{}')", id(6), id(7))).await;
+    // An event that is both processed and parked keeps its inbox row, which deduplicates the retry.
+    db.run(&format!(
+        "INSERT INTO consumer_parked \
+         (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, \
+          envelope, reason) \
+         VALUES ('billing', '{}', '/ledger/a', 'ledger', 'a', 3, '{{}}', 'quarantined')",
+        id(2)
+    ))
+    .await;
+    let consumer = || {
+        Consumer::builder(db.conn.clone(), "billing")
+            .redelivery_window(HOUR)
+            .inbox_retention(2 * HOUR)
+            .cleanup_config(small_batch_cleanup())
+            .on(add::<1>)
+    };
+    // Two instances of one consumer share the work.
+    let runs = [consumer(), consumer()];
+    let [mut one, mut two] = [runs[0].status(), runs[1].status()];
+    let (stop, stopped) = tokio::sync::watch::channel(false);
+    let mut brokers = Vec::new();
+    let mut running = Vec::new();
+    for run in runs {
+        let (broker, source) = Broker::new();
+        brokers.push(broker);
+        let mut stopped = stopped.clone();
+        running.push(tokio::spawn(run.run_until(source, async move { stopped.changed().await })));
+    }
+    let cleaned = |status: &ConsumerStatus| status.cleaned;
+    while cleaned(&one.borrow()) + cleaned(&two.borrow()) < 5 {
+        within(async {
+            tokio::select! { _ = one.changed() => {}, _ = two.changed() => {} }
+        })
+        .await;
+    }
+    stop.send_replace(true);
+    for run in running {
+        within(run).await.unwrap().unwrap();
+    }
+    assert_eq!(cleaned(&one.borrow()) + cleaned(&two.borrow()), 5);
+    assert_eq!(db.count("SELECT count(*) FROM processed_events WHERE consumer_name = 'loyalty'").await, 8);
+    let mut remaining =
+        db.texts("SELECT CAST(event_id AS text) FROM processed_events WHERE consumer_name = 'billing'").await;
+    remaining.sort_unstable();
+    let mut expected = [id(2), id(6), id(7)].map(|id| id.to_string());
+    expected.sort_unstable();
+    assert_eq!(remaining, expected);
+    assert_eq!(last_sequence(&db.conn, "a").await, Some(8));
+    assert_eq!(db.count("SELECT count(*) FROM consumer_cleanup_leases WHERE owner IS NOT NULL").await, 0);
+}
+
+/// The rows of one statement have the same time, like those of a batch.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn one_pass_deletes_more_simultaneous_rows_than_fit_a_page(db: TestDb) {
+    let rows: Vec<_> = (1..=8).rev().map(|nth| format!("('billing', '{}')", Uuid::from_u128(nth))).collect();
+    db.run(&format!("INSERT INTO processed_events (consumer_name, event_id) VALUES {}", rows.join(", "))).await;
+    age(&db, "processed_events", "processed_at", 2, "1 = 1").await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .redelivery_window(HOUR)
+        .inbox_retention(HOUR)
+        .cleanup_config(small_batch_cleanup().interval(HOUR))
+        .on(add::<1>);
+    let mut status = consumer.status();
+    let (_broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    until(&mut status, |status| status.cleaned == 8).await;
+    assert_eq!(db.rows("processed_events").await, 0);
+}
+
+/// Checks the documented behaviour for a duplicate that arrives after the redelivery window.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn duplicate_after_inbox_retention_is_parked_as_conflict(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .redelivery_window(HOUR)
+        .inbox_retention(HOUR)
+        .cleanup_config(small_batch_cleanup())
+        .on(add::<1>);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    let (one, two, three) = (event("a", 1), event("a", 2), event("a", 3));
+    broker.settle(&one).await;
+    broker.settle(&two).await;
+    age(&db, "processed_events", "processed_at", 2, "1 = 1").await;
+    until(&mut status, |status| status.cleaned == 2).await;
+    broker.settle(&one).await;
+    let snapshot = until(&mut status, |status| status.conflicts == 1).await;
+    assert_eq!((snapshot.applied, snapshot.duplicates), (2, 0));
+    broker.settle(&three).await;
+    assert_eq!(effects(&db.conn, "a").await, [1, 2]);
+    assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0"]);
 }

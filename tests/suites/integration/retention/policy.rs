@@ -16,7 +16,7 @@ use crate::{
     fixtures::order::OrderEvent,
     relay::{fast_relay, pending, save_orders},
     support::{
-        ConsumerBuilderExt as _, TestDb, each_database,
+        ConsumerBuilderExt as _, TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -54,188 +54,179 @@ pub async fn wait_for_cleanup(status: &mut watch::Receiver<RelayStatus>) -> Rela
     status.wait_for(|status| status.cleanup.passes >= passes + 2).await.unwrap().clone()
 }
 
-each_database! {
-    async fn retention_none_deletes_events_on_acknowledgement(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 5, 3).await;
-        let bad = ids[0].to_string();
-        let publisher = Failing {
-            recorder: Recorder::new(),
-            decide: {
-                let bad = bad.clone();
-                move |event: &Envelope| {
-                    if event.context.aggregate_id == bad { Err(PublishError::rejected("poison")) } else { Ok(()) }
-                }
-            },
-        };
-        let relay = relay_with_retention(&db, publisher, Retention::None)
-            .cleanup_config(CleanupConfig::default())
-            .start()
-            .await
-            .unwrap();
-        relay.status().wait_for(|status| status.published == 12 && status.quarantined == 1).await.unwrap();
-        relay.stop().await.unwrap();
-        // The quarantined event and the two events that it blocks remain.
-        assert_eq!((db.rows("outbox_events").await, pending(&db).await), (3, 3));
-        assert_eq!(db.count(&format!("SELECT count(*) FROM outbox_events WHERE aggregate_id = '{bad}'")).await, 3);
-        assert_eq!((db.rows("outbox_published").await, db.rows("outbox_sequences").await), (0, 5));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn retention_none_deletes_events_on_acknowledgement(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 5, 3).await;
+    let bad = ids[0].to_string();
+    let publisher = Failing {
+        recorder: Recorder::new(),
+        decide: {
+            let bad = bad.clone();
+            move |event: &Envelope| {
+                if event.context.aggregate_id == bad { Err(PublishError::rejected("poison")) } else { Ok(()) }
+            }
+        },
+    };
+    let relay = relay_with_retention(&db, publisher, Retention::None)
+        .cleanup_config(CleanupConfig::default())
+        .start()
+        .await
+        .unwrap();
+    relay.status().wait_for(|status| status.published == 12 && status.quarantined == 1).await.unwrap();
+    relay.stop().await.unwrap();
+    // The quarantined event and the two events that it blocks remain.
+    assert_eq!((db.rows("outbox_events").await, pending(&db).await), (3, 3));
+    assert_eq!(db.count(&format!("SELECT count(*) FROM outbox_events WHERE aggregate_id = '{bad}'")).await, 3);
+    assert_eq!((db.rows("outbox_published").await, db.rows("outbox_sequences").await), (0, 5));
 }
 
-each_database! {
-    async fn retention_none_deletes_repairs_and_previously_published_events(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 2, 2).await;
-        let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
-        relay.status().wait_for(|status| status.published == 4).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!(db.rows("outbox_events").await, 4);
-        save_orders(&db, 1, 1).await;
-        db.run(
-            "INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason) \
-            SELECT e.event_id, 'replace', '{\"total_cents\": 7}', 1, 'ada', 'because' \
-            FROM outbox_events e JOIN outbox_pending p ON p.event_id = e.event_id",
-        )
+#[databases(sqlite, postgres, mariadb)]
+async fn retention_none_deletes_repairs_and_previously_published_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 2, 2).await;
+    let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
+    relay.status().wait_for(|status| status.published == 4).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!(db.rows("outbox_events").await, 4);
+    save_orders(&db, 1, 1).await;
+    db.run(
+        "INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason) \
+        SELECT e.event_id, 'replace', '{\"total_cents\": 7}', 1, 'ada', 'because' \
+        FROM outbox_events e JOIN outbox_pending p ON p.event_id = e.event_id",
+    )
+    .await;
+    let relay = relay_with_retention(&db, Recorder::new(), Retention::None).start().await.unwrap();
+    let mut status = relay.status();
+    status.wait_for(|status| status.published == 1 && status.cleanup.deleted == 4).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!((db.rows("outbox_events").await, db.rows("outbox_repairs").await), (0, 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn events_are_deleted_after_retention_period(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let ids = save_orders(&db, 6, 2).await;
+    let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
+    let mut status = relay.status();
+    status.wait_for(|status| status.published == 12).await.unwrap();
+    assert_eq!(wait_for_cleanup(&mut status).await.cleanup.deleted, 0);
+    // Only late publications are recorded.
+    assert_eq!(db.rows("outbox_published").await, 0);
+    let filter = format!("aggregate_id IN ('{}', '{}')", ids[0], ids[1]);
+    age(&db, "outbox_events", "recorded_at", 2, &filter).await;
+    status.wait_for(|status| status.cleanup.deleted == 4).await.unwrap();
+    let snapshot = wait_for_cleanup(&mut status).await.cleanup;
+    assert_eq!((snapshot.deleted, snapshot.kept, snapshot.retained_forever), (4, 0, false));
+    assert!(snapshot.last_pass_duration.is_some() && snapshot.last_error.is_none());
+    relay.stop().await.unwrap();
+    assert_eq!(db.rows("outbox_events").await, 8);
+    assert_eq!(db.count(&format!("SELECT count(*) FROM outbox_events WHERE {filter}")).await, 0);
+    assert_eq!(db.rows("outbox_sequences").await, 6, "sequence counters should be kept");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn relay_deletes_no_events_by_default(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 3, 1).await;
+    let relay = fast_relay(&db.conn, Recorder::new()).cleanup_config(fast_cleanup()).start().await.unwrap();
+    relay.status().wait_for(|status| status.published == 3 && status.caught_up).await.unwrap();
+    age(&db, "outbox_events", "recorded_at", 90_000, "1 = 1").await;
+    save_orders(&db, 1, 1).await;
+    relay.status().wait_for(|status| status.published == 4).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!((db.rows("outbox_events").await, db.rows("outbox_cleanup_leases").await), (4, 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn retention_of_late_event_starts_at_publication(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 3, 1).await;
+    age(&db, "outbox_events", "recorded_at", 10, "1 = 1").await;
+    save_orders(&db, 2, 1).await;
+    let relay =
+        relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).relay_id("late").start().await.unwrap();
+    let mut status = relay.status();
+    status.wait_for(|status| status.published == 5).await.unwrap();
+    assert_eq!(db.texts("SELECT relay FROM outbox_published").await, ["late", "late", "late"]);
+    let snapshot = wait_for_cleanup(&mut status).await.cleanup;
+    assert_eq!((snapshot.deleted, snapshot.kept), (0, 3));
+    age(&db, "outbox_published", "published_at", 2, "1 = 1").await;
+    status.wait_for(|status| status.cleanup.deleted == 3).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!((db.rows("outbox_events").await, db.rows("outbox_published").await), (2, 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn audit_records_every_publication(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 2, 3).await;
+    let relay = fast_relay(&db.conn, Recorder::new()).relay_id("first").audit_publications(true).start().await.unwrap();
+    relay.status().wait_for(|status| status.published == 6).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!(db.count("SELECT count(*) FROM outbox_published WHERE relay = 'first'").await, 6);
+    let out_of_range = db
+        .count(db.by_kind(
+            "SELECT count(*) FROM outbox_published u JOIN outbox_events e ON e.event_id = u.event_id \
+         WHERE published_at - recorded_at NOT BETWEEN 0 AND 60000000",
+            "SELECT count(*) FROM outbox_published u JOIN outbox_events e ON e.event_id = u.event_id \
+         WHERE published_at - recorded_at NOT BETWEEN interval '0' AND interval '1 minute'",
+            "SELECT count(*) FROM outbox_published u JOIN outbox_events e ON e.event_id = u.event_id \
+         WHERE TIMESTAMPDIFF(SECOND, recorded_at, published_at) NOT BETWEEN 0 AND 60",
+        ))
         .await;
-        let relay = relay_with_retention(&db, Recorder::new(), Retention::None).start().await.unwrap();
-        let mut status = relay.status();
-        status.wait_for(|status| status.published == 1 && status.cleanup.deleted == 4).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!((db.rows("outbox_events").await, db.rows("outbox_repairs").await), (0, 0));
-    }
+    assert_eq!(out_of_range, 0);
+    // These events were not late, so retention starts at `recorded_at` even though they are audited.
+    age(&db, "outbox_events", "recorded_at", 3, "1 = 1").await;
+    age(&db, "outbox_published", "published_at", 3, "1 = 1").await;
+    let relay = relay_with_retention(&db, Recorder::new(), Retention::For(2 * HOUR))
+        .audit_publications(true)
+        .start()
+        .await
+        .unwrap();
+    relay.status().wait_for(|status| status.cleanup.deleted == 6).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!((db.rows("outbox_events").await, db.rows("outbox_published").await), (0, 0));
 }
 
-each_database! {
-    async fn events_are_deleted_after_retention_period(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let ids = save_orders(&db, 6, 2).await;
-        let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
-        let mut status = relay.status();
-        status.wait_for(|status| status.published == 12).await.unwrap();
-        assert_eq!(wait_for_cleanup(&mut status).await.cleanup.deleted, 0);
-        // Only late publications are recorded.
-        assert_eq!(db.rows("outbox_published").await, 0);
-        let filter = format!("aggregate_id IN ('{}', '{}')", ids[0], ids[1]);
-        age(&db, "outbox_events", "recorded_at", 2, &filter).await;
-        status.wait_for(|status| status.cleanup.deleted == 4).await.unwrap();
-        let snapshot = wait_for_cleanup(&mut status).await.cleanup;
-        assert_eq!((snapshot.deleted, snapshot.kept, snapshot.retained_forever), (4, 0, false));
-        assert!(snapshot.last_pass_duration.is_some() && snapshot.last_error.is_none());
-        relay.stop().await.unwrap();
-        assert_eq!(db.rows("outbox_events").await, 8);
-        assert_eq!(db.count(&format!("SELECT count(*) FROM outbox_events WHERE {filter}")).await, 0);
-        assert_eq!(db.rows("outbox_sequences").await, 6, "sequence counters should be kept");
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn longest_retention_of_running_relays_applies(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    // A relay's retention applies only while its lease is valid.
+    let lease = Duration::from_secs(10);
+    let forever =
+        fast_relay(&db.conn, Recorder::new()).retention(Retention::Forever).lease(lease).start().await.unwrap();
+    let day = relay_with_retention(&db, Recorder::new(), Retention::For(24 * HOUR)).lease(lease).start().await.unwrap();
+    let none = relay_with_retention(&db, Recorder::new(), Retention::None).start().await.unwrap();
+    save_orders(&db, 40, 1).await;
+    let [mut a, mut b, mut c] = [forever.status(), day.status(), none.status()];
+    while a.borrow().published + b.borrow().published + c.borrow().published < 40 {
+        tokio::select! { _ = a.changed() => {}, _ = b.changed() => {}, _ = c.changed() => {} }
     }
-}
-
-each_database! {
-    async fn relay_deletes_no_events_by_default(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 3, 1).await;
-        let relay = fast_relay(&db.conn, Recorder::new()).cleanup_config(fast_cleanup()).start().await.unwrap();
-        relay.status().wait_for(|status| status.published == 3 && status.caught_up).await.unwrap();
-        age(&db, "outbox_events", "recorded_at", 90_000, "1 = 1").await;
-        save_orders(&db, 1, 1).await;
-        relay.status().wait_for(|status| status.published == 4).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!((db.rows("outbox_events").await, db.rows("outbox_cleanup_leases").await), (4, 0));
+    assert_eq!((db.rows("outbox_events").await, pending(&db).await), (40, 0), "all log rows should be kept");
+    age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
+    for relay in [&day, &none] {
+        relay.status().wait_for(|status| status.cleanup.retained_forever).await.unwrap();
     }
-}
-
-each_database! {
-    async fn retention_of_late_event_starts_at_publication(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 3, 1).await;
-        age(&db, "outbox_events", "recorded_at", 10, "1 = 1").await;
-        save_orders(&db, 2, 1).await;
-        let relay =
-            relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).relay_id("late").start().await.unwrap();
-        let mut status = relay.status();
-        status.wait_for(|status| status.published == 5).await.unwrap();
-        assert_eq!(db.texts("SELECT relay FROM outbox_published").await, ["late", "late", "late"]);
-        let snapshot = wait_for_cleanup(&mut status).await.cleanup;
-        assert_eq!((snapshot.deleted, snapshot.kept), (0, 3));
-        age(&db, "outbox_published", "published_at", 2, "1 = 1").await;
-        status.wait_for(|status| status.cleanup.deleted == 3).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!((db.rows("outbox_events").await, db.rows("outbox_published").await), (2, 0));
+    assert_eq!(db.rows("outbox_events").await, 40);
+    forever.stop().await.unwrap();
+    let (mut first, mut second) = (day.status(), none.status());
+    tokio::select! {
+        _ = first.wait_for(|status| status.cleanup.deleted == 40) => {}
+        _ = second.wait_for(|status| status.cleanup.deleted == 40) => {}
     }
-}
-
-each_database! {
-    async fn audit_records_every_publication(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 2, 3).await;
-        let relay =
-            fast_relay(&db.conn, Recorder::new()).relay_id("first").audit_publications(true).start().await.unwrap();
-        relay.status().wait_for(|status| status.published == 6).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!(db.count("SELECT count(*) FROM outbox_published WHERE relay = 'first'").await, 6);
-        let out_of_range = db
-            .count(db.by_kind(
-                "SELECT count(*) FROM outbox_published u JOIN outbox_events e ON e.event_id = u.event_id \
-             WHERE published_at - recorded_at NOT BETWEEN 0 AND 60000000",
-                "SELECT count(*) FROM outbox_published u JOIN outbox_events e ON e.event_id = u.event_id \
-             WHERE published_at - recorded_at NOT BETWEEN interval '0' AND interval '1 minute'",
-                "SELECT count(*) FROM outbox_published u JOIN outbox_events e ON e.event_id = u.event_id \
-             WHERE TIMESTAMPDIFF(SECOND, recorded_at, published_at) NOT BETWEEN 0 AND 60",
-            ))
-            .await;
-        assert_eq!(out_of_range, 0);
-        // These events were not late, so retention starts at `recorded_at` even though they are audited.
-        age(&db, "outbox_events", "recorded_at", 3, "1 = 1").await;
-        age(&db, "outbox_published", "published_at", 3, "1 = 1").await;
-        let relay = relay_with_retention(&db, Recorder::new(), Retention::For(2 * HOUR))
-            .audit_publications(true)
-            .start()
-            .await
-            .unwrap();
-        relay.status().wait_for(|status| status.cleanup.deleted == 6).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!((db.rows("outbox_events").await, db.rows("outbox_published").await), (0, 0));
+    // Events younger than a day are kept, although one of the relays uses `Retention::None`.
+    let before = second.borrow().published + first.borrow().published;
+    save_orders(&db, 5, 1).await;
+    while first.borrow().published + second.borrow().published < before + 5 {
+        tokio::select! { _ = first.changed() => {}, _ = second.changed() => {} }
     }
-}
-
-each_database! {
-    async fn longest_retention_of_running_relays_applies(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        // A relay's retention applies only while its lease is valid.
-        let lease = Duration::from_secs(10);
-        let forever =
-            fast_relay(&db.conn, Recorder::new()).retention(Retention::Forever).lease(lease).start().await.unwrap();
-        let day =
-            relay_with_retention(&db, Recorder::new(), Retention::For(24 * HOUR)).lease(lease).start().await.unwrap();
-        let none = relay_with_retention(&db, Recorder::new(), Retention::None).start().await.unwrap();
-        save_orders(&db, 40, 1).await;
-        let [mut a, mut b, mut c] = [forever.status(), day.status(), none.status()];
-        while a.borrow().published + b.borrow().published + c.borrow().published < 40 {
-            tokio::select! { _ = a.changed() => {}, _ = b.changed() => {}, _ = c.changed() => {} }
-        }
-        assert_eq!((db.rows("outbox_events").await, pending(&db).await), (40, 0), "all log rows should be kept");
-        age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
-        for relay in [&day, &none] {
-            relay.status().wait_for(|status| status.cleanup.retained_forever).await.unwrap();
-        }
-        assert_eq!(db.rows("outbox_events").await, 40);
-        forever.stop().await.unwrap();
-        let (mut first, mut second) = (day.status(), none.status());
-        tokio::select! {
-            _ = first.wait_for(|status| status.cleanup.deleted == 40) => {}
-            _ = second.wait_for(|status| status.cleanup.deleted == 40) => {}
-        }
-        // Events younger than a day are kept, although one of the relays uses `Retention::None`.
-        let before = second.borrow().published + first.borrow().published;
-        save_orders(&db, 5, 1).await;
-        while first.borrow().published + second.borrow().published < before + 5 {
-            tokio::select! { _ = first.changed() => {}, _ = second.changed() => {} }
-        }
-        assert_eq!(db.rows("outbox_events").await, 5);
-        let before = second.borrow().cleanup.deleted;
-        day.stop().await.unwrap();
-        second.wait_for(|status| status.cleanup.deleted == before + 5).await.unwrap();
-        none.stop().await.unwrap();
-        assert_eq!(db.rows("outbox_events").await, 0);
-    }
+    assert_eq!(db.rows("outbox_events").await, 5);
+    let before = second.borrow().cleanup.deleted;
+    day.stop().await.unwrap();
+    second.wait_for(|status| status.cleanup.deleted == before + 5).await.unwrap();
+    none.stop().await.unwrap();
+    assert_eq!(db.rows("outbox_events").await, 0);
 }
 
 struct NullSink;
@@ -245,70 +236,66 @@ impl ArchiveSink for NullSink {
     }
 }
 
-each_database! {
-    async fn conflicting_retention_settings_are_rejected(db: TestDb) {
-        let config_error = async |builder: RelayBuilder<Recorder>| match builder.start().await {
-            Err(RelayError::InvalidConfig(text)) => text,
-            other => panic!("{other:?}"),
-        };
-        let relay = || Relay::builder(db.conn.clone(), Recorder::new());
-        let text = config_error(relay().retention(Retention::None).archive(NullSink)).await;
-        assert!(text.contains("Retention::None") && text.contains("archive"), "{text}");
-        assert!(config_error(relay().retention(Retention::None).audit_publications(true)).await.contains("audited"));
-        assert!(config_error(relay().retention(Retention::For(Duration::ZERO))).await.contains("Retention::None"));
-        assert!(config_error(relay().archive(NullSink)).await.contains("Retention::For"));
-        assert!(config_error(relay().retention(Retention::Forever).archive(NullSink)).await.contains("Retention::For"));
-        relay().retention(Retention::For(Duration::MAX)).start().await.unwrap().stop().await.unwrap();
-        assert_eq!(db.rows("outbox_relays").await, 0);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn conflicting_retention_settings_are_rejected(db: TestDb) {
+    let config_error = async |builder: RelayBuilder<Recorder>| match builder.start().await {
+        Err(RelayError::InvalidConfig(text)) => text,
+        other => panic!("{other:?}"),
+    };
+    let relay = || Relay::builder(db.conn.clone(), Recorder::new());
+    let text = config_error(relay().retention(Retention::None).archive(NullSink)).await;
+    assert!(text.contains("Retention::None") && text.contains("archive"), "{text}");
+    assert!(config_error(relay().retention(Retention::None).audit_publications(true)).await.contains("audited"));
+    assert!(config_error(relay().retention(Retention::For(Duration::ZERO))).await.contains("Retention::None"));
+    assert!(config_error(relay().archive(NullSink)).await.contains("Retention::For"));
+    assert!(config_error(relay().retention(Retention::Forever).archive(NullSink)).await.contains("Retention::For"));
+    relay().retention(Retention::For(Duration::MAX)).start().await.unwrap().stop().await.unwrap();
+    assert_eq!(db.rows("outbox_relays").await, 0);
 }
 
-each_database! {
-    /// R2: events for an offline `LocalBus` consumer stay unpublished, so retention does not apply to them.
-    async fn events_for_offline_consumer_are_kept(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 4, 2).await;
-        age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
-        let bus = LocalBus::new(["billing"]).unwrap();
-        let relay = relay_with_retention(&db, bus.clone(), Retention::For(24 * HOUR)).start().await.unwrap();
-        let mut status = relay.status();
-        let snapshot = wait_for_cleanup(&mut status).await;
-        assert_eq!((snapshot.published, snapshot.cleanup.deleted, snapshot.cleanup.kept), (0, 0, 8));
-        let consumer =
-            Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
-        let mut applied = consumer.status();
-        let running = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
-        applied.wait_for(|status| status.applied == 8).await.unwrap();
-        // The events were published late, so their retention starts now.
-        status.wait_for(|status| status.published == 8).await.unwrap();
-        assert_eq!(wait_for_cleanup(&mut status).await.cleanup.deleted, 0);
-        relay.stop().await.unwrap();
-        running.abort();
-    }
+/// Events for an offline `LocalBus` consumer stay unpublished, so retention does not apply to them.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn events_for_offline_consumer_are_kept(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 4, 2).await;
+    age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
+    let bus = LocalBus::new(["billing"]).unwrap();
+    let relay = relay_with_retention(&db, bus.clone(), Retention::For(24 * HOUR)).start().await.unwrap();
+    let mut status = relay.status();
+    let snapshot = wait_for_cleanup(&mut status).await;
+    assert_eq!((snapshot.published, snapshot.cleanup.deleted, snapshot.cleanup.kept), (0, 0, 8));
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+    let mut applied = consumer.status();
+    let running = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
+    applied.wait_for(|status| status.applied == 8).await.unwrap();
+    // The events were published late, so their retention starts now.
+    status.wait_for(|status| status.published == 8).await.unwrap();
+    assert_eq!(wait_for_cleanup(&mut status).await.cleanup.deleted, 0);
+    relay.stop().await.unwrap();
+    running.abort();
 }
 
-each_database! {
-    async fn publishing_does_not_wait_for_the_archive(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        save_orders(&db, 2, 1).await;
-        published_long_ago(&db).await;
-        let (arrived, mut seen) = watch::channel(0);
-        let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR))
-            .archive(HangingSink(Arc::new(arrived)))
-            .start()
-            .await
-            .unwrap();
-        seen.wait_for(|seen| *seen == 1).await.unwrap();
-        save_orders(&db, 10, 1).await;
-        relay.status().wait_for(|status| status.published == 10 && status.cleanup.running).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!(db.rows("outbox_events").await, 12);
-        assert_eq!(
-            db.count("SELECT count(*) FROM outbox_cleanup_leases WHERE owner IS NULL").await,
-            1,
-            "lease not released"
-        );
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn publishing_does_not_wait_for_the_archive(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 2, 1).await;
+    published_long_ago(&db).await;
+    let (arrived, mut seen) = watch::channel(0);
+    let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR))
+        .archive(HangingSink(Arc::new(arrived)))
+        .start()
+        .await
+        .unwrap();
+    seen.wait_for(|seen| *seen == 1).await.unwrap();
+    save_orders(&db, 10, 1).await;
+    relay.status().wait_for(|status| status.published == 10 && status.cleanup.running).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!(db.rows("outbox_events").await, 12);
+    assert_eq!(
+        db.count("SELECT count(*) FROM outbox_cleanup_leases WHERE owner IS NULL").await,
+        1,
+        "lease not released"
+    );
 }
 
 /// Counts the batches that it receives and never returns.

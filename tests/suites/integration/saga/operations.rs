@@ -15,7 +15,7 @@ use serde_json::json;
 use super::fixture::{HOUR, Orchestrator, charged, find, placed, saga, sent, wait_for};
 use crate::{
     cli::outbox::{outbox, outbox_ok},
-    support::{Kind, TestDb, each_database},
+    support::{Kind, TestDb},
 };
 
 const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
@@ -24,98 +24,98 @@ fn words(command: &str) -> Vec<&str> {
     command.split(' ').collect()
 }
 
-each_database! {
-    async fn commands_list_show_and_repair_sagas(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        shop.fail_refund(1).await;
-        shop.fail_refund(2).await;
-        shop.send(placed(3)).await;
-        for (filter, expected) in [
-            ("", &["1", "2", "3"][..]),
-            (" --stuck", &["1", "2"]),
-            (" --name checkout --phase running", &["3"]),
-            (" --limit 1 --after checkout/1", &["2"]),
-            (" --name other", &[]),
-        ] {
-            let listed = outbox_ok(&db, &words(&format!("saga list --json{filter}"))).await.json();
-            let keys: Vec<_> = listed.as_array().unwrap().iter().map(|saga| saga["key"].as_str().unwrap()).collect();
-            assert_eq!(keys, expected, "{filter}");
-        }
-        let shown = outbox_ok(&db, &words("saga show checkout 1")).await.stdout;
-        assert!(shown.contains("the compensation of step `charge` failed") && !shown.contains("secret"), "{shown}");
-        assert!(outbox_ok(&db, &words("saga show checkout 1 --reveal")).await.stdout.contains("secret receipt"));
-        let status = outbox_ok(&db, &words("status --json")).await.json();
-        assert_eq!(status["sagas"], json!([{ "saga": "checkout", "stuck": 2, "overdue": 0 }]));
-
-        let before = find(&db.conn, 1).await;
-        for (command, code, message) in [
-            ("retry checkout 9 --yes", 1, "no instance with key `9`"),
-            ("retry checkout 3 --yes", 1, "it is not stuck"),
-            ("abort checkout 1 --yes", 1, "already compensating"),
-            ("resolve checkout 1 --step reserve --yes", 1, "the saga is at step `charge`"),
-            ("retry checkout 1 --dry-run", 0, ""),
-        ] {
-            let output = outbox(&db, &words(&format!("saga {command} --actor ada --reason test"))).await;
-            assert!(output.code == ExitCode::from(code) && output.stderr.contains(message), "{command}: {output:?}");
-        }
-        assert_eq!(find(&db.conn, 1).await, before);
-
-        for command in ["retry checkout 1", "resolve checkout 2 --step charge", "abort checkout 3"] {
-            outbox_ok(&db, &words(&format!("saga {command} --actor ada --reason ticket-7 --yes"))).await;
-        }
-        wait_for(&db.conn, 1, "compensating charge").await;
-        wait_for(&db.conn, 2, "compensating reserve").await;
-        wait_for(&db.conn, 3, "compensating reserve").await;
-        assert_eq!(sent(&db, 1).await[3..], [Refund::TYPE, Refund::TYPE]);
-        assert_eq!(sent(&db, 2).await[3..], [Refund::TYPE, ReleaseStock::TYPE]);
-        let shown = outbox_ok(&db, &words("saga show checkout 2")).await.stdout;
-        assert!(shown.contains("resolve requested by ada: ticket-7") && shown.contains("resolve applied"), "{shown}");
-        assert!(admin::status(&db.conn).await.unwrap().sagas.is_empty());
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn commands_list_show_and_repair_sagas(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.fail_refund(1).await;
+    shop.fail_refund(2).await;
+    shop.send(placed(3)).await;
+    for (filter, expected) in [
+        ("", &["1", "2", "3"][..]),
+        (" --stuck", &["1", "2"]),
+        (" --name checkout --phase running", &["3"]),
+        (" --limit 1 --after checkout/1", &["2"]),
+        (" --name other", &[]),
+    ] {
+        let listed = outbox_ok(&db, &words(&format!("saga list --json{filter}"))).await.json();
+        let keys: Vec<_> = listed.as_array().unwrap().iter().map(|saga| saga["key"].as_str().unwrap()).collect();
+        assert_eq!(keys, expected, "{filter}");
     }
+    let shown = outbox_ok(&db, &words("saga show checkout 1")).await.stdout;
+    assert!(shown.contains("the compensation of step `charge` failed") && !shown.contains("secret"), "{shown}");
+    assert!(outbox_ok(&db, &words("saga show checkout 1 --reveal")).await.stdout.contains("secret receipt"));
+    let status = outbox_ok(&db, &words("status --json")).await.json();
+    assert_eq!(status["sagas"], json!([{ "saga": "checkout", "stuck": 2, "overdue": 0 }]));
+
+    let before = find(&db.conn, 1).await;
+    for (command, code, message) in [
+        ("retry checkout 9 --yes", 1, "no instance with key `9`"),
+        ("retry checkout 3 --yes", 1, "it is not stuck"),
+        ("abort checkout 1 --yes", 1, "already compensating"),
+        ("resolve checkout 1 --step reserve --yes", 1, "the saga is at step `charge`"),
+        ("retry checkout 1 --dry-run", 0, ""),
+    ] {
+        let output = outbox(&db, &words(&format!("saga {command} --actor ada --reason test"))).await;
+        assert!(output.code == ExitCode::from(code) && output.stderr.contains(message), "{command}: {output:?}");
+    }
+    assert_eq!(find(&db.conn, 1).await, before);
+
+    for command in ["retry checkout 1", "resolve checkout 2 --step charge", "abort checkout 3"] {
+        outbox_ok(&db, &words(&format!("saga {command} --actor ada --reason ticket-7 --yes"))).await;
+    }
+    wait_for(&db.conn, 1, "compensating charge").await;
+    wait_for(&db.conn, 2, "compensating reserve").await;
+    wait_for(&db.conn, 3, "compensating reserve").await;
+    assert_eq!(sent(&db, 1).await[3..], [Refund::TYPE, Refund::TYPE]);
+    assert_eq!(sent(&db, 2).await[3..], [Refund::TYPE, ReleaseStock::TYPE]);
+    let shown = outbox_ok(&db, &words("saga show checkout 2")).await.stdout;
+    assert!(shown.contains("resolve requested by ada: ticket-7") && shown.contains("resolve applied"), "{shown}");
+    assert!(admin::status(&db.conn).await.unwrap().sagas.is_empty());
 }
 
-each_database! {
-    async fn repair_of_a_changed_instance_is_refused_or_discarded(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        shop.fail_refund(1).await;
-        shop.stop().await;
-        let seen = find(&db.conn, 1).await;
-        let blank = sagas::repair(&db.conn, &seen, Repair::Resolve, Audit::new(AUDIT.actor, " ")).await;
-        assert!(matches!(blank, Err(AdminError::InvalidAudit)));
-        sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await.unwrap();
-        assert!(matches!(sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await, Err(AdminError::SagaChanged { .. })));
+#[databases(sqlite, postgres, mariadb)]
+async fn repair_of_a_changed_instance_is_refused_or_discarded(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.fail_refund(1).await;
+    shop.stop().await;
+    let seen = find(&db.conn, 1).await;
+    let blank = sagas::repair(&db.conn, &seen, Repair::Resolve, Audit::new(AUDIT.actor, " ")).await;
+    assert!(matches!(blank, Err(AdminError::InvalidAudit)));
+    sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await.unwrap();
+    assert!(matches!(
+        sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await,
+        Err(AdminError::SagaChanged { .. })
+    ));
 
-        // Let a reply come first. The request must not resolve the next step.
-        db.run("UPDATE consumer_sagas SET deadline = NULL").await;
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        shop.send(Refunded { order: 1 }).await;
-        let progress = find(&db.conn, 1).await.progress;
-        assert_eq!((progress.step(), progress.requested_repair()), ("reserve", None));
-        assert!(progress.history().iter().any(|entry| entry.change == HistoryChange::RepairDiscarded(Repair::Resolve)));
-    }
+    // Let a reply come first. The request must not resolve the next step.
+    db.run("UPDATE consumer_sagas SET deadline = NULL").await;
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.send(Refunded { order: 1 }).await;
+    let progress = find(&db.conn, 1).await.progress;
+    assert_eq!((progress.step(), progress.requested_repair()), ("reserve", None));
+    assert!(progress.history().iter().any(|entry| entry.change == HistoryChange::RepairDiscarded(Repair::Resolve)));
 }
 
-each_database! {
-    async fn corrupt_instance_is_listed_and_can_only_be_abandoned(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        shop.send(placed(1)).await;
-        shop.send(placed(2)).await;
-        shop.stop().await;
-        db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
-        assert_eq!(outbox_ok(&db, &words("saga list --json")).await.json().as_array().unwrap().len(), 2);
-        assert!(outbox_ok(&db, &words("saga show checkout 1")).await.stdout.contains("cannot be decoded"));
-        let retry = sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Retry, AUDIT).await;
-        assert!(matches!(retry, Err(AdminError::SagaRepairNotAllowed { .. })));
+#[databases(sqlite, postgres, mariadb)]
+async fn corrupt_instance_is_listed_and_can_only_be_abandoned(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.send(placed(1)).await;
+    shop.send(placed(2)).await;
+    shop.stop().await;
+    db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
+    assert_eq!(outbox_ok(&db, &words("saga list --json")).await.json().as_array().unwrap().len(), 2);
+    assert!(outbox_ok(&db, &words("saga show checkout 1")).await.stdout.contains("cannot be decoded"));
+    let retry = sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Retry, AUDIT).await;
+    assert!(matches!(retry, Err(AdminError::SagaRepairNotAllowed { .. })));
 
-        outbox_ok(&db, &words("saga abandon checkout 1 --actor ada --reason corrupt --yes")).await;
-        wait_for(&db.conn, 1, "abandoned reserve").await;
-        assert_eq!(find(&db.conn, 1).await.deadline, None);
-        assert_eq!(db.texts("SELECT kind FROM consumer_repairs WHERE actor = 'ada'").await, ["saga_abandon"]);
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        shop.send(placed(1)).await;
-        shop.send(StockReserved { order: 1 }).await;
-        assert_eq!((db.rows("consumer_parked").await, sent(&db, 1).await.len()), (0, 1));
-    }
+    outbox_ok(&db, &words("saga abandon checkout 1 --actor ada --reason corrupt --yes")).await;
+    wait_for(&db.conn, 1, "abandoned reserve").await;
+    assert_eq!(find(&db.conn, 1).await.deadline, None);
+    assert_eq!(db.texts("SELECT kind FROM consumer_repairs WHERE actor = 'ada'").await, ["saga_abandon"]);
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.send(placed(1)).await;
+    shop.send(StockReserved { order: 1 }).await;
+    assert_eq!((db.rows("consumer_parked").await, sent(&db, 1).await.len()), (0, 1));
 }
 
 /// Uses a single-threaded runtime so that the thread-local recorder captures every metric.

@@ -13,76 +13,72 @@ use outbox_runtime::{
 };
 
 use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, placed, sent, wait_for};
-use crate::support::{Kind, RETRY, TestDb, each_database};
+use crate::support::{Kind, RETRY, TestDb};
 
 fn saga() -> Saga {
     builder().match_by_key::<Charged>().match_by_key::<Declined>().build().unwrap()
 }
 
-each_database! {
-    async fn early_event_is_kept_until_its_step_even_before_the_start(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        shop.send(placed(1)).await;
-        let deadline = find(&db.conn, 1).await.deadline;
-        for order in [1, 2] {
-            shop.broker.settle(&envelope(&charged(order))).await;
-        }
-        assert_eq!(find(&db.conn, 1).await.deadline, deadline);
-        assert_eq!(find(&db.conn, 2).await.progress.phase(), Phase::Pending);
-        shop.send(placed(2)).await;
-        assert_eq!(db.count("SELECT count(finished_at) FROM consumer_sagas").await, 0);
-        for order in [1, 2] {
-            shop.send(StockReserved { order }).await;
-            assert_eq!(sent(&db, order).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
-            assert_eq!(find(&db.conn, order).await.progress.state().unwrap().payload["receipt"], "secret receipt");
-        }
+#[databases(sqlite, postgres, mariadb)]
+async fn early_event_is_kept_until_its_step_even_before_the_start(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.send(placed(1)).await;
+    let deadline = find(&db.conn, 1).await.deadline;
+    for order in [1, 2] {
+        shop.broker.settle(&envelope(&charged(order))).await;
+    }
+    assert_eq!(find(&db.conn, 1).await.deadline, deadline);
+    assert_eq!(find(&db.conn, 2).await.progress.phase(), Phase::Pending);
+    shop.send(placed(2)).await;
+    assert_eq!(db.count("SELECT count(finished_at) FROM consumer_sagas").await, 0);
+    for order in [1, 2] {
+        shop.send(StockReserved { order }).await;
+        assert_eq!(sent(&db, order).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
+        assert_eq!(find(&db.conn, order).await.progress.state().unwrap().payload["receipt"], "secret receipt");
     }
 }
 
-each_database! {
-    async fn parked_outside_event_holds_only_the_timeout_of_its_instance(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        for order in [1, 2] {
-            shop.send(placed(order)).await;
-            shop.send(StockReserved { order }).await;
-        }
-        let (mut after_gap, mut history) = (envelope(&charged(1)), envelope(&charged(2)));
-        after_gap.context.aggregate_sequence = 2;
-        history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
-        shop.broker.settle(&after_gap).await;
-        shop.broker.settle(&history).await;
-        advance_clock(&db.conn, HOUR).await.unwrap();
-        wait_for(&db.conn, 2, "compensating charge").await;
-        wait_for(&db.conn, 1, "running charge stuck").await;
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn parked_outside_event_holds_only_the_timeout_of_its_instance(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    for order in [1, 2] {
+        shop.send(placed(order)).await;
+        shop.send(StockReserved { order }).await;
     }
+    let (mut after_gap, mut history) = (envelope(&charged(1)), envelope(&charged(2)));
+    after_gap.context.aggregate_sequence = 2;
+    history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
+    shop.broker.settle(&after_gap).await;
+    shop.broker.settle(&history).await;
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    wait_for(&db.conn, 2, "compensating charge").await;
+    wait_for(&db.conn, 1, "running charge stuck").await;
 }
 
-each_database! {
-    async fn abandoning_a_pending_instance_discards_its_events_but_not_its_start(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        shop.broker.settle(&envelope(&charged(1))).await;
-        sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Abandon, RETRY).await.unwrap();
-        shop.send(placed(1)).await;
-        shop.send(StockReserved { order: 1 }).await;
-        assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn abandoning_a_pending_instance_discards_its_events_but_not_its_start(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.broker.settle(&envelope(&charged(1))).await;
+    sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Abandon, RETRY).await.unwrap();
+    shop.send(placed(1)).await;
+    shop.send(StockReserved { order: 1 }).await;
+    assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE]);
 }
 
-each_database! {
-    async fn history_records_an_early_event_whose_step_never_runs(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        shop.send(placed(1)).await;
-        let payment = envelope(&charged(1));
-        shop.broker.settle(&payment).await;
-        shop.send(OutOfStock { order: 1 }).await;
-        let progress = find(&db.conn, 1).await.progress;
-        assert_eq!(progress.phase(), Phase::Compensated);
-        let ignored = progress.history().iter().find_map(|entry| match &entry.change {
-            HistoryChange::Ignored { event_id, reason, .. } => Some((*event_id, reason.as_str())),
-            _ => None,
-        });
-        assert_eq!(ignored, Some((payment.context.event_id, "step_not_reached")));
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn history_records_an_early_event_whose_step_never_runs(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.send(placed(1)).await;
+    let payment = envelope(&charged(1));
+    shop.broker.settle(&payment).await;
+    shop.send(OutOfStock { order: 1 }).await;
+    let progress = find(&db.conn, 1).await.progress;
+    assert_eq!(progress.phase(), Phase::Compensated);
+    let ignored = progress.history().iter().find_map(|entry| match &entry.change {
+        HistoryChange::Ignored { event_id, reason, .. } => Some((*event_id, reason.as_str())),
+        _ => None,
+    });
+    assert_eq!(ignored, Some((payment.context.event_id, "step_not_reached")));
 }
 
 #[tokio::test]

@@ -28,149 +28,142 @@ use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, place
 use crate::{
     consumer::fixture::{Broker, until, within},
     relay::fast_relay,
-    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 const INSTANCES: &str = "SELECT count(*) FROM consumer_sagas WHERE saga_key <> ''";
 
-each_database! {
-    async fn concurrent_starts_create_one_instance_and_one_command(db: TestDb) {
-        let mut first = Orchestrator::start(&db.conn, saga()).await;
-        let mut second = Orchestrator::start(&db.connect().await, saga()).await;
-        for order in 1..=40 {
-            tokio::join!(first.send(placed(order)), second.send(placed(order)));
-        }
-        assert_eq!(db.count(INSTANCES).await, 40);
-        assert_eq!(db.stored("processed_events").await, [80, 40, 40, 40]);
-        let statuses = [*first.status.borrow(), *second.status.borrow()];
-        assert_eq!(statuses.map(|status| status.parked), [0, 0]);
-        assert_eq!(statuses[0].ignored + statuses[1].ignored, 40);
+#[databases(sqlite, postgres, mariadb)]
+async fn concurrent_starts_create_one_instance_and_one_command(db: TestDb) {
+    let mut first = Orchestrator::start(&db.conn, saga()).await;
+    let mut second = Orchestrator::start(&db.connect().await, saga()).await;
+    for order in 1..=40 {
+        tokio::join!(first.send(placed(order)), second.send(placed(order)));
     }
+    assert_eq!(db.count(INSTANCES).await, 40);
+    assert_eq!(db.stored("processed_events").await, [80, 40, 40, 40]);
+    let statuses = [*first.status.borrow(), *second.status.borrow()];
+    assert_eq!(statuses.map(|status| status.parked), [0, 0]);
+    assert_eq!(statuses[0].ignored + statuses[1].ignored, 40);
 }
 
-each_database! {
-    async fn either_the_reply_or_the_timeout_wins(db: TestDb) {
-        const ORDERS: i32 = 60;
-        let mut first = Orchestrator::start(&db.conn, saga()).await;
-        let mut second = Orchestrator::start(&db.connect().await, saga()).await;
-        for order in 1..=ORDERS {
-            first.send(placed(order)).await;
-        }
-        first.send(StockReserved { order: ORDERS }).await;
-        db.run("UPDATE consumer_sagas SET deadline = started_at WHERE step = 'reserve'").await;
-        // Start replying as soon as the timers of either consumer start to work through the deadlines.
-        within(async {
-            while db.count("SELECT count(*) FROM consumer_sagas WHERE phase = 'compensating'").await == 0 {}
-        })
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn either_the_reply_or_the_timeout_wins(db: TestDb) {
+    const ORDERS: i32 = 60;
+    let mut first = Orchestrator::start(&db.conn, saga()).await;
+    let mut second = Orchestrator::start(&db.connect().await, saga()).await;
+    for order in 1..=ORDERS {
+        first.send(placed(order)).await;
+    }
+    first.send(StockReserved { order: ORDERS }).await;
+    db.run("UPDATE consumer_sagas SET deadline = started_at WHERE step = 'reserve'").await;
+    // Start replying as soon as the timers of either consumer start to work through the deadlines.
+    within(async { while db.count("SELECT count(*) FROM consumer_sagas WHERE phase = 'compensating'").await == 0 {} })
         .await;
-        for order in (1..ORDERS).rev() {
-            second.send(StockReserved { order }).await;
-        }
-        let mut outcomes = std::collections::BTreeSet::new();
-        for order in 1..=ORDERS {
-            let (sent, progress) = (sent(&db, order).await, find(&db.conn, order).await.progress);
-            let expected = if progress.cause().is_some() { ReleaseStock::TYPE } else { Charge::TYPE };
-            assert_eq!(sent, [ReserveStock::TYPE, expected], "order {order}");
-            let changes =
-                progress.history().iter().filter(|entry| !matches!(entry.change, HistoryChange::Ignored { .. }));
-            assert_eq!(changes.count(), 2, "order {order}");
-            outcomes.insert(expected);
-        }
-        assert_eq!(outcomes.len(), 2);
+    for order in (1..ORDERS).rev() {
+        second.send(StockReserved { order }).await;
     }
+    let mut outcomes = std::collections::BTreeSet::new();
+    for order in 1..=ORDERS {
+        let (sent, progress) = (sent(&db, order).await, find(&db.conn, order).await.progress);
+        let expected = if progress.cause().is_some() { ReleaseStock::TYPE } else { Charge::TYPE };
+        assert_eq!(sent, [ReserveStock::TYPE, expected], "order {order}");
+        let changes = progress.history().iter().filter(|entry| !matches!(entry.change, HistoryChange::Ignored { .. }));
+        assert_eq!(changes.count(), 2, "order {order}");
+        outcomes.insert(expected);
+    }
+    assert_eq!(outcomes.len(), 2);
 }
 
-each_database! {
-    async fn failed_transition_rolls_back_state_deadline_and_inbox(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        shop.send(placed(1)).await;
-        shop.send(placed(2)).await;
-        let before = find(&db.conn, 1).await;
-        // The last write of each transition fails.
-        db.run("ALTER TABLE outbox_pending RENAME TO unavailable").await;
-        shop.send(StockReserved { order: 1 }).await;
-        shop.send(placed(3)).await;
-        until(&mut shop.status, |status| status.quarantined == 2).await;
-        assert_eq!(find(&db.conn, 1).await, before);
-        db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key = '2'").await;
-        wait_for(&db.conn, 2, "running reserve stuck").await;
-        db.run("ALTER TABLE unavailable RENAME TO outbox_pending").await;
-        assert_eq!((db.count(INSTANCES).await, db.stored("processed_events").await), (2, [2; 4]));
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn failed_transition_rolls_back_state_deadline_and_inbox(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.send(placed(1)).await;
+    shop.send(placed(2)).await;
+    let before = find(&db.conn, 1).await;
+    // The last write of each transition fails.
+    db.run("ALTER TABLE outbox_pending RENAME TO unavailable").await;
+    shop.send(StockReserved { order: 1 }).await;
+    shop.send(placed(3)).await;
+    until(&mut shop.status, |status| status.quarantined == 2).await;
+    assert_eq!(find(&db.conn, 1).await, before);
+    db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key = '2'").await;
+    wait_for(&db.conn, 2, "running reserve stuck").await;
+    db.run("ALTER TABLE unavailable RENAME TO outbox_pending").await;
+    assert_eq!((db.count(INSTANCES).await, db.stored("processed_events").await), (2, [2; 4]));
 
-        repair::retry_all(&db.conn, Target::Consumer("shop"), &repair::RepairFilter::default(), crate::support::RETRY).await.unwrap();
-        advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
-        until(&mut shop.status, |status| status.applied == 4).await;
-        wait_for(&db.conn, 2, "compensating reserve").await;
-        assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE]);
-        assert_eq!(sent(&db, 2).await, [ReserveStock::TYPE, ReleaseStock::TYPE]);
-        assert_eq!(sent(&db, 3).await, [ReserveStock::TYPE]);
-    }
+    repair::retry_all(&db.conn, Target::Consumer("shop"), &repair::RepairFilter::default(), crate::support::RETRY)
+        .await
+        .unwrap();
+    advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
+    until(&mut shop.status, |status| status.applied == 4).await;
+    wait_for(&db.conn, 2, "compensating reserve").await;
+    assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE]);
+    assert_eq!(sent(&db, 2).await, [ReserveStock::TYPE, ReleaseStock::TYPE]);
+    assert_eq!(sent(&db, 3).await, [ReserveStock::TYPE]);
 }
 
-each_database! {
-    async fn events_before_the_start_point_start_nothing_even_in_a_replay(db: TestDb) {
-        let define = |start_point| shop::checkout(start_point, HOUR).build().unwrap();
-        shop::place(&db.conn, 1, 1, 100).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(5)).await;
-        Orchestrator::start(&db.conn, define(StartPoint::At(Utc::now()))).await.stop().await;
-        shop::place(&db.conn, 2, 1, 100).await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+async fn events_before_the_start_point_start_nothing_even_in_a_replay(db: TestDb) {
+    let define = |start_point| shop::checkout(start_point, HOUR).build().unwrap();
+    shop::place(&db.conn, 1, 1, 100).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    Orchestrator::start(&db.conn, define(StartPoint::At(Utc::now()))).await.stop().await;
+    shop::place(&db.conn, 2, 1, 100).await.unwrap();
 
-        // Neither a restart nor another definition moves the start point.
-        let bus = LocalBus::new(["shop"]).unwrap();
-        let consumer = Consumer::builder(db.conn.clone(), "shop").saga(define(StartPoint::At(Utc::now())));
-        let mut status = consumer.status();
-        let service = ServiceBuilder::default()
-            .add_relay(fast_relay(&db.conn, bus.clone()))
-            .add_consumer(consumer, bus.source("shop").unwrap())
-            .start()
-            .await
-            .unwrap();
-        until(&mut status, |status| (status.applied, status.ignored) == (1, 2)).await;
-        within(Replay::publish_history(db.conn.clone(), Selection::of("purchase"), bus).run()).await.unwrap();
-        until(&mut status, |status| status.duplicates >= 2).await;
-        service.stop().await.unwrap();
-        let renamed = Consumer::builder(db.conn.clone(), "renamed").saga(define(StartPoint::Beginning));
-        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::of("purchase"), renamed).run()).await;
-        assert_eq!(outcome.unwrap().sent, 2);
+    // Neither a restart nor another definition moves the start point.
+    let bus = LocalBus::new(["shop"]).unwrap();
+    let consumer = Consumer::builder(db.conn.clone(), "shop").saga(define(StartPoint::At(Utc::now())));
+    let mut status = consumer.status();
+    let service = ServiceBuilder::default()
+        .add_relay(fast_relay(&db.conn, bus.clone()))
+        .add_consumer(consumer, bus.source("shop").unwrap())
+        .start()
+        .await
+        .unwrap();
+    until(&mut status, |status| (status.applied, status.ignored) == (1, 2)).await;
+    within(Replay::publish_history(db.conn.clone(), Selection::of("purchase"), bus).run()).await.unwrap();
+    until(&mut status, |status| status.duplicates >= 2).await;
+    service.stop().await.unwrap();
+    let renamed = Consumer::builder(db.conn.clone(), "renamed").saga(define(StartPoint::Beginning));
+    let outcome = within(Replay::redeliver(db.conn.clone(), Selection::of("purchase"), renamed).run()).await;
+    assert_eq!(outcome.unwrap().sent, 2);
 
-        assert_eq!(db.count(INSTANCES).await, 1);
-        assert_eq!((sent(&db, 1).await.len(), sent(&db, 2).await.len()), (0, 1));
-    }
+    assert_eq!(db.count(INSTANCES).await, 1);
+    assert_eq!((sent(&db, 1).await.len(), sent(&db, 2).await.len()), (0, 1));
 }
 
-each_database! {
-    async fn fixed_start_point_is_inclusive(db: TestDb) {
-        let at = "2026-01-31T12:00:00.000500Z".parse().unwrap();
-        let saga = shop::checkout(StartPoint::At(at), HOUR).build().unwrap();
-        let mut shop = Orchestrator::start(&db.conn, saga).await;
-        for (order, offset) in [(1, -1), (2, 0)] {
-            let mut event = envelope(&placed(order));
-            event.context.occurred_at = at + TimeDelta::microseconds(offset);
-            shop.broker.settle(&event).await;
-        }
-        assert_eq!(db.texts("SELECT aggregate_id FROM outbox_events").await, ["2"]);
-        // An earlier event counts from the time for which it was scheduled.
-        let mut scheduled = envelope(&placed(3));
-        scheduled.context.occurred_at = at - TimeDelta::days(1);
-        scheduled.context.headers.insert("outbox-scheduled".into(), at.to_rfc3339());
-        shop.broker.settle(&scheduled).await;
-        assert_eq!(sent(&db, 3).await, [ReserveStock::TYPE]);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn fixed_start_point_is_inclusive(db: TestDb) {
+    let at = "2026-01-31T12:00:00.000500Z".parse().unwrap();
+    let saga = shop::checkout(StartPoint::At(at), HOUR).build().unwrap();
+    let mut shop = Orchestrator::start(&db.conn, saga).await;
+    for (order, offset) in [(1, -1), (2, 0)] {
+        let mut event = envelope(&placed(order));
+        event.context.occurred_at = at + TimeDelta::microseconds(offset);
+        shop.broker.settle(&event).await;
     }
+    assert_eq!(db.texts("SELECT aggregate_id FROM outbox_events").await, ["2"]);
+    // An earlier event counts from the time for which it was scheduled.
+    let mut scheduled = envelope(&placed(3));
+    scheduled.context.occurred_at = at - TimeDelta::days(1);
+    scheduled.context.headers.insert("outbox-scheduled".into(), at.to_rfc3339());
+    shop.broker.settle(&scheduled).await;
+    assert_eq!(sent(&db, 3).await, [ReserveStock::TYPE]);
 }
 
-each_database! {
-    async fn release_without_the_saga_parks_its_start_event(db: TestDb) {
-        let shop = || Consumer::builder(db.conn.clone(), "shop").upgrade_retry_interval(HOUR);
-        let ((mut broker, source), (_broker, idle)) = (Broker::new(), Broker::new());
-        let old = shop().on(async |_: Charged, _: Delivery, _: &Tx| Ok(())).start(source).await.unwrap();
-        let new = shop().saga(saga()).start(idle).await.unwrap();
-        broker.settle(&envelope(&placed(1))).await;
-        assert_eq!(db.rows("consumer_parked").await, 1);
-        old.stop().await.unwrap();
-        advance_clock(&db.conn, HOUR).await.unwrap();
-        until(&mut new.status(), |status| status.applied == 1).await;
-        assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE]);
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn release_without_the_saga_parks_its_start_event(db: TestDb) {
+    let shop = || Consumer::builder(db.conn.clone(), "shop").upgrade_retry_interval(HOUR);
+    let ((mut broker, source), (_broker, idle)) = (Broker::new(), Broker::new());
+    let old = shop().on(async |_: Charged, _: Delivery, _: &Tx| Ok(())).start(source).await.unwrap();
+    let new = shop().saga(saga()).start(idle).await.unwrap();
+    broker.settle(&envelope(&placed(1))).await;
+    assert_eq!(db.rows("consumer_parked").await, 1);
+    old.stop().await.unwrap();
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    until(&mut new.status(), |status| status.applied == 1).await;
+    assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE]);
 }
 
 /// A later release of [`Checkout`].
@@ -197,151 +190,146 @@ fn new_release(step: &'static str) -> Saga {
         .unwrap()
 }
 
-each_database! {
-    async fn old_release_waits_for_a_newer_state_or_an_unknown_step(db: TestDb) {
-        let mut new = Orchestrator::start(&db.conn, new_release("reserve")).await;
-        new.send(placed(1)).await;
-        new.send(placed(2)).await;
-        new.stop().await;
-        let mut renamed = Orchestrator::start(&db.conn, new_release("hold")).await;
-        renamed.send(placed(3)).await;
-        renamed.stop().await;
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn old_release_waits_for_a_newer_state_or_an_unknown_step(db: TestDb) {
+    let mut new = Orchestrator::start(&db.conn, new_release("reserve")).await;
+    new.send(placed(1)).await;
+    new.send(placed(2)).await;
+    new.stop().await;
+    let mut renamed = Orchestrator::start(&db.conn, new_release("hold")).await;
+    renamed.send(placed(3)).await;
+    renamed.stop().await;
 
-        advance_clock(&db.conn, Duration::from_secs(3_570)).await.unwrap();
-        let mut old = Orchestrator::start(&db.conn, saga()).await;
-        old.send(placed(4)).await;
-        old.send(StockReserved { order: 1 }).await;
-        // The old release knows this reply, but as the reply to another step.
-        old.send(StockReserved { order: 3 }).await;
-        let parked = repair::list(&db.conn, Target::Consumer("shop"), None, 10).await.unwrap();
-        assert_eq!(parked.iter().map(|event| &event.reason).collect::<Vec<_>>(), [&Reason::NewerVersion; 2]);
-        db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key IN ('1', '2', '3')").await;
-        // The timeout must not overtake the parked reply.
-        wait_for(&db.conn, 1, "running reserve stuck").await;
-        assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("is parked"));
-        for (order, reason) in [(2, "version 2 is newer"), (3, "step `hold`")] {
-            wait_for(&db.conn, order, if order == 2 { "running reserve stuck" } else { "running hold stuck" }).await;
-            let instance = find(&db.conn, order).await;
-            assert!(instance.progress.stuck_reason().unwrap().contains(reason), "{instance:?}");
-            assert!(instance.deadline.is_some());
-        }
-        // A repair that this release cannot carry out must not block another.
-        for repair in [Repair::Retry, Repair::Resolve] {
-            let audit = repair::Audit::new("ada", "the step was removed");
-            sagas::repair(&db.conn, &find(&db.conn, 3).await, repair, audit).await.unwrap();
-        }
-        old.stop().await;
-
-        let mut new = Orchestrator::start(&db.conn, new_release("reserve")).await;
-        advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
-        wait_for(&db.conn, 1, "running charge").await;
-        wait_for(&db.conn, 2, "compensating reserve").await;
-        // The state that the old release wrote is upcast.
-        new.send(StockReserved { order: 4 }).await;
-        let sql = "SELECT CAST(payload AS text) FROM outbox_events WHERE aggregate_id = '4' AND aggregate_sequence = 2";
-        assert!(db.texts(sql).await[0].contains("4200"));
+    advance_clock(&db.conn, Duration::from_secs(3_570)).await.unwrap();
+    let mut old = Orchestrator::start(&db.conn, saga()).await;
+    old.send(placed(4)).await;
+    old.send(StockReserved { order: 1 }).await;
+    // The old release knows this reply, but as the reply to another step.
+    old.send(StockReserved { order: 3 }).await;
+    let parked = repair::list(&db.conn, Target::Consumer("shop"), None, 10).await.unwrap();
+    assert_eq!(parked.iter().map(|event| &event.reason).collect::<Vec<_>>(), [&Reason::NewerVersion; 2]);
+    db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key IN ('1', '2', '3')").await;
+    // The timeout must not overtake the parked reply.
+    wait_for(&db.conn, 1, "running reserve stuck").await;
+    assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("is parked"));
+    for (order, reason) in [(2, "version 2 is newer"), (3, "step `hold`")] {
+        wait_for(&db.conn, order, if order == 2 { "running reserve stuck" } else { "running hold stuck" }).await;
+        let instance = find(&db.conn, order).await;
+        assert!(instance.progress.stuck_reason().unwrap().contains(reason), "{instance:?}");
+        assert!(instance.deadline.is_some());
     }
+    // A repair that this release cannot carry out must not block another.
+    for repair in [Repair::Retry, Repair::Resolve] {
+        let audit = repair::Audit::new("ada", "the step was removed");
+        sagas::repair(&db.conn, &find(&db.conn, 3).await, repair, audit).await.unwrap();
+    }
+    old.stop().await;
+
+    let mut new = Orchestrator::start(&db.conn, new_release("reserve")).await;
+    advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
+    wait_for(&db.conn, 1, "running charge").await;
+    wait_for(&db.conn, 2, "compensating reserve").await;
+    // The state that the old release wrote is upcast.
+    new.send(StockReserved { order: 4 }).await;
+    let sql = "SELECT CAST(payload AS text) FROM outbox_events WHERE aggregate_id = '4' AND aggregate_sequence = 2";
+    assert!(db.texts(sql).await[0].contains("4200"));
 }
 
-each_database! {
-    async fn panic_or_corrupt_record_at_a_deadline_affects_only_that_instance(db: TestDb) {
-        let saga = Saga::builder("checkout", StartPoint::Beginning)
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn panic_or_corrupt_record_at_a_deadline_affects_only_that_instance(db: TestDb) {
+    let saga = Saga::builder("checkout", StartPoint::Beginning)
+        .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
+        .step("reserve", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
+        .done_on(|event: &StockReserved| event.order)
+        .compensate(HOUR, |state| {
+            assert_ne!(state.order, 1, "unlucky");
+            ReleaseStock { order: state.order }
+        })
+        .compensation_done_on(|event: &StockReleased| event.order);
+    let mut shop = Orchestrator::start(&db.conn, saga.build().unwrap()).await;
+    for order in 1..=3 {
+        shop.send(placed(order)).await;
+    }
+    db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '2'").await;
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    wait_for(&db.conn, 3, "compensating reserve").await;
+    wait_for(&db.conn, 1, "running reserve stuck").await;
+    assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("unlucky"));
+    db.until("SELECT count(*) FROM consumer_sagas WHERE stuck_reason LIKE '%cannot be decoded%'", 1).await;
+    // One corrupt row must not hide the others from an operator.
+    let mut stuck = sagas::SagaFilter::default();
+    stuck.stuck = true;
+    assert_eq!(sagas::list(&db.conn, &stuck, 10).await.unwrap().len(), 2);
+    shop.stop().await;
+
+    // The timeout is not forgotten, so a corrected release compensates the instance.
+    let _corrected = Orchestrator::start(&db.conn, builder().build().unwrap()).await;
+    advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
+    wait_for(&db.conn, 1, "compensating reserve").await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn retention_deletes_only_finished_instances_and_rejects_their_start_events(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, builder().retention(24 * HOUR).build().unwrap()).await;
+    shop.fail_refund(1).await;
+    for order in [2, 3] {
+        shop.send(placed(order)).await;
+        shop.send(OutOfStock { order }).await;
+        advance_clock(&db.conn, 13 * HOUR).await.unwrap();
+    }
+    db.until(INSTANCES, 2).await;
+    assert_eq!(db.texts("SELECT saga_key FROM consumer_sagas ORDER BY saga_key").await, ["", "1", "3"]);
+
+    let mut late = envelope(&placed(2));
+    late.context.occurred_at = Utc::now() - 26 * HOUR;
+    shop.broker.settle(&late).await;
+    assert_eq!(shop.status.borrow().quarantined, 1);
+    assert_eq!((db.count(INSTANCES).await, sent(&db, 2).await.len()), (2, 2));
+    // A new event can reuse the key.
+    shop.send(placed(2)).await;
+    assert_eq!(sent(&db, 2).await, [ReserveStock::TYPE, CheckoutCancelled::TYPE, ReserveStock::TYPE]);
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn removing_the_retention_does_not_restart_a_deleted_instance(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, builder().retention(HOUR).build().unwrap()).await;
+    shop.send(placed(1)).await;
+    shop.send(OutOfStock { order: 1 }).await;
+    advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+    db.until(INSTANCES, 0).await;
+    shop.stop().await;
+
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    let mut late = envelope(&placed(1));
+    late.context.occurred_at = Utc::now() - 2 * HOUR;
+    shop.broker.settle(&late).await;
+    assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, CheckoutCancelled::TYPE]);
+    assert_eq!(shop.status.borrow().quarantined, 1);
+}
+
+/// The second saga would ignore every start event whose key the first has used.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn another_consumer_can_run_a_saga_but_not_reuse_its_name(db: TestDb) {
+    Orchestrator::start(&db.conn, saga()).await.stop().await;
+    let run = async |name: &str, saga: Saga| {
+        let (_, closed) = Broker::new();
+        within(Consumer::builder(db.conn.clone(), name).saga(saga).run(closed)).await
+    };
+    let other = || {
+        Saga::builder("checkout", StartPoint::Beginning)
             .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
-            .step("reserve", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
-            .done_on(|event: &StockReserved| event.order)
-            .compensate(HOUR, |state| {
-                assert_ne!(state.order, 1, "unlucky");
-                ReleaseStock { order: state.order }
-            })
-            .compensation_done_on(|event: &StockReleased| event.order);
-        let mut shop = Orchestrator::start(&db.conn, saga.build().unwrap()).await;
-        for order in 1..=3 {
-            shop.send(placed(order)).await;
-        }
-        db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '2'").await;
-        advance_clock(&db.conn, HOUR).await.unwrap();
-        wait_for(&db.conn, 3, "compensating reserve").await;
-        wait_for(&db.conn, 1, "running reserve stuck").await;
-        assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("unlucky"));
-        db.until("SELECT count(*) FROM consumer_sagas WHERE stuck_reason LIKE '%cannot be decoded%'", 1).await;
-        // One corrupt row must not hide the others from an operator.
-        let mut stuck = sagas::SagaFilter::default();
-        stuck.stuck = true;
-        assert_eq!(sagas::list(&db.conn, &stuck, 10).await.unwrap().len(), 2);
-        shop.stop().await;
-
-        // The timeout is not forgotten, so a corrected release compensates the instance.
-        let _corrected = Orchestrator::start(&db.conn, builder().build().unwrap()).await;
-        advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
-        wait_for(&db.conn, 1, "compensating reserve").await;
-    }
-}
-
-each_database! {
-    async fn retention_deletes_only_finished_instances_and_rejects_their_start_events(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, builder().retention(24 * HOUR).build().unwrap()).await;
-        shop.fail_refund(1).await;
-        for order in [2, 3] {
-            shop.send(placed(order)).await;
-            shop.send(OutOfStock { order }).await;
-            advance_clock(&db.conn, 13 * HOUR).await.unwrap();
-        }
-        db.until(INSTANCES, 2).await;
-        assert_eq!(db.texts("SELECT saga_key FROM consumer_sagas ORDER BY saga_key").await, ["", "1", "3"]);
-
-        let mut late = envelope(&placed(2));
-        late.context.occurred_at = Utc::now() - 26 * HOUR;
-        shop.broker.settle(&late).await;
-        assert_eq!(shop.status.borrow().quarantined, 1);
-        assert_eq!((db.count(INSTANCES).await, sent(&db, 2).await.len()), (2, 2));
-        // A new event can reuse the key.
-        shop.send(placed(2)).await;
-        assert_eq!(sent(&db, 2).await, [ReserveStock::TYPE, CheckoutCancelled::TYPE, ReserveStock::TYPE]);
-    }
-}
-
-each_database! {
-    async fn removing_the_retention_does_not_restart_a_deleted_instance(db: TestDb) {
-        let mut shop = Orchestrator::start(&db.conn, builder().retention(HOUR).build().unwrap()).await;
-        shop.send(placed(1)).await;
-        shop.send(OutOfStock { order: 1 }).await;
-        advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-        db.until(INSTANCES, 0).await;
-        shop.stop().await;
-
-        let mut shop = Orchestrator::start(&db.conn, saga()).await;
-        let mut late = envelope(&placed(1));
-        late.context.occurred_at = Utc::now() - 2 * HOUR;
-        shop.broker.settle(&late).await;
-        assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, CheckoutCancelled::TYPE]);
-        assert_eq!(shop.status.borrow().quarantined, 1);
-    }
-}
-
-each_database! {
-    /// The second saga would ignore every start event whose key the first has used.
-    async fn another_consumer_can_run_a_saga_but_not_reuse_its_name(db: TestDb) {
-        Orchestrator::start(&db.conn, saga()).await.stop().await;
-        let run = async |name: &str, saga: Saga| {
-            let (_, closed) = Broker::new();
-            within(Consumer::builder(db.conn.clone(), name).saga(saga).run(closed)).await
-        };
-        let other = || {
-            Saga::builder("checkout", StartPoint::Beginning)
-                .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
-                .step("collect", HOUR, |state| Ship { order: state.order })
-                .done_on(|event: &Shipped| event.order)
-                .irreversible()
-                .build()
-                .unwrap()
-        };
-        let error = run("returns", other()).await.unwrap_err();
-        assert!(error.to_string().contains("consumer `shop`"), "{error}");
-        run("replies", saga()).await.unwrap();
-        // A deployment of either consumer can replace every step.
-        run("replies", other()).await.unwrap();
-        run("shop", saga()).await.unwrap();
-    }
+            .step("collect", HOUR, |state| Ship { order: state.order })
+            .done_on(|event: &Shipped| event.order)
+            .irreversible()
+            .build()
+            .unwrap()
+    };
+    let error = run("returns", other()).await.unwrap_err();
+    assert!(error.to_string().contains("consumer `shop`"), "{error}");
+    run("replies", saga()).await.unwrap();
+    // A deployment of either consumer can replace every step.
+    run("replies", other()).await.unwrap();
+    run("shop", saga()).await.unwrap();
 }
 
 #[tokio::test]

@@ -5,10 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    drill::until,
-    support::{TestDb, each_database},
-};
+use crate::{drill::until, support::TestDb};
 
 const BEFORE: &str = env!("CARGO_BIN_EXE_before");
 const AFTER: &str = env!("CARGO_BIN_EXE_after");
@@ -35,30 +32,29 @@ fn emit(program: &str, db: &TestDb, parcel: i64) {
     assert!(status.success());
 }
 
-each_database! {
-    async fn newer_events_are_parked_until_consumer_is_upgraded(db: TestDb) {
-        db.run("CREATE TABLE parcels (id bigint PRIMARY KEY)").await;
-        db.run("CREATE TABLE deliveries (id varchar(9), number bigint, says varchar(40))").await;
-        emit(BEFORE, &db, 1);
-        emit(AFTER, &db, 2);
-        emit(BEFORE, &db, 3);
+#[databases(sqlite, postgres, mariadb)]
+async fn newer_events_are_parked_until_consumer_is_upgraded(db: TestDb) {
+    db.run("CREATE TABLE parcels (id bigint PRIMARY KEY)").await;
+    db.run("CREATE TABLE deliveries (id varchar(9), number bigint, says varchar(40))").await;
+    emit(BEFORE, &db, 1);
+    emit(AFTER, &db, 2);
+    emit(BEFORE, &db, 3);
 
-        let old = ConsumerProcess::start(BEFORE, &db);
-        until(&db, TIMEOUT, "SELECT count(*) FROM deliveries", |found| found == 4).await;
-        until(&db, TIMEOUT, "SELECT count(*) FROM consumer_parked", |found| found == 2).await;
-        drop(old);
-        let parked = "SELECT aggregate_id || ' ' || reason || ' ' || CAST(attempt_count AS text) FROM consumer_parked \
-            ORDER BY aggregate_sequence";
-        assert_eq!(db.texts(parked).await, ["2 newer_version 0", "2 behind_parked 0"]);
-        let inbox = "SELECT count(*) FROM processed_events JOIN consumer_parked USING (event_id)";
-        assert_eq!(db.count(inbox).await, 0, "parked events must not be recorded as processed");
+    let old = ConsumerProcess::start(BEFORE, &db);
+    until(&db, TIMEOUT, "SELECT count(*) FROM deliveries", |found| found == 4).await;
+    until(&db, TIMEOUT, "SELECT count(*) FROM consumer_parked", |found| found == 2).await;
+    drop(old);
+    let parked = "SELECT aggregate_id || ' ' || reason || ' ' || CAST(attempt_count AS text) FROM consumer_parked \
+        ORDER BY aggregate_sequence";
+    assert_eq!(db.texts(parked).await, ["2 newer_version 0", "2 behind_parked 0"]);
+    let inbox = "SELECT count(*) FROM processed_events JOIN consumer_parked USING (event_id)";
+    assert_eq!(db.count(inbox).await, 0, "parked events must not be recorded as processed");
 
-        let _new = ConsumerProcess::start(AFTER, &db);
-        until(&db, TIMEOUT, "SELECT count(*) FROM deliveries", |found| found == 6).await;
-        assert_eq!(
-            db.texts("SELECT id || ' ' || says FROM deliveries ORDER BY id, number").await,
-            ["1 1500 g", "1 2500 g", "2 1500 g, express", "2 2500 g", "3 1500 g", "3 2500 g"]
-        );
-        assert_eq!(db.rows("consumer_parked").await, 0);
-    }
+    let _new = ConsumerProcess::start(AFTER, &db);
+    until(&db, TIMEOUT, "SELECT count(*) FROM deliveries", |found| found == 6).await;
+    assert_eq!(
+        db.texts("SELECT id || ' ' || says FROM deliveries ORDER BY id, number").await,
+        ["1 1500 g", "1 2500 g", "2 1500 g, express", "2 2500 g", "3 1500 g", "3 2500 g"]
+    );
+    assert_eq!(db.rows("consumer_parked").await, 0);
 }

@@ -6,6 +6,7 @@ use sea_orm::{ConnectionTrait as _, Database};
 
 use crate::support::{Kind, TestDb, database::server_address};
 
+#[stage(clusters)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires Galera"]
 async fn every_node_migrates_at_once() {

@@ -10,7 +10,7 @@ use crate::{
         seat::Seat,
         tally::Tally,
     },
-    support::{Failed, TestDb, each_database},
+    support::{Failed, TestDb},
 };
 
 /// Computed with Python's `hashlib`: `int(sha256(type + b"\0" + id).hexdigest()[:6], 16)`, modulo the lanes.
@@ -32,46 +32,44 @@ fn lane_hash_is_stable() {
     assert_eq!(lane_of("order", "42", 0), None);
 }
 
-each_database! {
-    async fn stored_lane_matches_lane_of(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Order::place(1).save(&db.conn).await.unwrap();
-        Seat::take("a/b~", 7, "x").save(&db.conn).await.unwrap();
-        for id in ["", "42", "日本", "a/b", &"k".repeat(255)] {
-            let mut parcel = Parcel::with_id(id);
-            parcel.emit(Empty {});
-            parcel.save(&db.conn).await.unwrap();
-        }
-        let mut tallies: Vec<_> = (0..100).map(|id| Tally::open(id, 0)).collect();
-        save_all(&mut tallies, &db.conn).await.unwrap();
-        let log = db.log().await;
-        assert_eq!(log.len(), 107);
-        for event in &log {
-            assert_eq!(event.lane, lane_of(&event.aggregate_type, &event.aggregate_id, 64).map(i32::from), "{event:?}");
-        }
-        let used: std::collections::BTreeSet<_> = log.iter().map(|event| event.lane).collect();
-        assert!(used.len() > 40, "the aggregates use only {} lanes", used.len());
+#[databases(sqlite, postgres, mariadb)]
+async fn stored_lane_matches_lane_of(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Order::place(1).save(&db.conn).await.unwrap();
+    Seat::take("a/b~", 7, "x").save(&db.conn).await.unwrap();
+    for id in ["", "42", "日本", "a/b", &"k".repeat(255)] {
+        let mut parcel = Parcel::with_id(id);
+        parcel.emit(Empty {});
+        parcel.save(&db.conn).await.unwrap();
     }
+    let mut tallies: Vec<_> = (0..100).map(|id| Tally::open(id, 0)).collect();
+    save_all(&mut tallies, &db.conn).await.unwrap();
+    let log = db.log().await;
+    assert_eq!(log.len(), 107);
+    for event in &log {
+        assert_eq!(event.lane, lane_of(&event.aggregate_type, &event.aggregate_id, 64).map(i32::from), "{event:?}");
+    }
+    let used: std::collections::BTreeSet<_> = log.iter().map(|event| event.lane).collect();
+    assert!(used.len() > 40, "the aggregates use only {} lanes", used.len());
 }
 
-each_database! {
-    async fn save_without_lane_count_fails_and_can_be_retried(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        db.run("DELETE FROM outbox_meta").await;
-        let mut tally = Tally::open(1, 0);
-        assert!(matches!(tally.save(&db.conn).await, Err(SaveError::Db { .. })));
-        let outcome = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
-            let _ = tally.clone().save(tx).await;
-            Ok(())
-        })
-        .await;
-        assert!(outcome.is_err());
-        assert_eq!(db.stored("tallies").await, [0; 4]);
-        let columns = "lanes, producer_id, revision, compatible_revision";
-        db.run(&format!("INSERT INTO outbox_meta ({columns}) VALUES (64, 'shop', 1, 1)")).await;
-        tally.save(&db.conn).await.unwrap();
-        assert_eq!(db.stored("tallies").await, [1; 4]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn save_without_lane_count_fails_and_can_be_retried(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    db.run("DELETE FROM outbox_meta").await;
+    let mut tally = Tally::open(1, 0);
+    assert!(matches!(tally.save(&db.conn).await, Err(SaveError::Db { .. })));
+    let outcome = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+        let _ = tally.clone().save(tx).await;
+        Ok(())
+    })
+    .await;
+    assert!(outcome.is_err());
+    assert_eq!(db.stored("tallies").await, [0; 4]);
+    let columns = "lanes, producer_id, revision, compatible_revision";
+    db.run(&format!("INSERT INTO outbox_meta ({columns}) VALUES (64, 'shop', 1, 1)")).await;
+    tally.save(&db.conn).await.unwrap();
+    assert_eq!(db.stored("tallies").await, [1; 4]);
 }
 
 mod renamed {
@@ -119,54 +117,49 @@ mod renamed {
     }
 }
 
-each_database! {
-    async fn renamed_aggregate_keeps_lane_and_sequence(db: TestDb) {
-        use renamed::{
-            after::{self, Invoice, InvoiceSent},
-            before::{self, Bill, BillSent},
-        };
-        use sea_orm::Set;
-        db.create_table(before::Entity).await;
-        let mut bill = Bill::new(before::ActiveModel { id: Set(42) });
-        bill.emit(BillSent {});
-        bill.emit(BillSent {});
-        bill.save(&db.conn).await.unwrap();
-        let mut invoice = Invoice::from(after::Model { id: 42 });
-        invoice.emit(InvoiceSent {});
-        assert_eq!(invoice.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
-        let log = db.log().await;
-        assert_eq!(
-            log.iter().map(|event| event.aggregate_type.as_str()).collect::<Vec<_>>(),
-            ["bill", "bill", "invoice"]
-        );
-        assert!(log.iter().all(|event| event.lane == lane_of("bill", "42", 64).map(i32::from)));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn renamed_aggregate_keeps_lane_and_sequence(db: TestDb) {
+    use renamed::{
+        after::{self, Invoice, InvoiceSent},
+        before::{self, Bill, BillSent},
+    };
+    use sea_orm::Set;
+    db.create_table(before::Entity).await;
+    let mut bill = Bill::new(before::ActiveModel { id: Set(42) });
+    bill.emit(BillSent {});
+    bill.emit(BillSent {});
+    bill.save(&db.conn).await.unwrap();
+    let mut invoice = Invoice::from(after::Model { id: 42 });
+    invoice.emit(InvoiceSent {});
+    assert_eq!(invoice.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
+    let log = db.log().await;
+    assert_eq!(log.iter().map(|event| event.aggregate_type.as_str()).collect::<Vec<_>>(), ["bill", "bill", "invoice"]);
+    assert!(log.iter().all(|event| event.lane == lane_of("bill", "42", 64).map(i32::from)));
 }
 
-each_database! {
-    async fn renamed_aggregate_is_found_under_either_name(db: TestDb) {
-        use renamed::{
-            after::{self, Invoice, InvoiceSent},
-            before::{self, Bill, BillSent},
-        };
-        db.create_table(before::Entity).await;
-        for id in [1, 2] {
-            let mut bill = Bill::new(before::ActiveModel { id: sea_orm::Set(id) });
-            bill.emit(BillSent {});
-            bill.save(&db.conn).await.unwrap();
-        }
-        let mut invoice = Invoice::from(after::Model { id: 1 });
-        invoice.emit(InvoiceSent {});
-        invoice.emit(InvoiceSent {});
-        invoice.save(&db.conn).await.unwrap();
-        assert_eq!(db.texts("SELECT DISTINCT sequence_name FROM outbox_events").await, ["bill"]);
-        for name in ["--aggregate-type bill", "--aggregate-type invoice", ""] {
-            for (id, count) in [("", 4), ("--aggregate-id 1", 3), ("--aggregate-id 2", 1), ("--aggregate-id 3", 0)] {
-                let command = format!("events list --json {name} {id}");
-                let args: Vec<_> = command.split_whitespace().collect();
-                let events = crate::cli::outbox::outbox_ok(&db, &args).await.json();
-                assert_eq!(events.as_array().unwrap().len(), count, "{command}");
-            }
+#[databases(sqlite, postgres, mariadb)]
+async fn renamed_aggregate_is_found_under_either_name(db: TestDb) {
+    use renamed::{
+        after::{self, Invoice, InvoiceSent},
+        before::{self, Bill, BillSent},
+    };
+    db.create_table(before::Entity).await;
+    for id in [1, 2] {
+        let mut bill = Bill::new(before::ActiveModel { id: sea_orm::Set(id) });
+        bill.emit(BillSent {});
+        bill.save(&db.conn).await.unwrap();
+    }
+    let mut invoice = Invoice::from(after::Model { id: 1 });
+    invoice.emit(InvoiceSent {});
+    invoice.emit(InvoiceSent {});
+    invoice.save(&db.conn).await.unwrap();
+    assert_eq!(db.texts("SELECT DISTINCT sequence_name FROM outbox_events").await, ["bill"]);
+    for name in ["--aggregate-type bill", "--aggregate-type invoice", ""] {
+        for (id, count) in [("", 4), ("--aggregate-id 1", 3), ("--aggregate-id 2", 1), ("--aggregate-id 3", 0)] {
+            let command = format!("events list --json {name} {id}");
+            let args: Vec<_> = command.split_whitespace().collect();
+            let events = crate::cli::outbox::outbox_ok(&db, &args).await.json();
+            assert_eq!(events.as_array().unwrap().len(), count, "{command}");
         }
     }
 }

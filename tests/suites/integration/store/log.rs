@@ -9,29 +9,28 @@ use crate::{
         payload::{Everything, Parcel, ParcelEvent},
         tally::Tally,
     },
-    support::{Failed, Kind, TestDb, each_database, publisher::Recorder},
+    support::{Failed, Kind, TestDb, publisher::Recorder},
 };
 
-each_database! {
-    async fn status_view_shows_pending_then_published(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let mut tally = Tally::open(1, 0);
-        tally.raise(1);
-        let ids: Vec<_> = tally.pending().iter().map(|event| event.event_id().to_string()).collect();
-        tally.save(&db.conn).await.unwrap();
-        let states = "SELECT state || ' ' || CAST(event_id AS text) || ' ' || CAST(attempts AS text) \
-             FROM outbox_status ORDER BY aggregate_sequence";
-        assert_eq!(db.texts(states).await, [format!("pending {} 0", ids[0]), format!("pending {} 0", ids[1])]);
-        let recorder = Recorder::new();
-        let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();
-        recorder.wait_for(2).await;
-        relay.stop().await.unwrap();
-        assert_eq!(db.texts(states).await, [format!("published {} 0", ids[0]), format!("published {} 0", ids[1])]);
-        assert_eq!(db.stored("tallies").await, [1, 2, 0, 1], "published events must stay in the log");
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn status_view_shows_pending_then_published(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut tally = Tally::open(1, 0);
+    tally.raise(1);
+    let ids: Vec<_> = tally.pending().iter().map(|event| event.event_id().to_string()).collect();
+    tally.save(&db.conn).await.unwrap();
+    let states = "SELECT state || ' ' || CAST(event_id AS text) || ' ' || CAST(attempts AS text) \
+         FROM outbox_status ORDER BY aggregate_sequence";
+    assert_eq!(db.texts(states).await, [format!("pending {} 0", ids[0]), format!("pending {} 0", ids[1])]);
+    let recorder = Recorder::new();
+    let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();
+    recorder.wait_for(2).await;
+    relay.stop().await.unwrap();
+    assert_eq!(db.texts(states).await, [format!("published {} 0", ids[0]), format!("published {} 0", ids[1])]);
+    assert_eq!(db.stored("tallies").await, [1, 2, 0, 1], "published events must stay in the log");
 }
 
-/// O1: positions are allocated before commit, so a higher position can become visible first.
+/// Positions are allocated before commit, so a higher position can become visible first.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn late_commit_is_not_skipped() {
@@ -50,7 +49,7 @@ async fn late_commit_is_not_skipped() {
     relay.stop().await.unwrap();
 }
 
-/// N8: poolers without prepared statement support require disabling the cache.
+/// Poolers without prepared statement support require disabling the cache.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn payloads_round_trip_without_statement_cache() {
@@ -69,31 +68,30 @@ async fn payloads_round_trip_without_statement_cache() {
     assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE jsonb_typeof(payload) = 'object'").await, 3);
 }
 
-each_database! {
-    async fn rollback_leaves_no_sequence_gap(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 0).save(&db.conn).await.unwrap();
-        for round in 0..20 {
-            let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-                let mut tally = Tally::load(tx, 1).await?;
-                tally.raise(1);
-                tally.save(tx).await?;
-                if round % 2 == 0 { Err(Failed::OnPurpose) } else { Ok(()) }
-            })
-            .await;
-            assert_eq!(outcome.is_ok(), round % 2 == 1);
-        }
-        let sequences: Vec<_> = db.log().await.iter().map(|event| event.sequence).collect();
-        assert_eq!(sequences, (1..=11).collect::<Vec<_>>());
-        let row = fixtures::tally::Entity::find_by_id(1).one(&db.conn).await.unwrap().unwrap();
-        assert_eq!(row.total, 10);
-        // Queue positions follow sequence order.
-        let queued = db
-            .texts(
-                "SELECT CAST(e.aggregate_sequence AS text) FROM outbox_pending p \
-            JOIN outbox_events e ON e.event_id = p.event_id ORDER BY p.position",
-            )
-            .await;
-        assert_eq!(queued, (1..=11).map(|n| n.to_string()).collect::<Vec<_>>());
+#[databases(sqlite, postgres, mariadb)]
+async fn rollback_leaves_no_sequence_gap(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    for round in 0..20 {
+        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let mut tally = Tally::load(tx, 1).await?;
+            tally.raise(1);
+            tally.save(tx).await?;
+            if round % 2 == 0 { Err(Failed::OnPurpose) } else { Ok(()) }
+        })
+        .await;
+        assert_eq!(outcome.is_ok(), round % 2 == 1);
     }
+    let sequences: Vec<_> = db.log().await.iter().map(|event| event.sequence).collect();
+    assert_eq!(sequences, (1..=11).collect::<Vec<_>>());
+    let row = fixtures::tally::Entity::find_by_id(1).one(&db.conn).await.unwrap().unwrap();
+    assert_eq!(row.total, 10);
+    // Queue positions follow sequence order.
+    let queued = db
+        .texts(
+            "SELECT CAST(e.aggregate_sequence AS text) FROM outbox_pending p \
+        JOIN outbox_events e ON e.event_id = p.event_id ORDER BY p.position",
+        )
+        .await;
+    assert_eq!(queued, (1..=11).map(|n| n.to_string()).collect::<Vec<_>>());
 }

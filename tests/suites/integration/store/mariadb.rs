@@ -18,7 +18,7 @@ use crate::{
     support::{Failed, Kind, TestDb},
 };
 
-/// S5: SeaORM can insert a row with an application-assigned key and then fail to read it back.
+/// SeaORM can insert a row with an application-assigned key and then fail to read it back.
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn save_with_text_key_succeeds_once() {
@@ -32,7 +32,7 @@ async fn save_with_text_key_succeeds_once() {
     assert_eq!(db.stored("parcels").await, [1; 4]);
 }
 
-/// S13: MySQL does not support `RETURNING`, and the driver does not emulate it.
+/// MySQL does not support `RETURNING`, and the driver does not emulate it.
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn statements_do_not_use_returning() {
@@ -49,7 +49,7 @@ async fn statements_do_not_use_returning() {
     assert!(sql.contains("outbox_sequences") && sql.contains("DELETE") && !sql.contains("RETURNING"), "{sql}");
 }
 
-/// S16: after a multi-row insert, some databases report the first generated key and others the last.
+/// After a multi-row insert, some databases report the first generated key and others the last.
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn generated_keys_match_their_rows() {

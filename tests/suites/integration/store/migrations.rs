@@ -19,7 +19,7 @@ use crate::{
     consumer::fixture::within,
     fixtures,
     fixtures::tally::Tally,
-    support::{Failed, Kind, TestDb, each_database, pooler::Pooler},
+    support::{Failed, Kind, TestDb, pooler::Pooler},
 };
 
 /// An application migration.
@@ -57,57 +57,54 @@ pub(super) async fn library_tables(db: &TestDb) -> Vec<String> {
     db.texts(db.by_kind(sqlite, postgres, mariadb)).await
 }
 
-each_database! {
-    async fn renamed_legacy_table_does_not_break_duplicate_detection(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        db.run("CREATE TABLE outbox_events (id bigint PRIMARY KEY, published_at timestamp NULL)").await;
-        db.run("ALTER TABLE outbox_events RENAME TO old_outbox").await;
-        db.migrate().await;
-        fixtures::create_tables(&db).await;
-        let mut tally = Tally::open(1, 0);
-        tally.save(&db.conn).await.unwrap();
-        tally.raise(5);
-        let duplicate = tally.clone();
-        tally.save(&db.conn).await.unwrap();
-        // On PostgreSQL, the renamed table keeps the default name of the primary key constraint, so duplicate detection
-        // cannot rely on that name.
-        let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
-            duplicate.clone().save(tx).await?;
-            Ok(())
-        })
-        .await;
-        assert!(matches!(result, Err(Failed::Save(SaveError::AlreadyCommitted { .. }))), "{result:?}");
-        duplicate.discard();
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn renamed_legacy_table_does_not_break_duplicate_detection(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    db.run("CREATE TABLE outbox_events (id bigint PRIMARY KEY, published_at timestamp NULL)").await;
+    db.run("ALTER TABLE outbox_events RENAME TO old_outbox").await;
+    db.migrate().await;
+    fixtures::create_tables(&db).await;
+    let mut tally = Tally::open(1, 0);
+    tally.save(&db.conn).await.unwrap();
+    tally.raise(5);
+    let duplicate = tally.clone();
+    tally.save(&db.conn).await.unwrap();
+    // On PostgreSQL, the renamed table keeps the default name of the primary key constraint, so duplicate detection
+    // cannot rely on that name.
+    let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+        duplicate.clone().save(tx).await?;
+        Ok(())
+    })
+    .await;
+    assert!(matches!(result, Err(Failed::Save(SaveError::AlreadyCommitted { .. }))), "{result:?}");
+    duplicate.discard();
 }
 
-each_database! {
-    async fn tables_can_be_dropped_and_recreated(db: TestDb) {
-        let created = library_tables(&db).await;
-        admin::drop_tables(&db.conn, Schema::Inbox).await.unwrap();
-        assert_eq!(MigrateOptions::default().pending(&db.conn).await.unwrap(), [Schema::Inbox]);
-        for _ in 0..2 {
-            admin::drop_tables(&db.conn, Schema::Outbox).await.unwrap();
-            assert_eq!(library_tables(&db).await, Vec::<String>::new());
-        }
-        db.migrate().await;
-        assert_eq!(library_tables(&db).await, created);
-        assert_eq!(db.stored("outbox_lanes").await, [64, 0, 0, 0]);
+#[databases(sqlite, postgres, mariadb)]
+async fn tables_can_be_dropped_and_recreated(db: TestDb) {
+    let created = library_tables(&db).await;
+    admin::drop_tables(&db.conn, Schema::Inbox).await.unwrap();
+    assert_eq!(MigrateOptions::default().pending(&db.conn).await.unwrap(), [Schema::Inbox]);
+    for _ in 0..2 {
+        admin::drop_tables(&db.conn, Schema::Outbox).await.unwrap();
+        assert_eq!(library_tables(&db).await, Vec::<String>::new());
     }
+    db.migrate().await;
+    assert_eq!(library_tables(&db).await, created);
+    assert_eq!(db.stored("outbox_lanes").await, [64, 0, 0, 0]);
 }
 
-each_database! {
-    async fn application_migrator_is_unaffected(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        Migrator::up(&db.conn, None).await.unwrap();
-        db.run("INSERT INTO users VALUES (1)").await;
-        db.migrate().await;
-        Migrator::up(&db.conn, None).await.unwrap();
-        assert_eq!((db.rows("users").await, db.rows("seaql_migrations").await), (1, 1));
-        let created = library_tables(&db).await;
-        Migrator::down(&db.conn, None).await.unwrap();
-        assert_eq!(library_tables(&db).await, created);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn application_migrator_is_unaffected(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    Migrator::up(&db.conn, None).await.unwrap();
+    db.run("INSERT INTO users VALUES (1)").await;
+    db.migrate().await;
+    Migrator::up(&db.conn, None).await.unwrap();
+    assert_eq!((db.rows("users").await, db.rows("seaql_migrations").await), (1, 1));
+    let created = library_tables(&db).await;
+    Migrator::down(&db.conn, None).await.unwrap();
+    assert_eq!(library_tables(&db).await, created);
 }
 
 async fn assert_migrated_once(db: &TestDb, pools: [DatabaseConnection; 3]) {
@@ -118,11 +115,10 @@ async fn assert_migrated_once(db: &TestDb, pools: [DatabaseConnection; 3]) {
     within(admin::drop_tables(&db.conn, Schema::Inbox)).await.unwrap();
 }
 
-each_database! {
-    async fn replicas_with_one_connection_start_together(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        assert_migrated_once(&db, [db.connect_with(1).await, db.connect_with(1).await, db.connect_with(1).await]).await;
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn replicas_with_one_connection_start_together(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    assert_migrated_once(&db, [db.connect_with(1).await, db.connect_with(1).await, db.connect_with(1).await]).await;
 }
 
 #[tokio::test]
@@ -134,34 +130,32 @@ async fn replicas_start_together_behind_a_pooler() {
     assert_migrated_once(&db, pools).await;
 }
 
-each_database! {
-    ignore = "arms a process-wide fault";
-    async fn cancelled_migration_finishes_and_releases_the_lock(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        let pool = db.connect_with(1).await;
-        let mut fault = arm(FaultPoint::DuringMigration, Fault::Delay(Duration::from_millis(100)), 3);
-        tokio::select! {
-            biased;
-            () = fault.reached() => {}
-            result = migrate(&pool) => panic!("not cancelled: {result:?}"),
-        }
-        assert!(within(MigrateOptions::default().run(&db.conn)).await.unwrap().is_empty());
-        within(admin::drop_tables(&db.conn, Schema::Inbox)).await.unwrap();
-        within(migrate(&pool)).await.unwrap();
+#[databases(sqlite, postgres, mariadb)]
+#[ignore = "arms a process-wide fault"]
+async fn cancelled_migration_finishes_and_releases_the_lock(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    let pool = db.connect_with(1).await;
+    let mut fault = arm(FaultPoint::DuringMigration, Fault::Delay(Duration::from_millis(100)), 3);
+    tokio::select! {
+        biased;
+        () = fault.reached() => {}
+        result = migrate(&pool) => panic!("not cancelled: {result:?}"),
     }
+    assert!(within(MigrateOptions::default().run(&db.conn)).await.unwrap().is_empty());
+    within(admin::drop_tables(&db.conn, Schema::Inbox)).await.unwrap();
+    within(migrate(&pool)).await.unwrap();
 }
 
-each_database! {
-    async fn up_to_date_schema_is_only_read(db: TestDb) {
-        let (pool, statements) = db.connect_recording().await;
-        migrate(&pool).await.unwrap();
-        let sql = statements.try_iter().map(|statement| statement.sql);
-        let (checks, sql): (Vec<_>, Vec<_>) = sql.partition(|sql| sql == "SHOW VARIABLES LIKE 'autocommit'");
-        assert_eq!(checks.len(), if db.kind == Kind::MariaDb { 2 } else { 0 });
-        assert!(sql.iter().all(|sql| sql.starts_with("SELECT")), "{sql:?}");
-        let tables: Vec<_> = sql.iter().filter_map(|sql| sql.rsplit(' ').next()).collect();
-        assert_eq!(tables, ["outbox_meta", "consumer_meta", "outbox_owner", "outbox_aggregates"]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn up_to_date_schema_is_only_read(db: TestDb) {
+    let (pool, statements) = db.connect_recording().await;
+    migrate(&pool).await.unwrap();
+    let sql = statements.try_iter().map(|statement| statement.sql);
+    let (checks, sql): (Vec<_>, Vec<_>) = sql.partition(|sql| sql == "SHOW VARIABLES LIKE 'autocommit'");
+    assert_eq!(checks.len(), if db.kind == Kind::MariaDb { 2 } else { 0 });
+    assert!(sql.iter().all(|sql| sql.starts_with("SELECT")), "{sql:?}");
+    let tables: Vec<_> = sql.iter().filter_map(|sql| sql.rsplit(' ').next()).collect();
+    assert_eq!(tables, ["outbox_meta", "consumer_meta", "outbox_owner", "outbox_aggregates"]);
 }
 
 async fn assert_conflict(db: &TestDb, expected: &str) {
@@ -173,80 +167,76 @@ async fn assert_conflict(db: &TestDb, expected: &str) {
     assert_eq!(library_tables(db).await, before);
 }
 
-each_database! {
-    async fn unrelated_table_is_reported_until_it_is_renamed(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        db.run("CREATE VIEW outbox_status AS SELECT 1 AS state").await;
-        assert_conflict(&db, "outbox_status").await;
-        db.run("DROP VIEW outbox_status").await;
-        for table in ["processed_events", "consumer_meta", "consumer_effects"] {
-            db.run(&format!("CREATE TABLE {table} (revision integer)")).await;
-            db.run(&format!("INSERT INTO {table} VALUES (1)")).await;
-            assert_conflict(&db, table).await;
-            admin::drop_tables(&db.conn, Schema::Inbox).await.unwrap_err();
-            db.run(&format!("ALTER TABLE {table} RENAME TO old_{table}")).await;
-        }
-        db.migrate().await;
-        assert_eq!((db.rows("old_processed_events").await, db.rows("processed_events").await), (1, 0));
+#[databases(sqlite, postgres, mariadb)]
+async fn unrelated_table_is_reported_until_it_is_renamed(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    db.run("CREATE VIEW outbox_status AS SELECT 1 AS state").await;
+    assert_conflict(&db, "outbox_status").await;
+    db.run("DROP VIEW outbox_status").await;
+    for table in ["processed_events", "consumer_meta", "consumer_effects"] {
+        db.run(&format!("CREATE TABLE {table} (revision integer)")).await;
+        db.run(&format!("INSERT INTO {table} VALUES (1)")).await;
+        assert_conflict(&db, table).await;
+        admin::drop_tables(&db.conn, Schema::Inbox).await.unwrap_err();
+        db.run(&format!("ALTER TABLE {table} RENAME TO old_{table}")).await;
+    }
+    db.migrate().await;
+    assert_eq!((db.rows("old_processed_events").await, db.rows("processed_events").await), (1, 0));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn printed_sql_creates_an_up_to_date_schema(kind: Kind) {
+    let (first, second) = (TestDb::empty(kind).await, TestDb::empty(kind).await);
+    let dialect = first.by_kind("sqlite", "postgres", "mysql");
+    let mut unreachable = first.share();
+    unreachable.url = String::new();
+    let sql = outbox_ok(&unreachable, &["migrate", "--sql", dialect, "--lanes", "8"]).await.stdout;
+    assert_eq!(sql, MigrateOptions::default().lanes(8).sql(first.conn.get_database_backend()).unwrap());
+    for db in [&first, &second] {
+        db.run(&sql).await;
+        assert!(MigrateOptions::default().run(&db.conn).await.unwrap().is_empty());
+        fixtures::create_tables(db).await;
+        Tally::open(1, 0).save(&db.conn).await.unwrap();
+        assert_eq!((db.rows("outbox_lanes").await, db.rows("outbox_events").await), (8, 1));
+    }
+    assert_ne!(admin::producer_id(&first.conn).await.unwrap(), admin::producer_id(&second.conn).await.unwrap());
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn invalid_lane_count_is_rejected_without_creating_tables(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    for lanes in [0, 1025, u16::MAX] {
+        let options = MigrateOptions::default().lanes(lanes);
+        let error = options.run(&db.conn).await.unwrap_err();
+        assert!(error.to_string().contains("between 1 and 1024"), "{error}");
+        assert!(matches!(options.sql(db.conn.get_database_backend()), Err(MigrateError::InvalidLanes { .. })));
+        assert_eq!(library_tables(&db).await, Vec::<String>::new());
     }
 }
 
-each_database! {
-    async fn printed_sql_creates_an_up_to_date_schema(kind: Kind) {
-        let (first, second) = (TestDb::empty(kind).await, TestDb::empty(kind).await);
-        let dialect = first.by_kind("sqlite", "postgres", "mysql");
-        let mut unreachable = first.share();
-        unreachable.url = String::new();
-        let sql = outbox_ok(&unreachable, &["migrate", "--sql", dialect, "--lanes", "8"]).await.stdout;
-        assert_eq!(sql, MigrateOptions::default().lanes(8).sql(first.conn.get_database_backend()).unwrap());
-        for db in [&first, &second] {
-            db.run(&sql).await;
-            assert!(MigrateOptions::default().run(&db.conn).await.unwrap().is_empty());
-            fixtures::create_tables(db).await;
-            Tally::open(1, 0).save(&db.conn).await.unwrap();
-            assert_eq!((db.rows("outbox_lanes").await, db.rows("outbox_events").await), (8, 1));
-        }
-        assert_ne!(admin::producer_id(&first.conn).await.unwrap(), admin::producer_id(&second.conn).await.unwrap());
+#[databases(sqlite, postgres, mariadb)]
+async fn lane_count_is_stored_and_lanes_start_at_zero(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    for lanes in [1, 16, 1024, 7] {
+        admin::drop_tables(&db.conn, Schema::Outbox).await.unwrap();
+        MigrateOptions::default().lanes(lanes).run(&db.conn).await.unwrap();
+        let lanes = i64::from(lanes);
+        assert_eq!(db.count("SELECT CAST(lanes AS bigint) FROM outbox_meta").await, lanes);
+        assert_eq!(db.rows("outbox_lanes").await, lanes);
+        assert_eq!(db.count("SELECT CAST(min(lane) AS bigint) FROM outbox_lanes").await, 0);
+        assert_eq!(db.count("SELECT CAST(max(lane) AS bigint) FROM outbox_lanes").await, lanes - 1);
+    }
+    fixtures::create_tables(&db).await;
+    for id in 0..50 {
+        Tally::open(id, 0).save(&db.conn).await.unwrap();
+    }
+    for event in db.log().await {
+        let lane = outbox_runtime::relay::lane_of("tally", &event.aggregate_id, 7).map(i32::from);
+        assert_eq!(event.lane, lane);
     }
 }
 
-each_database! {
-    async fn invalid_lane_count_is_rejected_without_creating_tables(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        for lanes in [0, 1025, u16::MAX] {
-            let options = MigrateOptions::default().lanes(lanes);
-            let error = options.run(&db.conn).await.unwrap_err();
-            assert!(error.to_string().contains("between 1 and 1024"), "{error}");
-            assert!(matches!(options.sql(db.conn.get_database_backend()), Err(MigrateError::InvalidLanes { .. })));
-            assert_eq!(library_tables(&db).await, Vec::<String>::new());
-        }
-    }
-}
-
-each_database! {
-    async fn lane_count_is_stored_and_lanes_start_at_zero(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        for lanes in [1, 16, 1024, 7] {
-            admin::drop_tables(&db.conn, Schema::Outbox).await.unwrap();
-            MigrateOptions::default().lanes(lanes).run(&db.conn).await.unwrap();
-            let lanes = i64::from(lanes);
-            assert_eq!(db.count("SELECT CAST(lanes AS bigint) FROM outbox_meta").await, lanes);
-            assert_eq!(db.rows("outbox_lanes").await, lanes);
-            assert_eq!(db.count("SELECT CAST(min(lane) AS bigint) FROM outbox_lanes").await, 0);
-            assert_eq!(db.count("SELECT CAST(max(lane) AS bigint) FROM outbox_lanes").await, lanes - 1);
-        }
-        fixtures::create_tables(&db).await;
-        for id in 0..50 {
-            Tally::open(id, 0).save(&db.conn).await.unwrap();
-        }
-        for event in db.log().await {
-            let lane = outbox_runtime::relay::lane_of("tally", &event.aggregate_id, 7).map(i32::from);
-            assert_eq!(event.lane, lane);
-        }
-    }
-}
-
-/// O9: transaction IDs lose their meaning when a dump is restored into another cluster.
+/// Transaction IDs lose their meaning when a dump is restored into another cluster.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn schema_stores_no_transaction_ids_or_snapshots() {
@@ -299,40 +289,37 @@ async fn rerun_with_another_lane_count_keeps_lanes_consistent_on_mariadb() {
     }
 }
 
-each_database! {
-    async fn dropped_tables_are_recreated_despite_leftover_view(db: TestDb) {
-        let tables = library_tables(&db).await;
-        // Like `Migrator::fresh`, which Loco uses to reset a database, this leaves the view except on PostgreSQL.
-        for table in tables.iter().filter(|name| *name != "outbox_status") {
-            db.run(&format!("DROP TABLE {table} {}", db.by_kind("", "CASCADE", "CASCADE"))).await;
-        }
-        migrate(&db.conn).await.unwrap();
-        assert_eq!(library_tables(&db).await, tables);
-        assert_eq!(db.rows("outbox_status").await, 0);
+#[databases(sqlite, postgres, mariadb)]
+async fn dropped_tables_are_recreated_despite_leftover_view(db: TestDb) {
+    let tables = library_tables(&db).await;
+    // Like `Migrator::fresh`, which Loco uses to reset a database, this leaves the view except on PostgreSQL.
+    for table in tables.iter().filter(|name| *name != "outbox_status") {
+        db.run(&format!("DROP TABLE {table} {}", db.by_kind("", "CASCADE", "CASCADE"))).await;
     }
+    migrate(&db.conn).await.unwrap();
+    assert_eq!(library_tables(&db).await, tables);
+    assert_eq!(db.rows("outbox_status").await, 0);
 }
 
-each_database! {
-    async fn schema_only_dump_is_not_reported_as_a_name_conflict(db: TestDb) {
-        db.run("DELETE FROM outbox_lanes").await;
-        for meta in ["consumer_meta", "outbox_meta"] {
-            db.run(&format!("DELETE FROM {meta}")).await;
-            if !matches!(db.kind, Kind::MariaDb) {
-                let error = migrate(&db.conn).await.unwrap_err();
-                assert!(matches!(error, MigrateError::MissingVersion { table, .. } if table == meta), "{error:?}");
-            }
+#[databases(sqlite, postgres, mariadb)]
+async fn schema_only_dump_is_not_reported_as_a_name_conflict(db: TestDb) {
+    db.run("DELETE FROM outbox_lanes").await;
+    for meta in ["consumer_meta", "outbox_meta"] {
+        db.run(&format!("DELETE FROM {meta}")).await;
+        if !matches!(db.kind, Kind::MariaDb) {
+            let error = migrate(&db.conn).await.unwrap_err();
+            assert!(matches!(error, MigrateError::MissingVersion { table, .. } if table == meta), "{error:?}");
         }
-        // MySQL resumes it like an interrupted migration.
-        assert_eq!(migrate(&db.conn).await.is_ok(), matches!(db.kind, Kind::MariaDb));
     }
+    // MySQL resumes it like an interrupted migration.
+    assert_eq!(migrate(&db.conn).await.is_ok(), matches!(db.kind, Kind::MariaDb));
 }
 
-each_database! {
-    async fn existing_sequences_never_get_a_new_producer_id(db: TestDb) {
-        db.run("INSERT INTO outbox_sequences VALUES ('order', '1', 1, 'shop', NULL)").await;
-        db.run("DELETE FROM outbox_meta").await;
-        assert!(matches!(migrate(&db.conn).await, Err(MigrateError::MissingVersion { table: "outbox_meta", .. })));
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn existing_sequences_never_get_a_new_producer_id(db: TestDb) {
+    db.run("INSERT INTO outbox_sequences VALUES ('order', '1', 1, 'shop', NULL)").await;
+    db.run("DELETE FROM outbox_meta").await;
+    assert!(matches!(migrate(&db.conn).await, Err(MigrateError::MissingVersion { table: "outbox_meta", .. })));
 }
 
 #[tokio::test]

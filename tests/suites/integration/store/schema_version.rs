@@ -18,7 +18,7 @@ use crate::{
     cli::outbox::{outbox, outbox_ok},
     consumer::fixture::{Broker, add, make_ledger, within},
     relay::fast_relay,
-    support::{Kind, TestDb, each_database, publisher::Recorder},
+    support::{Kind, TestDb, publisher::Recorder},
 };
 
 /// An older revision than the current one, and a newer one that is incompatible.
@@ -44,112 +44,106 @@ async fn consumer_error(db: &TestDb) -> ConsumerError {
     within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await.unwrap_err()
 }
 
-each_database! {
-    async fn relay_rejects_other_outbox_versions(db: TestDb) {
-        for version in OTHER_VERSIONS {
-            set_version(&db, "outbox", version).await;
-            let error = relay_error(&db).await;
-            let RelayError::Store(cause @ StoreError::SchemaVersion { .. }) = &error else { panic!("{error:?}") };
-            assert_mismatch(&cause.to_string(), "outbox", version);
-            assert_eq!(db.rows("outbox_relays").await, 0);
+#[databases(sqlite, postgres, mariadb)]
+async fn relay_rejects_other_outbox_versions(db: TestDb) {
+    for version in OTHER_VERSIONS {
+        set_version(&db, "outbox", version).await;
+        let error = relay_error(&db).await;
+        let RelayError::Store(cause @ StoreError::SchemaVersion { .. }) = &error else { panic!("{error:?}") };
+        assert_mismatch(&cause.to_string(), "outbox", version);
+        assert_eq!(db.rows("outbox_relays").await, 0);
+    }
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn consumer_rejects_other_inbox_versions(db: TestDb) {
+    for version in OTHER_VERSIONS {
+        set_version(&db, "inbox", version).await;
+        let error = consumer_error(&db).await;
+        let ConsumerError::Tables(cause @ StoreError::SchemaVersion { .. }) = &error else { panic!("{error:?}") };
+        assert_mismatch(&cause.to_string(), "inbox", version);
+        assert!(!error.to_string().contains("::migrate"), "{error}");
+        assert_eq!(db.rows("consumer_rebuild_locks").await, 0);
+    }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn rebuild_rejects_other_inbox_versions_before_resetting(db: TestDb) {
+    make_ledger(&db.conn).await;
+    db.run("INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('billing', 'a', 1, 1)").await;
+    for version in OTHER_VERSIONS {
+        set_version(&db, "inbox", version).await;
+        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+        let reset = async |tx: &Tx| {
+            tx.execute_unprepared("DELETE FROM ledger").await?;
+            Ok(())
+        };
+        let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, reset);
+        let error = within(rebuild.run()).await.unwrap_err();
+        let ReplayError::Consumer(ConsumerError::Tables(cause)) = &error else { panic!("{error:?}") };
+        assert_mismatch(&cause.to_string(), "inbox", version);
+        assert_eq!((db.rows("ledger").await, db.rows("consumer_rebuilds").await), (1, 0));
+    }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn rebuild_and_cleanup_reject_other_outbox_versions(db: TestDb) {
+    for version in OTHER_VERSIONS {
+        set_version(&db, "outbox", version).await;
+        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+        let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, async |_: &Tx| Ok(()));
+        let cleanup = admin::Cleanup::older_than(std::time::Duration::ZERO);
+        let errors: [anyhow::Error; 2] =
+            [within(rebuild.run()).await.unwrap_err().into(), within(cleanup.run(&db.conn)).await.unwrap_err().into()];
+        for error in errors {
+            assert_mismatch(&format!("{error:#}"), "outbox", version);
         }
     }
 }
 
-each_database! {
-    async fn consumer_rejects_other_inbox_versions(db: TestDb) {
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn cli_commands_check_the_schemas_they_use(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    outbox_ok(&db, &["migrate"]).await;
+    db.run("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ('billing')").await;
+    let shared = ["status", "top --count 1", "migrate", "migrate --dry-run"];
+    let outbox_only = vec![
+        "events list",
+        "quarantine list",
+        "quarantine retry --all",
+        "replay --to bus --dry-run",
+        "cleanup --older-than 1d --yes",
+    ];
+    let inbox_only = vec!["quarantine list --consumer billing", "quarantine retry --all --consumer billing"];
+    let cases = [("outbox", &outbox_only, &inbox_only), ("inbox", &inbox_only, &outbox_only)];
+    for (schema, affected, unaffected) in cases {
         for version in OTHER_VERSIONS {
-            set_version(&db, "inbox", version).await;
-            let error = consumer_error(&db).await;
-            let ConsumerError::Tables(cause @ StoreError::SchemaVersion { .. }) = &error else { panic!("{error:?}") };
-            assert_mismatch(&cause.to_string(), "inbox", version);
-            assert!(!error.to_string().contains("::migrate"), "{error}");
-            assert_eq!(db.rows("consumer_rebuild_locks").await, 0);
-        }
-    }
-}
-
-each_database! {
-    async fn rebuild_rejects_other_inbox_versions_before_resetting(db: TestDb) {
-        make_ledger(&db.conn).await;
-        db.run("INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('billing', 'a', 1, 1)").await;
-        for version in OTHER_VERSIONS {
-            set_version(&db, "inbox", version).await;
-            let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-            let reset = async |tx: &Tx| {
-                tx.execute_unprepared("DELETE FROM ledger").await?;
-                Ok(())
-            };
-            let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, reset);
-            let error = within(rebuild.run()).await.unwrap_err();
-            let ReplayError::Consumer(ConsumerError::Tables(cause)) = &error else { panic!("{error:?}") };
-            assert_mismatch(&cause.to_string(), "inbox", version);
-            assert_eq!((db.rows("ledger").await, db.rows("consumer_rebuilds").await), (1, 0));
-        }
-    }
-}
-
-each_database! {
-    async fn rebuild_and_cleanup_reject_other_outbox_versions(db: TestDb) {
-        for version in OTHER_VERSIONS {
-            set_version(&db, "outbox", version).await;
-            let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-            let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, async |_: &Tx| Ok(()));
-            let cleanup = admin::Cleanup::older_than(std::time::Duration::ZERO);
-            let errors: [anyhow::Error; 2] =
-                [within(rebuild.run()).await.unwrap_err().into(), within(cleanup.run(&db.conn)).await.unwrap_err().into()];
-            for error in errors {
-                assert_mismatch(&format!("{error:#}"), "outbox", version);
+            set_version(&db, schema, version).await;
+            for command in shared.iter().chain(affected) {
+                let output = outbox(&db, &command.split(' ').collect::<Vec<_>>()).await;
+                assert_eq!(output.code, ExitCode::FAILURE, "{command}: {output:?}");
+                assert_mismatch(&output.stderr, schema, version);
             }
         }
+        for command in unaffected {
+            outbox_ok(&db, &command.split(' ').collect::<Vec<_>>()).await;
+        }
+        set_version(&db, schema, 1).await;
     }
 }
 
-each_database! {
-    async fn cli_commands_check_the_schemas_they_use(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        outbox_ok(&db, &["migrate"]).await;
-        db.run("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ('billing')").await;
-        let shared = ["status", "top --count 1", "migrate", "migrate --dry-run"];
-        let outbox_only = vec![
-            "events list",
-            "quarantine list",
-            "quarantine retry --all",
-            "replay --to bus --dry-run",
-            "cleanup --older-than 1d --yes",
-        ];
-        let inbox_only = vec!["quarantine list --consumer billing", "quarantine retry --all --consumer billing"];
-        let cases = [("outbox", &outbox_only, &inbox_only), ("inbox", &inbox_only, &outbox_only)];
-        for (schema, affected, unaffected) in cases {
-            for version in OTHER_VERSIONS {
-                set_version(&db, schema, version).await;
-                for command in shared.iter().chain(affected) {
-                    let output = outbox(&db, &command.split(' ').collect::<Vec<_>>()).await;
-                    assert_eq!(output.code, ExitCode::FAILURE, "{command}: {output:?}");
-                    assert_mismatch(&output.stderr, schema, version);
-                }
-            }
-            for command in unaffected {
-                outbox_ok(&db, &command.split(' ').collect::<Vec<_>>()).await;
-            }
-            set_version(&db, schema, 1).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn doctor_reports_other_versions_as_a_problem(db: TestDb) {
+    for schema in ["outbox", "inbox"] {
+        for version in OTHER_VERSIONS {
+            set_version(&db, schema, version).await;
+            let output = outbox(&db, &["doctor", "--json"]).await;
+            assert_eq!(output.code, ExitCode::from(3), "{output:?}");
+            let findings = output.json();
+            assert_eq!(findings[0]["severity"], "problem", "{findings}");
+            assert_mismatch(findings[0]["found"].as_str().unwrap(), schema, version);
         }
-    }
-}
-
-each_database! {
-    async fn doctor_reports_other_versions_as_a_problem(db: TestDb) {
-        for schema in ["outbox", "inbox"] {
-            for version in OTHER_VERSIONS {
-                set_version(&db, schema, version).await;
-                let output = outbox(&db, &["doctor", "--json"]).await;
-                assert_eq!(output.code, ExitCode::from(3), "{output:?}");
-                let findings = output.json();
-                assert_eq!(findings[0]["severity"], "problem", "{findings}");
-                assert_mismatch(findings[0]["found"].as_str().unwrap(), schema, version);
-            }
-            set_version(&db, schema, 1).await;
-        }
+        set_version(&db, schema, 1).await;
     }
 }
 
@@ -213,53 +207,51 @@ async fn assert_trial_remains(db: &TestDb, compatible: i32) {
     }
 }
 
-each_database! {
-    async fn service_runs_and_restarts_during_a_compatible_migration(db: TestDb) {
-        let statements = trial_migration(&db).await;
-        create_tables(&db).await;
-        let replica = Box::pin(start_replica(&db)).await;
-        // The service prepares its statements before the tables change.
-        let (mut tally, mut events) = (open(&db, 1, 1).await, 1);
-        until_applied(&db, "billing", 0, events).await;
-        for statement in &statements {
-            db.run(statement).await;
-            raise(&db, &mut tally).await;
-            events += 1;
-        }
-        until_applied(&db, "billing", 0, events).await;
-        replica.stop().await.unwrap();
-
-        let replica = Box::pin(start_replica(&db)).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn service_runs_and_restarts_during_a_compatible_migration(db: TestDb) {
+    let statements = trial_migration(&db).await;
+    create_tables(&db).await;
+    let replica = Box::pin(start_replica(&db)).await;
+    // The service prepares its statements before the tables change.
+    let (mut tally, mut events) = (open(&db, 1, 1).await, 1);
+    until_applied(&db, "billing", 0, events).await;
+    for statement in &statements {
+        db.run(statement).await;
         raise(&db, &mut tally).await;
-        until_applied(&db, "billing", 0, events + 1).await;
-        replica.stop().await.unwrap();
-        for command in ["migrate", "status"] {
-            outbox_ok(&db, &[command]).await;
-        }
-        let findings = Box::pin(admin::examine_quickly(&db.conn)).await.unwrap();
-        assert_eq!((findings[0].subject, findings[0].severity), ("tables", Severity::Good), "{findings:?}");
-        assert_trial_remains(&db, 1).await;
+        events += 1;
     }
+    until_applied(&db, "billing", 0, events).await;
+    replica.stop().await.unwrap();
+
+    let replica = Box::pin(start_replica(&db)).await;
+    raise(&db, &mut tally).await;
+    until_applied(&db, "billing", 0, events + 1).await;
+    replica.stop().await.unwrap();
+    for command in ["migrate", "status"] {
+        outbox_ok(&db, &[command]).await;
+    }
+    let findings = Box::pin(admin::examine_quickly(&db.conn)).await.unwrap();
+    assert_eq!((findings[0].subject, findings[0].severity), ("tables", Severity::Good), "{findings:?}");
+    assert_trial_remains(&db, 1).await;
 }
 
-each_database! {
-    async fn incompatible_migration_is_refused_and_not_reverted(db: TestDb) {
-        for statement in trial_migration(&db).await {
-            db.run(&statement).await;
-        }
-        db.run("ALTER TABLE outbox_aggregates RENAME COLUMN sequence_name TO original_name").await;
-        for schema in ["outbox", "inbox"] {
-            set_version(&db, schema, 2).await;
-        }
-        let both = MigrateOptions::default();
-        for (options, schema) in [(both, "outbox"), (both.inbox_only(), "inbox")] {
-            let error = options.run(&db.conn).await.unwrap_err();
-            assert!(matches!(error, MigrateError::Store(StoreError::SchemaVersion { .. })), "{error:?}");
-            assert_mismatch(&error.to_string(), schema, 2);
-            assert!(error.to_string().contains("a release that uses at least revision 2"), "{error}");
-        }
-        assert!(matches!(relay_error(&db).await, RelayError::Store(StoreError::SchemaVersion { .. })));
-        assert!(matches!(consumer_error(&db).await, ConsumerError::Tables(StoreError::SchemaVersion { .. })));
-        assert_trial_remains(&db, 2).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn incompatible_migration_is_refused_and_not_reverted(db: TestDb) {
+    for statement in trial_migration(&db).await {
+        db.run(&statement).await;
     }
+    db.run("ALTER TABLE outbox_aggregates RENAME COLUMN sequence_name TO original_name").await;
+    for schema in ["outbox", "inbox"] {
+        set_version(&db, schema, 2).await;
+    }
+    let both = MigrateOptions::default();
+    for (options, schema) in [(both, "outbox"), (both.inbox_only(), "inbox")] {
+        let error = options.run(&db.conn).await.unwrap_err();
+        assert!(matches!(error, MigrateError::Store(StoreError::SchemaVersion { .. })), "{error:?}");
+        assert_mismatch(&error.to_string(), schema, 2);
+        assert!(error.to_string().contains("a release that uses at least revision 2"), "{error}");
+    }
+    assert!(matches!(relay_error(&db).await, RelayError::Store(StoreError::SchemaVersion { .. })));
+    assert!(matches!(consumer_error(&db).await, ConsumerError::Tables(StoreError::SchemaVersion { .. })));
+    assert_trial_remains(&db, 2).await;
 }

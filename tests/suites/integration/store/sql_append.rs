@@ -16,7 +16,7 @@ use crate::{
         tally::{self, Paid, Tally},
     },
     relay::long_lease_relay,
-    support::{Kind, TestDb, each_database, publisher::Recorder},
+    support::{Kind, TestDb, publisher::Recorder},
 };
 
 #[aggregate(entity = tally, name = "meter", formerly = "dial", events(Paid))]
@@ -197,61 +197,57 @@ async fn functions_are_dropped_and_an_unrelated_one_is_not_replaced() {
     assert!(matches!(migrate(&db.conn).await, Err(MigrateError::NameConflict { .. })));
 }
 
-each_database! {
-    async fn migrate_rejects_a_contradicting_declaration(db: TestDb) {
-        db.run("UPDATE outbox_aggregates SET sequence_name = 'meter' WHERE aggregate_type = 'meter'").await;
-        let error = migrate(&db.conn).await.unwrap_err();
-        assert!(matches!(error, MigrateError::AggregateConflict { aggregate: "meter", .. }), "{error:?}");
-        db.run("DELETE FROM outbox_aggregates WHERE aggregate_type = 'meter'").await;
-        db.migrate().await;
-        let declared = db.texts("SELECT sequence_name FROM outbox_aggregates WHERE aggregate_type = 'meter'").await;
-        assert_eq!(declared, ["dial"]);
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn migrate_rejects_a_contradicting_declaration(db: TestDb) {
+    db.run("UPDATE outbox_aggregates SET sequence_name = 'meter' WHERE aggregate_type = 'meter'").await;
+    let error = migrate(&db.conn).await.unwrap_err();
+    assert!(matches!(error, MigrateError::AggregateConflict { aggregate: "meter", .. }), "{error:?}");
+    db.run("DELETE FROM outbox_aggregates WHERE aggregate_type = 'meter'").await;
+    db.migrate().await;
+    let declared = db.texts("SELECT sequence_name FROM outbox_aggregates WHERE aggregate_type = 'meter'").await;
+    assert_eq!(declared, ["dial"]);
 }
 
 async fn sequences_finding(db: &TestDb) -> admin::Finding {
     admin::examine(&db.conn).await.unwrap().into_iter().find(|finding| finding.subject == "sequences").unwrap()
 }
 
-each_database! {
-    async fn doctor_reports_direct_inserts(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 0).save(&db.conn).await.unwrap();
-        assert_eq!(sequences_finding(&db).await.severity, Severity::Good);
-        let copied = "aggregate_type, producer_id, sequence_name, event_type, schema_version, payload, occurred_at";
-        for (id, sequence) in [(1, 2), (2, 1)] {
-            db.run(&format!(
-                "INSERT INTO outbox_events (event_id, aggregate_id, sequence_id, aggregate_sequence, {copied})
-                 SELECT '00000000-0000-7000-8000-00000000000{id}', '{id}', '{id}', {sequence}, {copied}
-                 FROM outbox_events WHERE aggregate_sequence = 1"
-            ))
-            .await;
-        }
-        let finding = sequences_finding(&db).await;
-        assert_eq!(finding.severity, Severity::Problem);
-        assert!(finding.found.contains("tally/1") && finding.found.contains("tally/2"), "{finding:?}");
+#[databases(sqlite, postgres, mariadb)]
+async fn doctor_reports_direct_inserts(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+    assert_eq!(sequences_finding(&db).await.severity, Severity::Good);
+    let copied = "aggregate_type, producer_id, sequence_name, event_type, schema_version, payload, occurred_at";
+    for (id, sequence) in [(1, 2), (2, 1)] {
+        db.run(&format!(
+            "INSERT INTO outbox_events (event_id, aggregate_id, sequence_id, aggregate_sequence, {copied})
+             SELECT '00000000-0000-7000-8000-00000000000{id}', '{id}', '{id}', {sequence}, {copied}
+             FROM outbox_events WHERE aggregate_sequence = 1"
+        ))
+        .await;
+    }
+    let finding = sequences_finding(&db).await;
+    assert_eq!(finding.severity, Severity::Problem);
+    assert!(finding.found.contains("tally/1") && finding.found.contains("tally/2"), "{finding:?}");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn migrate_rejects_a_chain_of_renames(db: TestDb) {
+    for row in ["'indicator', 'meter'", "'dial', 'needle'"] {
+        db.run("DELETE FROM outbox_aggregates").await;
+        db.run(&format!("INSERT INTO outbox_aggregates (aggregate_type, sequence_name) VALUES ({row})")).await;
+        let error = migrate(&db.conn).await.unwrap_err();
+        assert!(matches!(error, MigrateError::AggregateConflict { aggregate: "meter", .. }), "{error:?}");
     }
 }
 
-each_database! {
-    async fn migrate_rejects_a_chain_of_renames(db: TestDb) {
-        for row in ["'indicator', 'meter'", "'dial', 'needle'"] {
-            db.run("DELETE FROM outbox_aggregates").await;
-            db.run(&format!("INSERT INTO outbox_aggregates (aggregate_type, sequence_name) VALUES ({row})")).await;
-            let error = migrate(&db.conn).await.unwrap_err();
-            assert!(matches!(error, MigrateError::AggregateConflict { aggregate: "meter", .. }), "{error:?}");
-        }
-    }
-}
-
-each_database! {
-    async fn doctor_reports_a_declaration_that_contradicts_the_log(db: TestDb) {
-        append_from_rust(&db, 1).await;
-        assert_eq!(sequences_finding(&db).await.severity, Severity::Good);
-        db.run("UPDATE outbox_aggregates SET sequence_name = 'meter' WHERE aggregate_type = 'meter'").await;
-        let finding = sequences_finding(&db).await;
-        assert!(finding.severity == Severity::Problem && finding.found.contains("meter"), "{finding:?}");
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn doctor_reports_a_declaration_that_contradicts_the_log(db: TestDb) {
+    append_from_rust(&db, 1).await;
+    assert_eq!(sequences_finding(&db).await.severity, Severity::Good);
+    db.run("UPDATE outbox_aggregates SET sequence_name = 'meter' WHERE aggregate_type = 'meter'").await;
+    let finding = sequences_finding(&db).await;
+    assert!(finding.severity == Severity::Problem && finding.found.contains("meter"), "{finding:?}");
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use crate::{
     fixtures::order::OrderEvent,
     relay::fast_relay,
     released::schema_of_0_1,
-    support::{Kind, TestDb, each_database, publisher::Recorder},
+    support::{Kind, TestDb, publisher::Recorder},
 };
 
 /// An event: ID suffix, aggregate, sequence, whether it is pending, and whether it is held.
@@ -159,14 +159,13 @@ async fn drain_inbox(db: &TestDb) {
     running.abort();
 }
 
-each_database! {
-    async fn rows_written_by_0_1_0_are_published_and_consumed(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        db.run(&schema_of_0_1(db.conn.get_database_backend())).await;
-        write_outbox(&db).await;
-        write_inbox(&db).await;
-        db.migrate().await;
-        drain_outbox(&db).await;
-        drain_inbox(&db).await;
-    }
+#[databases(sqlite, postgres, mariadb)]
+async fn rows_written_by_0_1_0_are_published_and_consumed(kind: Kind) {
+    let db = TestDb::empty(kind).await;
+    db.run(&schema_of_0_1(db.conn.get_database_backend())).await;
+    write_outbox(&db).await;
+    write_inbox(&db).await;
+    db.migrate().await;
+    drain_outbox(&db).await;
+    drain_inbox(&db).await;
 }

@@ -1,12 +1,6 @@
 //! Runs a dedicated broker process for a test, with its own port and data directory.
 
-use std::{
-    env,
-    net::{Ipv4Addr, TcpListener},
-    path::{Path, PathBuf},
-    process::Stdio,
-    sync::Mutex,
-};
+use std::{path::Path, process::Stdio, sync::Mutex};
 
 use tempfile::TempDir;
 use tokio::{
@@ -19,8 +13,10 @@ use super::{signal, signal::Signal};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Software {
-    /// Uses `tansu`, a Kafka-compatible broker, with in-memory storage.
+    /// Only the stages of the full tier install it.
     Kafka,
+    /// A Kafka Connect worker with Debezium.
+    KafkaConnect,
     Nats,
     /// Takes about ten seconds to start.
     RabbitMq,
@@ -43,7 +39,8 @@ impl Server {
         Self::start_with(software, free_port(), Vec::new()).await
     }
 
-    async fn start_with(software: Software, port: u16, arguments: Vec<String>) -> Self {
+    /// Starts a server with further command-line `arguments`.
+    pub async fn start_with(software: Software, port: u16, arguments: Vec<String>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let server = Self { software, port, dir, is_tls: false, arguments, child: Mutex::default() };
         server.restart().await;
@@ -59,6 +56,26 @@ impl Server {
             nodes.push(Self::start_with(Software::Nats, port, arguments.split(' ').map(Into::into).collect()).await);
         }
         nodes
+    }
+
+    /// Starts three Kafka nodes, with three replicas per partition and `min.insync.replicas=2`.
+    pub async fn start_kafka_cluster() -> Vec<Self> {
+        let controllers = [(); 3].map(|()| free_port().to_string());
+        let start = |own| {
+            Self::start_with(Software::Kafka, free_port(), [own].into_iter().chain(controllers.clone()).collect())
+        };
+        // No node is ready until a quorum runs.
+        futures_util::future::join_all(controllers.clone().map(start)).await
+    }
+
+    /// Starts one Kafka node with further `settings`, one per line.
+    pub async fn start_kafka(settings: &str) -> Self {
+        let (software, dir) = (Software::Kafka, tempfile::tempdir().unwrap());
+        std::fs::write(dir.path().join("kafka.conf"), settings).unwrap();
+        let server =
+            Self { software, port: free_port(), dir, is_tls: false, arguments: Vec::new(), child: Mutex::default() };
+        server.restart().await;
+        server
     }
 
     /// Starts Redis with further `arguments`, which are separated by spaces.
@@ -81,7 +98,7 @@ impl Server {
         server
     }
 
-    /// Starts NATS, RabbitMQ or Redis with the files of [`configure_tls`], which are in [`dir`](Self::dir).
+    /// Starts a broker with the files of [`configure_tls`], which are in [`dir`](Self::dir).
     pub async fn start_tls(software: Software) -> Self {
         let port = free_port();
         let dir = configure_tls(port).await;
@@ -99,11 +116,12 @@ impl Server {
         let mut command;
         let ready = match self.software {
             Software::Kafka => {
-                command = Command::new(tansu().unwrap());
-                let url = format!("tcp://127.0.0.1:{port}");
-                command.args(["broker", "--listener-url", &url, "--advertised-listener-url", &url]);
-                command.args(["--storage-engine", "memory://tansu/"]);
-                "ready in"
+                command = super::database_server::serve("kafka", dir, self.port);
+                "Kafka Server started"
+            }
+            Software::KafkaConnect => {
+                command = super::database_server::serve("connect", dir, self.port);
+                "Kafka Connect started"
             }
             Software::Nats => {
                 command = Command::new("nats-server");
@@ -141,6 +159,7 @@ impl Server {
         let (mut command, ready) = self.command();
         command
             .args(&self.arguments)
+            .current_dir(self.dir())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -166,6 +185,13 @@ impl Server {
         child.unwrap().kill().await.unwrap();
     }
 
+    /// Shuts the server down gracefully.
+    pub async fn stop(&self) {
+        self.signal(Signal::TERM);
+        let child = self.child.lock().unwrap().take();
+        child.unwrap().wait().await.unwrap();
+    }
+
     pub fn signal(&self, signal: Signal) {
         signal::send(self.child.lock().unwrap().as_ref().unwrap().id().unwrap(), signal);
     }
@@ -180,8 +206,10 @@ pub async fn configure_tls(port: u16) -> TempDir {
     dir
 }
 
+/// Returns a port that no outgoing connection takes while its server starts or restarts.
 pub fn free_port() -> u16 {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+    let output = std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/free-port")).output();
+    String::from_utf8(output.unwrap().stdout).unwrap().trim().parse().unwrap()
 }
 
 /// Reads until EOF, so that the server never blocks on a full pipe.
@@ -191,9 +219,4 @@ async fn forward_lines(output: impl AsyncRead + Unpin, lines: mpsc::UnboundedSen
         // The receiver is dropped once the server is ready.
         let _ = lines.send(line);
     }
-}
-
-/// Returns the path of the `tansu` binary. Only the stages of `tests/run --full` provide it.
-pub fn tansu() -> Option<PathBuf> {
-    env::var_os("OUTBOX_TEST_TANSU").map(PathBuf::from)
 }

@@ -18,15 +18,20 @@ pub mod signal;
 
 pub use cancellation::drop_after;
 pub use consumer::ConsumerBuilderExt;
-pub(crate) use database::each_database;
 pub use database::{Kind, TestDb, adapt_casts, mysql_series};
 pub use error::Failed;
+use futures_util::future::LocalBoxFuture;
 pub use log::begin_writing;
 use outbox_runtime::admin::repair::{Change, Replacement};
 
 /// Runs a test on a runtime with two worker threads.
-pub fn block_on(test: futures_util::future::LocalBoxFuture<'_, ()>) {
+pub fn block_on(test: LocalBoxFuture<'_, ()>) {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test);
+}
+
+/// Runs a test on a migrated database.
+pub fn with_database(kind: Kind, test: fn(TestDb) -> LocalBoxFuture<'static, ()>) {
+    block_on(Box::pin(async move { test(TestDb::new(kind).await).await }));
 }
 
 /// The audit entry of retries whose actor and reason do not matter to the test.

@@ -96,6 +96,7 @@ fn alerts_use_known_label_values() {
 }
 
 /// Synthetic series also cover alerts that an integration test cannot trigger.
+#[stage(extended)]
 #[test]
 #[ignore = "requires promtool"]
 fn every_alert_fires_in_a_rule_test() {

@@ -16,7 +16,7 @@ use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbBackend, Sch
 use crate::{
     consumer::fixture::{until, within},
     fixtures::order::{self, Order, OrderEvent},
-    support::{ConsumerBuilderExt as _, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, TestDb},
 };
 
 async fn handle(_: OrderEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
@@ -72,11 +72,10 @@ async fn assert_quiet(db: DatabaseConnection) {
     }
 }
 
-each_database! {
-    ignore = "installs a global subscriber";
-    async fn idle_service_logs_only_the_applications_statements(db: TestDb) {
-        Box::pin(assert_quiet(Database::connect(db.url.as_str()).await.unwrap())).await;
-    }
+#[databases(sqlite, extended(postgres, mariadb))]
+#[ignore = "installs a global subscriber"]
+async fn idle_service_logs_only_the_applications_statements(db: TestDb) {
+    Box::pin(assert_quiet(Database::connect(db.url.as_str()).await.unwrap())).await;
 }
 
 #[tokio::test]

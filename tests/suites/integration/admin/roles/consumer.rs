@@ -126,6 +126,7 @@ async fn run_saga(fixture: &RoleFixture, client: &Client) {
     client.merge_statements(&combined, "consumer_repairs");
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn consumer_privileges_are_sufficient_and_minimal() {

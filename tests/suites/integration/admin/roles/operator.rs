@@ -238,6 +238,7 @@ async fn run_cleanup(fixture: &RoleFixture, db: &DatabaseConnection) {
     assert_eq!(delete_expired_idempotency_keys(db, IDEMPOTENCY_KEY_RETENTION).await.unwrap(), 1);
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn operator_privileges_are_sufficient_and_minimal() {

@@ -134,6 +134,7 @@ async fn skip_poison_event(fixture: &RoleFixture, Client { db, .. }: &Client) {
     assert_eq!(fixture.db.rows("outbox_repairs").await, 1);
 }
 
+#[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn relay_privileges_are_sufficient_and_minimal() {
