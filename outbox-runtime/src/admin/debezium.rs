@@ -61,7 +61,7 @@ pub async fn disable(db: &DatabaseConnection) -> Result<u64, AdminError> {
 /// Returns the settings of a connector that publishes the outbox to `topic`, in the format of `KafkaPublisher`.
 ///
 /// Add `database.hostname`, `database.port`, `database.user` and `database.password`. The settings are tested with
-/// Debezium 3.6, whose [event router] they use.
+/// Debezium 3.7, whose [event router] they use.
 ///
 /// [event router]: https://debezium.io/documentation/reference/stable/transformations/outbox-event-router.html
 ///

@@ -22,7 +22,7 @@ use rdkafka::{
     message::{BorrowedMessage, Headers as _},
 };
 use tokio::{
-    sync::oneshot,
+    sync::{oneshot, watch},
     time::{Instant, sleep},
 };
 
@@ -189,6 +189,7 @@ impl KafkaSource {
             owner,
             name,
             partition_counts: Mutex::default(),
+            open: watch::Sender::new(()),
         };
         Ok(Arc::clone(self.client.insert(Arc::new(client))))
     }
@@ -295,6 +296,8 @@ struct Client {
     name: String,
     /// The number of partitions that each topic had at the last check.
     partition_counts: Mutex<BTreeMap<String, usize>>,
+    /// Closes once the consumer has committed its offsets and left the group.
+    open: watch::Sender<()>,
 }
 
 impl Client {
@@ -569,12 +572,12 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        let consumer = self.consumer.take();
+        let closing = (self.consumer.take(), self.open.clone());
         // Closing blocks until the consumer has left the group, which can take a minute if the broker is down. Use a
         // detached thread, since runtime shutdown would wait for `spawn_blocking`. If the process exits first, events
         // with uncommitted offsets are redelivered.
         let builder = thread::Builder::new().name("outbox-kafka-close".into());
-        drop(builder.spawn(move || drop(consumer)));
+        drop(builder.spawn(move || drop(closing)));
     }
 }
 
@@ -615,6 +618,15 @@ impl Source for KafkaSource {
             if let Some(incoming) = self.poll().await? {
                 return Ok(Some(incoming));
             }
+        }
+    }
+
+    /// Waits until all deliveries are acknowledged or dropped, and the client has left its group. If the process exited
+    /// before that, its partitions would wait for the session timeout.
+    async fn disconnect(&mut self) {
+        (self.is_subscribed, self.checking) = (false, ResumableFuture::default());
+        if let Some(mut open) = self.client.take().map(|client| client.open.subscribe()) {
+            let _ = open.changed().await;
         }
     }
 }

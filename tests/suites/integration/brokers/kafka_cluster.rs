@@ -10,7 +10,7 @@ use outbox_brokers::{
 use outbox_runtime::{
     Consumer, Relay,
     consumer::{ConsumerError, ConsumerStatus},
-    transport::{PublishError, Publisher as _},
+    transport::{PublishError, Publisher as _, Source as _},
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::{
@@ -215,4 +215,21 @@ async fn size_limit_of_the_topic_rejects_only_the_large_event() {
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     kafka.configure_topic("max.message.bytes", "100000").await;
     within(async { while publisher.publish(&events[50]).await.is_err() {} }).await;
+}
+
+#[stage(clusters)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disconnected_source_has_left_its_group() {
+    let kafka = Kafka::private().await;
+    let (publisher, admin) = (KafkaPublisher::new(kafka.config()).unwrap(), admin(&kafka.config()));
+    within(async { while publisher.publish(&event("first", 1)).await.is_err() {} }).await;
+    let members = || {
+        let list = admin.inner().fetch_group_list(Some("billing"), Duration::from_secs(20)).unwrap();
+        list.groups()[0].members().len()
+    };
+    let mut source = kafka.member_with("classic").group("billing");
+    within(async { while source.next().await.is_err() {} }).await;
+    assert_eq!(members(), 1);
+    within(source.disconnect()).await;
+    assert_eq!(members(), 0);
 }
