@@ -1,9 +1,9 @@
 # shellcheck shell=bash
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
-DEFAULT_STAGES=(build unit ui integration doctests examples)
-FULL_STAGES=(extended versions quickstart kafka aws clusters debezium browser crash-matrix crash-mutations drills
-  randomized simulation fuzz features entities loco asyncapi benchmarks plain)
+DEFAULT_STAGES=(build unit integration examples)
+FULL_STAGES=(ui doctests extended versions quickstart kafka aws clusters debezium browser crash-matrix crash-mutations
+  drills randomized simulation fuzz features entities loco asyncapi benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
 
 # nextest filters. A test of the full tier has its stage in its name; see tests/helpers/macros.
@@ -258,7 +258,8 @@ stage_randomized() {
   require_databases
   # With `--stress-count`, nextest can exit successfully although an earlier iteration failed.
   for _ in {1..3}; do
-    nextest 'test(/^end_to_end::invariants|^aggregate::model|^retention::cleanup::randomized/)' --profile full
+    OUTBOX_TEST_FULL=1 nextest 'test(/^end_to_end::invariants|^aggregate::model|^retention::cleanup::randomized/)' \
+      --profile full
   done
   OUTBOX_TEST_FULL=1 nextest 'test(/^end_to_end::state_machine::/)' --profile full
 }

@@ -122,6 +122,7 @@ fn expect_alerts(scrapes: &[Option<Scrape>], expected: &[&str]) {
     assert!(output.status.success(), "{stdout}{stderr}\nlast scrape: {:#?}", scrapes.last());
 }
 
+#[outbox_test_macros::stage(extended)]
 #[tokio::test]
 #[ignore = "requires promtool"]
 async fn healthy_service_fires_no_alerts() {
@@ -150,6 +151,7 @@ async fn stopped_relay_fires_alerts() {
     expect_alerts(&scrapes, &["OutboxEventsNotPublished", "OutboxNoRelay"]);
 }
 
+#[outbox_test_macros::stage(extended)]
 #[tokio::test]
 #[ignore = "requires promtool"]
 async fn poison_event_fires_only_quarantine_alert() {
@@ -163,6 +165,7 @@ async fn poison_event_fires_only_quarantine_alert() {
     expect_alerts(&scrapes, &["OutboxEventsQuarantined"]);
 }
 
+#[outbox_test_macros::stage(extended)]
 #[tokio::test]
 #[ignore = "requires promtool"]
 async fn growing_backlog_fires_alerts() {

@@ -313,7 +313,7 @@ async fn rows_match_events_under_concurrent_writes(db: TestDb) {
     {
         eprintln!("OUTBOX_TEST_SEED={seed}");
     }
-    let (writers, commands) = (32, 200);
+    let (writers, commands) = (32, crate::drill::scale(50, 200));
     let mut seeds = StdRng::seed_from_u64(seed);
     let pool = db.connect_with(24).await;
     let done = watch::Sender::new(0);
