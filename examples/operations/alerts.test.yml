@@ -65,7 +65,6 @@ tests:
       - *healthy
       - { series: 'outbox_oldest_ready_age_seconds{job="depot"}', values: 0+60x60 }
       - { series: 'outbox_held_aggregates{job="depot",state="quarantined"}', values: 0+0x20 1+0x20 }
-      - { series: 'outbox_held_aggregates{job="depot",state="scheduled"}', values: 9+0x60 }
     promql_expr_test:
       - { expr: *firing, eval_time: 6m, exp_samples: [] }
       - { expr: *firing, eval_time: 7m, exp_samples: [{ labels: '{alertname="OutboxEventsNotPublished"}', value: 1 }] }
@@ -92,6 +91,16 @@ tests:
       - { expr: *firing, eval_time: 30m, exp_samples: [] }
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 32m,
           exp_samples: [{ labels: 'ALERTS{alertname="OutboxBacklogGrows",alertstate="firing",job="depot",severity="warning"}', value: 1 }] }
+
+  - name: overdue timers raise an alert, but a four-minute delay does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_overdue_timers{job="depot"}', values: 9+0x3 0+0x5 1+0x9 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 3m, exp_samples: [] }
+      - { expr: *firing, eval_time: 14m, exp_samples: [] }
+      - { expr: *firing, eval_time: 15m, exp_samples: [{ labels: '{alertname="OutboxTimersOverdue"}', value: 1 }] }
 
   - name: persistent cleanup failures fire, but a short outage does not
     interval: 1m

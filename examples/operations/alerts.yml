@@ -100,7 +100,7 @@ groups:
           runbook_url: http://localhost:3000/runbooks.html#outboxeventsretried
 
       # Ignores small backlogs and spikes that are already draining, such as after an import. The age condition excludes
-      # scheduled events, which are pending but not late.
+      # held events, which have their own alerts.
       - alert: OutboxBacklogGrows
         expr: |
           max without (instance, pod) (outbox_pending_events) > 1000
@@ -111,6 +111,15 @@ groups:
         annotations:
           summary: The backlog of {{ $labels.database }} is at {{ $value | humanize }} events and growing
           runbook_url: http://localhost:3000/runbooks.html#outboxbackloggrows
+
+      # The gauge counts timers that have failed or are a minute late. Five minutes allows for redeploying the only relay.
+      - alert: OutboxTimersOverdue
+        expr: max without (instance, pod) (outbox_overdue_timers) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} timers of {{ $labels.database }} are overdue"
+          runbook_url: http://localhost:3000/runbooks.html#outboxtimersoverdue
 
       # Cleanup runs every minute, so only persistent failures let the log grow.
       - alert: OutboxCleanupFails
@@ -229,7 +238,7 @@ groups:
           summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has been blocked by a rebuild for {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerblockedbyrebuild
 
-      # Uses the median, because retried and scheduled events are expected to be late. Fifteen minutes allows for
+      # Uses the median, because retried events are expected to be late. Fifteen minutes allows for
       # catching up after a deployment.
       - alert: OutboxConsumerLags
         expr: histogram_quantile(0.5, sum without (instance, pod) (rate(outbox_consumer_lag_seconds_bucket[10m]))) > 60

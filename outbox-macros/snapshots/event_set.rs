@@ -82,6 +82,7 @@ impl ::outbox_runtime::Payload for CustomerDetailsChanged {
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for CustomerEvent {
+    const __HAS_SPLIT: ::core::primitive::bool = true;
     fn required_upcasters(
         steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
     ) {

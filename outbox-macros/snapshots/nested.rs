@@ -339,19 +339,6 @@ impl Cart {
         self.__outbox_state.emit::<Self, __E>(&event);
         self
     }
-    /// Queues an event that is not published before `instant`, by the database clock.
-    ///
-    /// Later events of this aggregate are delayed too, to preserve their order.
-    pub fn emit_at<__E: ::outbox_runtime::event::EventOf<Self>>(
-        &mut self,
-        instant: ::outbox_runtime::__private::chrono::DateTime<
-            ::outbox_runtime::__private::chrono::Utc,
-        >,
-        event: __E,
-    ) -> &mut Self {
-        self.__outbox_state.emit_at::<Self, __E>(instant, &event);
-        self
-    }
     /// Queues an event that is built from the saved row, including generated keys and column defaults.
     pub fn emit_with<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
@@ -362,7 +349,7 @@ impl Cart {
         self.__outbox_state.emit_with::<Self, __E>(build);
         self
     }
-    /// Sets a custom header on the event that was queued last: `root.emit(event).with_header("actor", "ada")`.
+    /// Sets a custom header on the last queued event or timer: `root.emit(event).with_header("actor", "ada")`.
     ///
     /// An invalid header makes `save` fail. Logs a warning if no event is queued.
     pub fn with_header(
@@ -400,7 +387,7 @@ impl Cart {
     > {
         ::outbox_runtime::__private::save(self, db).await
     }
-    /// Deletes the row and writes the queued events atomically.
+    /// Deletes the row, cancels its saved timers, and writes the queued events and timers atomically.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
@@ -412,6 +399,30 @@ impl Cart {
         ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::delete(self, db).await
+    }
+    /// Queues a timer that appends `event` at `due_at`, by the database clock. It does not delay other events.
+    ///
+    /// The next `save` or `delete` stores it, and replaces this aggregate's timer of that `name`, which has 1 to
+    /// 128 characters. Firing does not change the row, so the event should only say that the time has come.
+    pub fn schedule_timer<__E: ::outbox_runtime::event::EventOf<Self>>(
+        &mut self,
+        name: &::core::primitive::str,
+        due_at: ::outbox_runtime::__private::chrono::DateTime<
+            ::outbox_runtime::__private::chrono::Utc,
+        >,
+        event: __E,
+    ) -> &mut Self {
+        self.__outbox_state.schedule_timer::<Self, __E>(name, due_at, &event);
+        self
+    }
+    /// Queues the cancellation of a timer. After the save, `Saved::cancelled_timers` tells whether it was in time.
+    pub fn cancel_timer(&mut self, name: &::core::primitive::str) -> &mut Self {
+        self.__outbox_state.cancel_timer(name);
+        self
+    }
+    /// Returns the unsaved changes to timers, with at most one per name.
+    pub fn pending_timers(&self) -> &[::outbox_runtime::aggregate::PendingTimer] {
+        self.__outbox_state.timers()
     }
     /// Loads the row, with any children listed in `nested(…)`, without locking it. `save` detects concurrent
     /// changes through the version column.

@@ -218,11 +218,11 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// - `nested`: uses `ActiveModelEx` as the row, so that child rows are saved too, and passes `ModelEx` to `emit_with`
 ///   and `Saved`. Requires `#[sea_orm::model]`. With `nested(lines, lines.discounts)`, `load` also reads these
 ///   relations, and `delete` leaves the root's other relations alone.
-/// - `skip_hooks`: saves and deletes without calling the entity's `ActiveModelBehavior`, as SeaORM's `insert_many` does.
+/// - `skip_hooks`: saves and deletes without calling the entity's `ActiveModelBehavior`, like SeaORM's `insert_many`.
 ///   On PostgreSQL, this lets `save` store the row and its events in one statement, and `save_all` insert new rows
 ///   together. Outside a transaction, that statement may still commit after its `save` was cancelled. Cannot be
 ///   combined with `nested`.
-/// - `tenant`: makes `save`, `delete`, `append`, `erase` and the methods of `Schedule` fail outside `with_tenant`,
+/// - `tenant`: makes `save`, `delete`, `append`, `erase` and the methods for timers fail outside `with_tenant`,
 ///   where they would use another sequence. It applies to every aggregate with this `name` in the program.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
 #[proc_macro_attribute]

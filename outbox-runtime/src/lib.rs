@@ -73,6 +73,8 @@ mod store;
 mod telemetry;
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub mod testing;
+#[cfg(feature = "_database")]
+mod timers;
 #[cfg(feature = "transport")]
 #[cfg_attr(
     not(feature = "_database"),

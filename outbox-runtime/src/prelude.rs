@@ -11,7 +11,7 @@ pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload
 #[cfg(feature = "_database")]
 pub use crate::{
     Consumer, Delivery, HandlerError, Relay, Service, Tx,
-    aggregate::{Append, Schedule, TxPolicy, save_all},
+    aggregate::{Append, TxPolicy, save_all},
     consumer::{ConsumerBuilder, effects::Effects},
     transact,
     transport::{DatabaseBus, PublishError, Publisher, Source, Transport},

@@ -11,9 +11,15 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use crate::notify::{NotifierBuilder, NotifierError};
 use crate::{
     consumer::{Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask},
+    db::StoreError,
     event::BoxError,
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
+    store::{
+        migrations::{check_outbox, pin_schemas},
+        outbox::firing,
+    },
     telemetry::{Health, chain},
+    timers::TimerTask,
     transport::{BoxPublisher, Publisher, Source, Transport},
 };
 
@@ -36,6 +42,9 @@ pub enum ServiceError {
         /// The consumer's error.
         source: ConsumerError,
     },
+    /// The database given to [`ServiceBuilder::add_timers`] is unreachable, or has no compatible outbox.
+    #[error("failed to start firing timers")]
+    Timers(#[source] StoreError),
     /// A notifier could not start, or its task was cancelled.
     #[cfg(feature = "postgres")]
     #[error("the notifier failed")]
@@ -200,10 +209,30 @@ impl<T> ServiceBuilder<T> {
         self
     }
 
+    /// Fires the timers of the outbox in `db`. Every relay does that, so this is only needed with
+    /// [Debezium](crate::admin::debezium). Any number of processes can fire the timers of one outbox.
+    pub fn add_timers(mut self, db: DatabaseConnection) -> Self {
+        self.components.helpers.push(Box::pin(async move {
+            check_outbox(&db).await.map_err(ServiceError::Timers)?;
+            let schemas = pin_schemas(&db).await.map_err(ServiceError::Timers)?;
+            let timers = TimerTask::spawn(db.clone(), CancellationToken::new(), move || {
+                let db = db.clone();
+                Box::pin(async move { firing::next_due(&db).await })
+            });
+            let stop: Stop = Box::pin(async move {
+                timers.stop().await;
+                drop(schemas);
+                Ok(())
+            });
+            Ok(stop)
+        }));
+        self
+    }
+
     /// Adds a notifier. It starts first and stops last, so that it covers the commits of all handlers.
     #[cfg(feature = "postgres")]
     pub fn add_notifier(mut self, notifier: NotifierBuilder) -> Self {
-        self.components.notifiers.push(Box::pin(async move {
+        self.components.helpers.push(Box::pin(async move {
             let notifier = notifier.start().await?;
             let stop: Stop = Box::pin(async move { notifier.stop().await.map_err(ServiceError::Notifier) });
             Ok::<_, ServiceError>(stop)
@@ -242,7 +271,8 @@ type Stop = BoxFuture<'static, Result<(), ServiceError>>;
 struct Components {
     relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
     consumers: Vec<(ConsumerControl, ConsumerTask)>,
-    notifiers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
+    /// Notifiers and timer tasks, which cannot fail once they have started.
+    helpers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
     /// The first error from adding a consumer.
     error: Option<ServiceError>,
     /// Cancelled once every source has connected, which lets the relays publish.
@@ -279,9 +309,9 @@ impl Components {
             self.connected.cancel();
         }
         let mut supervisor = Supervisor::default();
-        for start in self.notifiers {
+        for start in self.helpers {
             let stop = start.await?;
-            supervisor.notifiers.push(stop);
+            supervisor.helpers.push(stop);
         }
         let mut relays = Vec::new();
         for start in self.relays {
@@ -361,8 +391,8 @@ struct Supervisor {
     shutdown: CancellationToken,
     relays: FuturesUnordered<Stop>,
     consumers: FuturesUnordered<Stop>,
-    /// Polling these futures starts the shutdown of their notifiers.
-    notifiers: FuturesUnordered<Stop>,
+    /// Polling these futures starts the shutdown of their notifiers and timer tasks.
+    helpers: FuturesUnordered<Stop>,
     controls: Vec<ConsumerControl>,
 }
 
@@ -424,7 +454,7 @@ impl Supervisor {
         while let Some(result) = self.consumers.next().await {
             failures.extend(result.err());
         }
-        while let Some(result) = self.notifiers.next().await {
+        while let Some(result) = self.helpers.next().await {
             failures.extend(result.err());
         }
         for failure in &failures {

@@ -76,6 +76,9 @@ struct SharingEventsBetweenTeams;
 #[doc = include_str!("../../book/src/retries-and-dead-letters.md")]
 struct RetriesAndDeadLetters;
 
+#[doc = include_str!("../../book/src/timers.md")]
+struct Timers;
+
 #[doc = include_str!("../../book/src/sagas.md")]
 struct Sagas;
 

@@ -56,16 +56,17 @@ impl Loan {
             is_out: Set(true),
         });
         loan.emit(Begun { reader: reader.to_owned(), book: book.to_owned() });
-        loan.emit_at(Utc::now() + REMINDER_DELAY, EndsSoon { reader: reader.to_owned() });
+        loan.schedule_timer("reminder", Utc::now() + REMINDER_DELAY, EndsSoon { reader: reader.to_owned() });
         loan
     }
 
-    /// Ends the loan. Does nothing if it has already ended.
+    /// Ends the loan and cancels its reminder. Does nothing if it has already ended.
     pub fn end(&mut self) {
         if *self.is_out.as_ref() {
             self.is_out = Set(false);
             let reader = self.reader.as_ref().clone();
             self.emit(Ended { reader });
+            self.cancel_timer("reminder");
         }
     }
 }

@@ -11,9 +11,7 @@ use outbox_runtime::{
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, EntityTrait as _};
 use tempfile::TempDir;
-use testing::{
-    Begun, Ended, EndsSoon, Entity, Loan, REMINDER_DELAY, loan_count, migrate, start_relay, update_loan_count,
-};
+use testing::{Begun, Ended, Entity, Loan, REMINDER_DELAY, loan_count, migrate, start_relay, update_loan_count};
 
 async fn open(url: &str) -> DatabaseConnection {
     let db = Database::connect(ConnectOptions::new(url)).await.unwrap();
@@ -32,12 +30,13 @@ fn temp_database() -> (TempDir, String) {
 fn loan_emits_lifecycle_events() {
     let mut loan = Loan::begin(1, "Ada", "Emma");
     let begun = Begun { reader: "Ada".into(), book: "Emma".into() };
-    let ends_soon = EndsSoon { reader: "Ada".into() };
-    assert_emitted!(loan, [begun, ends_soon]);
+    assert_emitted!(loan, [begun]);
+    assert_eq!(loan.pending_timers()[0].event().unwrap().event_type(), "loan.ends_soon");
     loan.end();
     // Ending the loan again emits nothing.
     loan.end();
-    assert_emitted!(loan, [begun, ends_soon, Ended { reader: "Ada".into() }]);
+    assert_emitted!(loan, [begun, Ended { reader: "Ada".into() }]);
+    assert_eq!(loan.pending_timers()[0].due_at(), None, "the reminder was not cancelled");
     loan.discard();
 }
 

@@ -21,6 +21,7 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
             }
         }
     });
+    let has_split = (!splits.is_empty()).then(|| quote! { const __HAS_SPLIT: ::core::primitive::bool = true; });
     let splits = splits.iter().map(|split| split_arm(split, krate));
     let required_upcasters = required_upcasters(set);
     let event_types = event_types(set);
@@ -48,6 +49,7 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
     quote! {
         #[automatically_derived]
         impl #impl_generics #krate::EventSet for #ident #ty_generics #where_clause {
+            #has_split
             #required_upcasters
             #event_types
             #[inline]

@@ -165,9 +165,12 @@ pub(super) enum DatabaseCommand {
         #[arg(long)]
         count: Option<u32>,
     },
-    /// Inspect the event log, and cancel or release scheduled events
+    /// Inspect the event log
     #[command(subcommand)]
     Events(EventsCommand),
+    /// List, cancel and fire timers
+    #[command(subcommand)]
+    Timers(TimersCommand),
     /// Inspect and repair events that could not be published or consumed
     #[command(subcommand)]
     Quarantine(QuarantineCommand),
@@ -337,20 +340,38 @@ pub(super) enum EventsCommand {
         #[command(flatten)]
         display: DisplayArgs,
     },
-    /// Cancel a scheduled event; consumers get a marker in its place
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(super) enum TimersCommand {
+    /// List the next timers to fire
+    List {
+        /// Only the timers of aggregates with this ID
+        #[arg(long, value_name = "ID")]
+        aggregate_id: Option<String>,
+        /// Maximum number of timers to list
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        limit: u32,
+        /// Show errors that may quote redacted fields
+        #[arg(long)]
+        reveal: bool,
+    },
+    /// Cancel a timer, so that its event is never appended
     Cancel {
-        /// ID of the event
-        event_id: Uuid,
+        /// ID of the timer
+        timer_id: Uuid,
         #[command(flatten)]
         args: RepairArgs,
     },
-    /// Publish a scheduled event now
-    Release {
-        /// ID of the event
-        event_id: Uuid,
+    /// Make a timer due now
+    Fire {
+        /// ID of the timer
+        timer_id: Uuid,
         #[command(flatten)]
         args: RepairArgs,
     },
+    /// Fire due timers until Ctrl-C or SIGTERM; needed with Debezium, because no relay runs
+    Run,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -361,8 +382,6 @@ pub(super) enum UnpublishedState {
     Waiting,
     /// Failed and will be retried
     Retrying,
-    /// Held until its scheduled time
-    Scheduled,
     /// Needs a repair
     Quarantined,
 }
@@ -749,7 +768,7 @@ pub(super) struct RelayArgs {
     /// ID that is unique among running relays; defaults to a new UUID
     #[arg(long, value_name = "ID", env = "OUTBOX_RELAY_ID")]
     pub(super) relay_id: Option<String>,
-    /// Name of the outbox; relays with the same name may publish it to different brokers
+    /// Name of the outbox; all of its relays must have the same one
     #[arg(long, value_name = "NAME", env = "OUTBOX_NAME", value_parser = NonEmptyStringValueParser::new())]
     pub(super) outbox_name: Option<String>,
     /// Wake up on PostgreSQL notifications, in addition to polling

@@ -2,28 +2,24 @@
 
 use std::fmt::Write as _;
 
-use chrono::{DateTime, Utc};
 use outbox_runtime::{
     admin::{
-        AdminError,
         events::{self, EventFilter, EventState, LoggedEvent},
         redacted_error,
-        repair::{self, Change, Target},
+        repair::Target,
     },
     event::OrderingKey,
     retention::ArchivedEvent,
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
-use uuid::Uuid;
 
 use super::{
-    args::{DisplayArgs, EventsCommand, RepairArgs, UnpublishedState},
+    args::{DisplayArgs, EventsCommand, UnpublishedState},
     error::CliError,
     locked_schema::{visible_error, visible_payload},
     names,
     output::{Output, escape, format_elapsed, format_time, table, truncate, with_fields},
-    prompt::confirm,
 };
 
 /// Precedes the publisher's error in the reason of a repair.
@@ -45,7 +41,6 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
                 UnpublishedState::Pending => EventState::Pending,
                 UnpublishedState::Waiting => EventState::Waiting,
                 UnpublishedState::Retrying => EventState::Retrying,
-                UnpublishedState::Scheduled => EventState::Scheduled,
                 UnpublishedState::Quarantined => EventState::Quarantined,
             });
             let mut filter = EventFilter::default();
@@ -71,41 +66,14 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
             Some((mut event, stored)) => {
                 event.error =
                     event.error.as_deref().map(|error| visible_error(&event.event_type, error, display)).transpose()?;
-                show(&event, &stored, events::scheduled_for(db, *event_id).await?, display)
+                show(&event, &stored, display)
             }
             None => Err(format!(
                 "event {event_id} is not in the log; it was never committed, or was deleted after publication"
             )
             .into()),
         },
-        EventsCommand::Cancel { event_id, args } => {
-            end_schedule(db, *event_id, Change::Cancel, ["cancel", "cancelled"], args).await
-        }
-        EventsCommand::Release { event_id, args } => {
-            end_schedule(db, *event_id, Change::Release, ["release", "released"], args).await
-        }
     }
-}
-
-async fn end_schedule(
-    db: &DatabaseConnection,
-    event_id: Uuid,
-    change: Change,
-    [action, outcome]: [&str; 2],
-    args: &RepairArgs,
-) -> Result<Output, CliError> {
-    args.audit().validate()?;
-    let at = events::scheduled_for(db, event_id).await?.ok_or(AdminError::NotScheduled(event_id))?;
-    let dry_run = args.mode.dry_run;
-    if !dry_run {
-        confirm(
-            &format!("Event {event_id} is scheduled for {}. Do you want to {action} it?", format_time(at)),
-            args.yes,
-        )?;
-        repair::apply(db, Target::Outbox, event_id, None, change, args.audit()).await?;
-    }
-    let text = format!("Event {event_id} {} {outcome}.", if dry_run { "would be" } else { "was" });
-    Ok(Output::new(text, json!({ "event_id": event_id, "action": action, "dry_run": dry_run })))
 }
 
 fn list(events: &[LoggedEvent], limit: u32) -> Output {
@@ -147,12 +115,7 @@ fn to_json(event: &LoggedEvent) -> Value {
     })
 }
 
-fn show(
-    event: &LoggedEvent,
-    stored: &ArchivedEvent,
-    scheduled_for: Option<DateTime<Utc>>,
-    display: &DisplayArgs,
-) -> Result<Output, CliError> {
+fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> Result<Output, CliError> {
     let payload = visible_payload(&event.event_type, event.schema_version, &stored.payload, display)?;
     let mut text = String::new();
     let mut line = |name: &str, value: &dyn std::fmt::Display| {
@@ -169,9 +132,6 @@ fn show(
     line("emitted", &format_time(stored.occurred_at));
     line("recorded", &format_args!("{} ({} ago)", format_time(event.recorded_at), format_elapsed(event.recorded_at)));
     line("state", &event.state);
-    if let Some(at) = scheduled_for {
-        line("scheduled", &format_time(at));
-    }
     if event.state == EventState::Published {
         if let Some(at) = stored.published_at {
             line("published", &format_time(at));
@@ -210,7 +170,6 @@ fn show(
         ("headers", stored.headers.clone()),
         ("payload", payload),
         ("repair", repair.into()),
-        ("scheduled_for", json!(scheduled_for.map(format_time))),
     ];
     Ok(Output::new(text, with_fields(to_json(event), details)))
 }

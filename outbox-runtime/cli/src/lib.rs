@@ -55,6 +55,7 @@ mod saga;
 mod schema;
 mod status;
 mod subscriptions;
+mod timers;
 mod top;
 mod verify;
 

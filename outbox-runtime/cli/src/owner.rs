@@ -10,11 +10,11 @@ pub(super) async fn reset(db: &DatabaseConnection, args: &RepairArgs) -> Result<
     args.audit().validate()?;
     let dry_run = args.mode.dry_run;
     let text = if dry_run {
-        "Would let the next relay that starts take over the outbox."
+        "Would let the next relay that starts or retries take over the outbox."
     } else {
-        confirm("Let the next relay that starts publish this outbox, whichever broker it uses?", args.yes)?;
+        confirm("Let the next relay that starts or retries publish this outbox, whichever broker it uses?", args.yes)?;
         admin::reset_owner(db, args.audit()).await?;
-        "The next relay that starts takes over the outbox."
+        "The next relay that starts or retries takes over the outbox."
     };
     Ok(Output::new(text, json!({ "dry_run": dry_run })))
 }

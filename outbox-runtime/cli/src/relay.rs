@@ -167,7 +167,7 @@ async fn start(db: &DatabaseConnection, args: &RelayArgs, publisher: BoxPublishe
 }
 
 /// Installs the signal handlers immediately, and returns a future that completes on the first signal.
-fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
+pub(super) fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
     #[cfg(unix)]
     let (mut interrupt, mut terminate) = {
         use tokio::signal::unix::{SignalKind, signal};

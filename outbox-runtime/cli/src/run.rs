@@ -17,14 +17,16 @@ use sea_orm::DatabaseConnection;
 use tokio::sync::Semaphore;
 
 use super::{
-    args::{Cli, Command, DatabaseCommand, EventsCommand, QuarantineCommand, SagaCommand, SchemaCommand},
+    args::{
+        Cli, Command, DatabaseCommand, EventsCommand, QuarantineCommand, SagaCommand, SchemaCommand, TimersCommand,
+    },
     asyncapi, cleanup, consumers,
     databases::{self, DEFAULT_CONNECTIONS, Shard},
     debezium, doctor, erase,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
     events, migrate, names,
     output::{Output, escape, sanitize},
-    owner, producer, quarantine, relay, replay, saga, status, subscriptions, top, verify,
+    owner, producer, quarantine, relay, replay, saga, status, subscriptions, timers, top, verify,
 };
 
 /// The number of databases that `status` and `doctor` examine at a time.
@@ -289,6 +291,7 @@ async fn execute_on(
             return Ok(None);
         }
         DatabaseCommand::Events(command) => events::run(db, command).await?,
+        DatabaseCommand::Timers(command) => Box::pin(timers::run(db, command)).await?,
         DatabaseCommand::Consumers(command) => Box::pin(consumers::run(db, command)).await?,
         DatabaseCommand::Quarantine(command) => Box::pin(quarantine::run(db, command)).await?,
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
@@ -317,6 +320,9 @@ fn revealed_subject(command: &DatabaseCommand) -> Option<String> {
         DatabaseCommand::Quarantine(
             QuarantineCommand::Groups { reveal, .. } | QuarantineCommand::List { reveal, .. },
         ) => reveal.then(|| "the errors of quarantined events".to_owned()),
+        DatabaseCommand::Timers(TimersCommand::List { reveal, .. }) => {
+            reveal.then(|| "the errors of timers".to_owned())
+        }
         DatabaseCommand::Replay(args) => args.reveal.then(|| "the errors of replayed events".to_owned()),
         DatabaseCommand::Saga(SagaCommand::Show { instance, display }) => {
             display.reveal.then(|| format!("saga {}/{}", instance.name, instance.key))
@@ -341,7 +347,7 @@ fn log_reveal(subject: &str, as_json: bool, err: &mut (dyn Write + Send)) {
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
     use DatabaseCommand::{
         Cleanup, Debezium, Doctor, Erase, Erasures, Events, Migrate, ProducerId, Quarantine, Relay, Replay, ResetOwner,
-        Saga, Status, Subscriptions, Top, Verify,
+        Saga, Status, Subscriptions, Timers, Top, Verify,
     };
 
     Ok(match command {
@@ -350,6 +356,7 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
         Saga(_) | Verify(_) | DatabaseCommand::Consumers(_) => vec![Schema::Inbox],
         Quarantine(_)
         | Events(_)
+        | Timers(_)
         | Relay(_)
         | Debezium(_)
         | Replay(_)

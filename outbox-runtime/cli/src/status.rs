@@ -33,6 +33,10 @@ pub(super) fn to_text(status: &Status) -> String {
     if !status.lanes.is_empty() {
         text = outbox_text(status);
     }
+    if status.backlog.overdue_timers > 0 {
+        let timers = plural(status.backlog.overdue_timers, "timer is", "timers are");
+        let _ = write!(text, "\n\n{timers} overdue; see `outbox timers list`.");
+    }
     if !status.slots.is_empty() {
         let mebibytes = |bytes: u64| format!("{} MiB", bytes >> 20);
         let rows = status.slots.iter().map(|slot| {
@@ -99,10 +103,9 @@ fn outbox_text(status: &Status) -> String {
     let retrying = backlog.retrying();
     let _ = writeln!(
         text,
-        "held       {}: {} quarantined, {retrying} retrying, {} scheduled",
+        "held       {}: {} quarantined, {retrying} retrying",
         plural(backlog.held, "aggregate", "aggregates"),
-        backlog.quarantined,
-        backlog.scheduled
+        backlog.quarantined
     );
     let _ = writeln!(text, "lanes      {}, {}", status.lanes.len(), describe_unclaimed(status));
     let _ = writeln!(text, "producer   {}", status.producer_id.as_deref().unwrap_or_default());
@@ -169,7 +172,7 @@ pub(super) fn to_json(status: &Status) -> Value {
         "oldest_ready_age_seconds": backlog.oldest_ready.map(seconds),
         "oldest_seconds_by_aggregate_type": oldest_by_type,
         "held_aggregates": backlog.held,
-        "scheduled_aggregates": backlog.scheduled,
+        "overdue_timers": backlog.overdue_timers,
         "quarantined_aggregates": backlog.quarantined,
         "recorded_last_minute": status.recorded_last_minute,
         "pending_last_minute": status.pending_last_minute,

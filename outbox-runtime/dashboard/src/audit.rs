@@ -60,6 +60,7 @@ fn subject(subject: &AuditSubject) -> Markup {
             html! { "Saga " a href=(url("saga", &[("name", name), ("key", key)])) { (name) " " (key) } }
         }
         AuditSubject::Consumer { name, .. } => html! { "Consumer " (name) },
+        AuditSubject::Timer { timer_id, .. } => html! { "Timer " (timer_id) },
         AuditSubject::Owner => html! { "Owner of the outbox" },
         _ => html! {},
     }

@@ -1,7 +1,7 @@
 //! Searching the log, and the page of one event.
 
 use axum::{
-    Extension, Form,
+    Extension,
     extract::Query,
     response::{IntoResponse as _, Redirect},
 };
@@ -12,7 +12,7 @@ use outbox_runtime::{
     admin::{
         self, Schema,
         events::{self, EventFilter, EventState, LoggedEvent},
-        repair::{self, Change, Target},
+        repair::{self, Target},
     },
     retention::ArchivedEvent,
 };
@@ -20,7 +20,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, empty, event_table, event_url, quarantined_event_url, state_badge, submit, time, url},
+    html::{PAGE_SIZE, empty, event_table, event_url, quarantined_event_url, state_badge, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
     trail::{ORIGIN_HEADERS, Trail, origin},
@@ -29,11 +29,10 @@ use super::{
 /// The number of events that a timeline shows on each side of the current one.
 const TIMELINE_CONTEXT: u32 = 10;
 const UNPUBLISHED: &str = "unpublished";
-const STATES: [EventState; 7] = [
+const STATES: [EventState; 6] = [
     EventState::Pending,
     EventState::Waiting,
     EventState::Retrying,
-    EventState::Scheduled,
     EventState::Quarantined,
     EventState::Published,
     EventState::Delegated,
@@ -187,7 +186,6 @@ pub(super) async fn show(
         return Ok(context.page("events", "Event", &html! { p.notice.note { (missing) } (trail.render()) }));
     };
     let timeline = events::timeline(db, &stored, TIMELINE_CONTEXT).await?;
-    let scheduled_for = events::scheduled_for(db, id).await?;
     let body = html! {
         @if matches!(event.state, EventState::Quarantined | EventState::Retrying) {
             p.notice.problem { "The relay could not publish this event. " a href=(quarantined_event_url("", id)) { "Repair it" } }
@@ -203,7 +201,6 @@ pub(super) async fn show(
             dt { "State" } dd { (state_badge(&event.state)) }
             dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } ", sequence " (event.aggregate_sequence) }
             dt { "Recorded" } dd { (time(event.recorded_at)) }
-            @if let Some(at) = scheduled_for { dt { "Scheduled for" } dd { (time(at)) } }
             @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::event_error(&context, &event.event_type, error, visibility)) } }
             @if let Some(repair) = &stored.repair {
                 dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (payload::library_message(&context, &repair.reason, visibility)) }
@@ -219,61 +216,11 @@ pub(super) async fn show(
             @let replacement = repair.payload.clone().unwrap_or_default();
             (payload::panels("Replacement", &raw_event(&stored, repair.schema_version.unwrap_or(0), &replacement), visibility))
         }
-        @if scheduled_for.is_some() && context.access.may_repair() { (schedule_forms(id)) }
         (trail.render())
         h2 { "Timeline" }
         (timeline_list(&timeline, id, &quarantined))
     };
     Ok(context.page("events", &event.event_type, &body))
-}
-
-fn schedule_forms(id: Uuid) -> Markup {
-    let form = |action: &str, title: &str, confirmation: &str| {
-        html! {
-            form.card id=(action) method="post" action="event" {
-                h3 { (title) }
-                input type="hidden" name="id" value=(id);
-                input type="hidden" name="action" value=(action);
-                (submit(title, "", Some(confirmation)))
-            }
-        }
-    };
-    html! {
-        h2 { "Schedule" }
-        div.columns {
-            (form("release", "Release", "Publish this event before its scheduled time"))
-            (form("cancel", "Cancel event", "This event will never be published"))
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Action {
-    Cancel,
-    Release,
-}
-
-#[derive(Debug, Deserialize)]
-pub(super) struct ScheduleForm {
-    id: Uuid,
-    action: Action,
-    #[serde(default)]
-    reason: String,
-    #[serde(default)]
-    confirm: bool,
-}
-
-pub(super) async fn end_schedule(Extension(context): Extension<Context>, Form(form): Form<ScheduleForm>) -> PageResult {
-    let audit = context.audit(&form.reason, form.confirm).map_err(PageError::Invalid)?;
-    let change = match form.action {
-        Action::Cancel => Change::Cancel,
-        Action::Release => Change::Release,
-    };
-    context.require(Target::Outbox).await?;
-    repair::apply(&context.db, Target::Outbox, form.id, None, change, audit).await?;
-    // With `Retention::None`, the event's own page is about to disappear.
-    Ok(Redirect::to("audit").into_response())
 }
 
 fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) -> Envelope {
@@ -288,9 +235,7 @@ fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) 
 
 /// `quarantined` lists consumers with events that they cannot apply.
 fn timeline_list(events: &[LoggedEvent], current: Uuid, quarantined: &[(String, Uuid)]) -> Markup {
-    let is_held = |event: &&LoggedEvent| {
-        matches!(event.state, EventState::Retrying | EventState::Scheduled | EventState::Quarantined)
-    };
+    let is_held = |event: &&LoggedEvent| matches!(event.state, EventState::Retrying | EventState::Quarantined);
     let blocker = events.iter().find(is_held);
     let find = |id: &Uuid| events.iter().find(|event| event.event_id == *id);
     let parked: Vec<_> = quarantined.iter().filter_map(|(consumer, id)| Some((consumer, find(id)?))).collect();

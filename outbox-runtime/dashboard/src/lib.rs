@@ -46,6 +46,7 @@ mod sagas;
 mod server;
 mod shards;
 mod subscriptions;
+mod timers;
 mod trail;
 
 pub use access::Access;

@@ -20,10 +20,11 @@ use serde::Deserialize;
 
 use super::access::Access;
 
-const SECTIONS: [(&str, &str); 7] = [
+const SECTIONS: [(&str, &str); 8] = [
     ("overview", "Overview"),
     ("events", "Events"),
     ("quarantine", "Quarantine"),
+    ("timers", "Timers"),
     ("sagas", "Sagas"),
     ("subscriptions", "Subscriptions"),
     ("catalogue", "Catalogue"),
@@ -217,7 +218,7 @@ impl From<AdminError> for PageError {
             | AdminError::NotHeld(_)
             | AdminError::NotSubscribed(_)
             | AdminError::SubscriptionInUse(_)
-            | AdminError::NotScheduled(_)
+            | AdminError::NoTimer(_)
             | AdminError::NotParked { .. }
             | AdminError::UnknownConsumer(_)
             | AdminError::ConsumerRunning(_)

@@ -28,7 +28,7 @@ use super::{
     page::{Context, Input, PageError},
     quarantine, sagas,
     shards::{self, Shards},
-    subscriptions,
+    subscriptions, timers,
 };
 
 /// The default limit of axum's extractors.
@@ -114,7 +114,9 @@ impl Dashboard {
             .route("/overview", get(overview::show).with_state(Arc::default()))
             .route("/consumer", get(consumers::show).post(consumers::control))
             .route("/events", get(events::search))
-            .route("/event", get(events::show).post(events::end_schedule))
+            .route("/event", get(events::show))
+            .route("/timers", get(timers::list))
+            .route("/timer", get(timers::show).post(timers::change))
             .route("/quarantine", get(groups::list).post(groups::repair).with_state(groups::LastSkip::default()))
             .route("/quarantined-event", get(quarantine::show))
             .route("/repair", post(quarantine::repair))

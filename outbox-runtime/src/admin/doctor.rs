@@ -40,7 +40,7 @@ const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
 const MAX_SLOT_RETENTION_USAGE: f64 = 0.75;
 const MAX_SLOT_LAG_BYTES: u64 = 1 << 30;
 const MAX_CONSUMER_LAG: u64 = 1_000;
-/// A larger skew makes scheduled times and reported ages misleading.
+/// A larger skew makes due times and reported ages misleading.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(5);
 
 /// The severity of a [`Finding`], ordered from least to most severe.
@@ -154,6 +154,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             if has_outbox && (status.debezium_slot.is_none() || status.backlog.pending > 0) {
                 findings.extend(check_relays(&status));
             }
+            findings.extend(check_timers(&status));
             let is_debezium = |slot: &SlotInfo| status.debezium_slot.as_ref() == Some(&slot.name);
             findings.extend(status.slots.iter().map(|slot| check_slot(slot, is_debezium(slot))));
             // The query fails on a standby.
@@ -375,7 +376,7 @@ fn check_clock((ahead, margin): (TimeDelta, Duration)) -> Finding {
     if ahead.abs() <= MAX_CLOCK_SKEW + TimeDelta::from_std(margin).unwrap_or_default() {
         return passed("clock", found);
     }
-    let remedy = "synchronize both clocks with NTP. Skew affects `occurred_at`, reported lag and scheduled times, but \
+    let remedy = "synchronize both clocks with NTP. Skew affects `occurred_at`, reported lag and due times, but \
         not leases or retries";
     finding("clock", Severity::Warning, found, remedy)
 }
@@ -421,10 +422,18 @@ fn check_relays(status: &Status) -> Vec<Finding> {
     findings
 }
 
+fn check_timers(status: &Status) -> Option<Finding> {
+    let overdue = status.backlog.overdue_timers;
+    let remedy = "run `outbox timers list`. If it shows no errors, start a relay, or `outbox timers run` with Debezium, \
+                  and look for a long transaction that has locked the aggregate";
+    let found = format!("the outbox has {}", count(overdue, "overdue timer"));
+    (overdue > 0).then(|| finding("timers", Severity::Problem, found, remedy))
+}
+
 fn check_relay_error(relay: &RelayInfo) -> Option<Finding> {
     let (id, error) = (&relay.relay, relay.error.as_ref().filter(|_| relay.is_live)?);
     Some(if relay.is_standby {
-        let remedy = "check this relay's network and credentials. It claims lanes again automatically";
+        let remedy = "check this relay's broker address, network and credentials. It claims lanes again automatically";
         finding("relays", Severity::Warning, format!("relay {id} has left its lanes to others: {error}"), remedy)
     } else {
         let remedy = "fix the cause, and publishing resumes automatically. If only some events fail, find them with \

@@ -11,7 +11,7 @@ use crate::{
     db::{StoreError, Tx, read_committed},
     event::{AggregateDescriptor, MAX_AGGREGATE_ID},
     store::{
-        inbox::history::intern,
+        outbox::append::intern,
         outbox::{erasure, names},
     },
 };

@@ -15,15 +15,13 @@ use crate::{
 #[non_exhaustive]
 pub enum AdminError {
     /// The outbox event is neither quarantined nor being retried. It may be published, or blocked by an earlier event.
-    #[error(
-        "cannot repair event {0}: it is not quarantined or being retried; it may already be published, or be scheduled"
-    )]
+    #[error("cannot repair event {0}: it is not quarantined or being retried; it may already be published")]
     NotHeld(Uuid),
-    /// The event cannot be cancelled or released, because it is no longer scheduled or the target is a consumer.
-    #[error("event {0} is not scheduled: its publication has started, it was cancelled, or it never had a schedule")]
-    NotScheduled(Uuid),
+    /// The timer no longer exists.
+    #[error("timer {0} does not exist: it has fired, was cancelled or was scheduled again")]
+    NoTimer(Uuid),
     /// Only a consumer's event can be discarded.
-    #[error("cannot discard event {0} from the outbox, because that would leave a gap; skip or cancel it instead")]
+    #[error("cannot discard event {0} from the outbox, because that would leave a gap; skip it instead")]
     NotDiscardable(Uuid),
     /// The consumer has not parked the event, or an earlier parked event blocks it.
     #[error("cannot repair event {event_id}: consumer `{consumer}` has not parked it, or an earlier event blocks it")]
@@ -153,8 +151,8 @@ pub enum AdminError {
     /// The server already has a slot of this name, which may belong to another program.
     #[error("replication slot `{0}` already exists; choose another name, or drop the slot if it is unused")]
     SlotExists(String),
-    /// Debezium's snapshot would publish events that are scheduled, failing or quarantined.
-    #[error("cannot enable Debezium while events are scheduled or held; let a relay publish them, or repair them")]
+    /// Debezium's snapshot would publish events that are failing or quarantined.
+    #[error("cannot enable Debezium while events are held; let a relay publish them, or repair them")]
     HeldEvents,
     /// Debezium's snapshot would publish the original payloads of events that were replaced or skipped.
     #[error("cannot enable Debezium while the log contains repaired events; let cleanup delete them")]

@@ -13,7 +13,7 @@
 //! }
 //! ```
 
-use chrono::{DateTime, Utc};
+use chrono::DateTime;
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -22,7 +22,7 @@ use crate::{
     db::StoreError,
     store::{
         cleanup::archive::{self, ArchivedEvent},
-        outbox::{log, schedule},
+        outbox::log,
         preview,
         stats::overview,
     },
@@ -59,7 +59,7 @@ pub struct EventPage {
 
 /// Like [`list`], but stops after examining 5,000 events, so that its cost does not depend on the size of the log.
 ///
-/// The limit does not apply to a search for one aggregate outside a shared sequence, or for retrying, scheduled or
+/// The limit does not apply to a search for one aggregate outside a shared sequence, or for retrying or
 /// quarantined events, because these are found by index.
 ///
 /// # Errors
@@ -89,7 +89,7 @@ pub async fn caused_by(db: &DatabaseConnection, cause: Uuid, limit: u32) -> Resu
 
 /// Returns `event` and up to `context` events before and after it in its aggregate or shared sequence, in order.
 ///
-/// If an event outside this range is retrying, scheduled or quarantined, the result includes that event too.
+/// If an event outside this range is retrying or quarantined, the result includes that event too.
 ///
 /// # Errors
 /// Returns [`StoreError`] if a query fails.
@@ -131,16 +131,6 @@ pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(Log
 /// revealed.
 pub fn unparsed(payload: &serde_json::Value) -> Option<&str> {
     payload.as_str().filter(|text| preview::is_too_large(text))
-}
-
-/// Returns the earliest publication time of an event that can still be [cancelled](super::repair::Change::Cancel).
-///
-/// Such an event is not [`EventState::Scheduled`] until a relay has published the earlier events of its aggregate.
-///
-/// # Errors
-/// Returns [`StoreError`] if the query fails.
-pub async fn scheduled_for(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<DateTime<Utc>>, StoreError> {
-    schedule::find(db, event_id).await
 }
 
 /// Clears `relay` if its heartbeat has expired. A lane refers to a crashed relay until another relay claims it.

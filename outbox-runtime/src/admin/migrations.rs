@@ -13,7 +13,7 @@ use crate::{
             apply::{self, Action, MigrateError},
             script,
         },
-        outbox::{names, profile},
+        outbox::{names, owner},
         stats::overview,
     },
 };
@@ -99,10 +99,8 @@ impl MigrateOptions {
 
     /// Names the outbox that this program expects to save into. Defaults to none.
     ///
-    /// A relay publishes every event in its outbox, so [`run`](Self::run) compares the program with the relay in
-    /// `outbox_owner`, if the role can read that table. If both have a
-    /// [name](crate::relay::RelayBuilder::outbox_name), only the names are compared. Otherwise they conflict if both
-    /// programs define aggregates but share none, unless the relay uses only the database transport.
+    /// A relay publishes every event in its outbox, so [`run`](Self::run) fails if the relays have recorded another
+    /// [name](crate::relay::RelayBuilder::outbox_name) or none, provided that the role can read `outbox_owner`.
     pub fn outbox_name(mut self, name: &'static str) -> Self {
         self.outbox_name = Some(name);
         self
@@ -115,8 +113,10 @@ impl MigrateOptions {
     pub async fn run(self, db: &DatabaseConnection) -> Result<Vec<Schema>, MigrateError> {
         let changed = self.perform(db, Action::Create { lanes: self.lanes }).await?;
         if self.schemas.contains(&Schema::Outbox) {
-            let compared = Box::pin(profile::compare_with_owner(db, self.outbox_name)).await;
-            if let Some(problem) = StoreError::unless_denied(compared)?.flatten() {
+            if let Some(name) = self.outbox_name
+                && let Some(problem) =
+                    StoreError::unless_denied(Box::pin(owner::compare_name(db, name)).await)?.flatten()
+            {
                 return Err(MigrateError::OtherService(problem));
             }
             Box::pin(declare_aggregates(db)).await?;

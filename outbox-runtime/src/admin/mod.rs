@@ -27,6 +27,7 @@ pub mod sagas;
 mod sampler;
 mod status;
 mod subscriptions;
+pub mod timers;
 pub mod verify;
 
 pub use activity::{audit_log, throughput};

@@ -3,13 +3,12 @@
 use sea_orm::DatabaseConnection;
 
 use super::{error::AdminError, repair::Audit};
-use crate::store::outbox::profile::delete_owner;
+use crate::store::outbox::owner::delete_owner;
 
-/// Makes the next relay that starts the outbox's owner, and records this in the audit log. Does nothing if the outbox
-/// has no owner.
+/// Forgets the outbox's name and destinations, and records this in the audit log. Does nothing if none are recorded.
 ///
-/// Use this to switch brokers after [`RelayError::OtherService`](crate::relay::RelayError::OtherService). Stop the old
-/// relays first, because a new relay also compares itself with the running ones. This requires `DELETE` on
+/// The next relay that starts, or that has found an unknown broker, records its own. Use this to switch brokers, or to
+/// accept one that has lost its data. First stop the relays that use any other broker. This requires `DELETE` on
 /// `outbox_owner` and `INSERT` on `outbox_audit`.
 ///
 /// # Errors

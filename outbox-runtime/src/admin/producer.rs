@@ -7,7 +7,10 @@ use crate::{
     aggregate::{Append, OutboxTransaction, key},
     db::{Dialect, StoreError, autocommit},
     event::{MAX_PRODUCER_ID, is_shared_sequence},
-    store::outbox::{producer, schedule},
+    store::outbox::{
+        producer,
+        timers::{self, Owner},
+    },
     telemetry::propagation,
 };
 
@@ -48,12 +51,12 @@ pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), Ad
 ///
 /// Once `from` has committed, appends there fail with [`SaveError::Moved`](crate::aggregate::SaveError::Moved). If `to`
 /// was rolled back nevertheless, set `outbox_sequences.moved_after` to null in the first outbox. Its role needs the
-/// privileges of `outbox_writer` and `outbox_schedule`.
+/// privileges of `outbox_writer`.
 ///
 /// Stored events stay in the first outbox, whose relay publishes them. Consumers park the events that overtake them.
 ///
 /// # Errors
-/// Returns [`AdminError::SequenceNotCopied`] if the aggregate belongs to a shared sequence, has a scheduled event or
+/// Returns [`AdminError::SequenceNotCopied`] if the aggregate belongs to a shared sequence, has a timer or
 /// has already moved, if its required tenant is missing, or if the target has another aggregate with this ID. Returns
 /// [`AdminError::Store`] if a statement fails.
 #[doc(alias("shard", "move"))]
@@ -78,11 +81,13 @@ pub async fn copy_sequence<A: Append>(
     if source.moved_after.is_some() {
         return Err(refuse(format!("`{id}` has already moved out of the source")));
     }
-    // The target could neither find nor cancel the event, and consumers would park all later ones until it is due.
-    let scheduled = schedule::list(from, Dialect::of(from)?, name, &id).await.map_err(StoreError::from)?;
-    if let Some(event) = scheduled.first() {
-        let event_id = event.event_id;
-        return Err(refuse(format!("event {event_id} is scheduled; cancel it, and emit it again after the move")));
+    // The two transactions do not commit together, so a copied timer could fire in both outboxes.
+    let (owner, lock) = (Owner::new(A::__NAME, name, id.clone()), Dialect::of(from)?.for_update());
+    if let Some(timer) = timers::of_owner(from, &owner, lock).await.map_err(StoreError::from)?.first() {
+        return Err(refuse(format!(
+            "it has the timer `{}`; cancel it, and schedule it again after the move",
+            timer.name
+        )));
     }
     let target = producer::lock_sequence(to, name, &id).await?;
     if let Some(target) = &target {

@@ -154,6 +154,7 @@ impl Sampler {
         let mut values = vec![
             ((names::PENDING, Vec::new()), to_f64(backlog.pending)),
             ((names::PENDING_IS_ESTIMATED, Vec::new()), f64::from(u8::from(backlog.is_estimated))),
+            ((names::OVERDUE_TIMERS, Vec::new()), to_f64(backlog.overdue_timers)),
             ((names::LIVE_RELAYS, Vec::new()), to_f64(live)),
             ((names::UNCLAIMED_LANES, Vec::new()), to_f64(free)),
         ];
@@ -165,7 +166,7 @@ impl Sampler {
             values.push(((names::OLDEST_READY_AGE_SECONDS, Vec::new()), age.as_secs_f64()));
         }
         let retrying = backlog.retrying();
-        let states = [("retrying", retrying), ("scheduled", backlog.scheduled), ("quarantined", backlog.quarantined)];
+        let states = [("retrying", retrying), ("quarantined", backlog.quarantined)];
         for (state, held) in states {
             values.push(((names::HELD, vec![("state", state.to_owned())]), to_f64(held)));
         }

@@ -1,5 +1,6 @@
 //! Stores events without writing a row.
 
+use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
 use sea_orm::{EntityTrait, PrimaryKeyTrait, sea_query::ValueTuple};
 use tracing::Instrument as _;
@@ -9,15 +10,16 @@ use super::{
     erase::{EraseRequest, Erasure, erase_aggregate},
     error::SaveError,
     key, locks,
-    pending::PendingEvent,
+    pending::{PendingEvent, PendingTimer},
     root::Aggregate,
     save::{StoredEvent, append_events, build_events, history_of},
     save_transaction::{self, EventIds, SaveFailure, Statements},
+    timers,
 };
 use crate::{
     db::ConnectionRef,
     event::{AggregateDescriptor, DomainEvent, EventOf},
-    store::outbox::append::NewEvent,
+    store::outbox::{append::NewEvent, timers::Timer},
     telemetry::{propagation, span},
 };
 
@@ -97,6 +99,62 @@ pub trait Append: Sized {
         Box::pin(store(tx, Self::__NAME, Self::__SEQUENCE_NAME, events.collect::<Vec<_>>()))
     }
 
+    /// Schedules `event` to be appended to the aggregate `id` at `due_at`, by the database clock. Replaces the
+    /// aggregate's timer of that `name`, which has 1 to 128 characters.
+    ///
+    /// Like [`append`](Self::append), this locks the sequence and does not touch the aggregate's row.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`append`](Self::append), with the same effect on the transaction. So does dropping the future.
+    #[doc(alias("schedule", "delayed message"))]
+    fn schedule_timer_for<'t, C: OutboxTransaction, E: EventOf<Self>>(
+        tx: &'t C,
+        id: impl Into<Self::Key>,
+        name: &str,
+        due_at: DateTime<Utc>,
+        event: E,
+    ) -> BoxFuture<'t, Result<(), SaveError>> {
+        let (aggregate, sequence_name) = (Self::__NAME, Self::__SEQUENCE_NAME);
+        let (id, name): (ValueTuple, _) = (id.into().into(), name.to_owned());
+        // The event takes its headers from the scope in which the future runs.
+        Box::pin(async move {
+            let timer = PendingTimer::scheduled(&name, due_at, &event);
+            timers::change(tx, aggregate, sequence_name, id, timer).await.map(drop)
+        })
+    }
+
+    /// Cancels the timer `name` of the aggregate `id`. Returns `false` if it has already fired or never existed, and in
+    /// a handler of [history](crate::Delivery::is_replay).
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`schedule_timer_for`](Self::schedule_timer_for).
+    #[doc(alias = "unschedule")]
+    fn cancel_timer_for<'t, C: OutboxTransaction>(
+        tx: &'t C,
+        id: impl Into<Self::Key>,
+        name: &str,
+    ) -> BoxFuture<'t, Result<bool, SaveError>> {
+        let timer = PendingTimer::cancelled(name);
+        Box::pin(timers::change(tx, Self::__NAME, Self::__SEQUENCE_NAME, id.into().into(), timer))
+    }
+
+    /// Returns the saved timers of the aggregate `id`, earliest first, without locking them.
+    ///
+    /// A handler of [history](crate::Delivery::is_replay) finds none. If the event's first live delivery arrives later,
+    /// it is quarantined until the consumer is rebuilt or the event is skipped.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`SaveError`] if the key is invalid, a required tenant is missing or the query fails.
+    fn timers_for<C: OutboxTransaction>(
+        tx: &C,
+        id: impl Into<Self::Key>,
+    ) -> BoxFuture<'_, Result<Vec<Timer>, SaveError>> {
+        timers::list(tx, Self::__NAME, Self::__SEQUENCE_NAME, id.into().into())
+    }
+
     /// Permanently clears the fields in `#[event(redact(…))]` from all stored events of the aggregate `id`, adds an
     /// audit entry and appends [`Erased`](crate::event::Erased), which makes consumers clear their copies.
     ///
@@ -105,7 +163,7 @@ pub trait Append: Sized {
     /// In an event with a `redact` list, keys that its struct does not declare become null, and so do all values of a
     /// payload that does not decode.
     /// Custom headers are removed, and error messages and the reasons of repairs become `[erased]`. The same applies
-    /// to replacement payloads and to the queues of the database transport.
+    /// to timers, which still fire, to replacement payloads and to the queues of the database transport.
     ///
     /// Like [`append`](Self::append), this locks the sequence and does not touch the aggregate's row. In a shared
     /// sequence, it scans that sequence and appends an event for the aggregate's `name` and for each `formerly`.

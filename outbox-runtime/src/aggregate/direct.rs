@@ -31,6 +31,7 @@ pub(super) fn fits_one_statement<A: Aggregate>(root: &A, write: Write) -> bool {
     };
     row.get_primary_key_value().is_some_and(|key| key.into_iter().all(is_exact))
         && (write == Write::Insert || has_changes(row))
+        && state.timers().is_empty()
         && !state.pending().is_empty()
         && !state.pending().iter().any(super::pending::PendingEvent::needs_row)
         // A shared sequence must be locked before the row.

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     db::{ConnectionRef, Dialect},
-    event::{AggregateDescriptor, Erased, Payload as _, TENANT_HEADER, declared_rules, erase_headers},
+    event::{Erased, Payload as _, TENANT_HEADER, declared_rules, erase_headers, names_of},
     store::{
         inbox::history::{Withheld, withhold},
         outbox::{
@@ -103,7 +103,6 @@ fn new_marker(
         payload: serde_json::Value::Null,
         headers,
         occurred_at: Utc::now().trunc_subsecs(6),
-        available_at: None,
     })
 }
 
@@ -159,11 +158,4 @@ fn erase_on(
         erasure.record(event_id, &actor, &reason).await.map_err(failed)?;
         Ok(result)
     })
-}
-
-/// Returns the aggregate's name, followed by its former names if it is in a shared sequence.
-fn names_of(aggregate: &'static str, sequence_name: &str) -> Vec<&'static str> {
-    let declared =
-        AggregateDescriptor::all().filter(|known| (known.name, known.sequence_name) == (aggregate, sequence_name));
-    std::iter::once(aggregate).chain(declared.flat_map(|known| known.formerly).copied()).collect()
 }

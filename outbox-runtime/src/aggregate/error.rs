@@ -206,24 +206,12 @@ pub enum SaveError {
         /// The event's type.
         event_type: &'static str,
     },
-    /// An aggregate in a shared sequence used `emit_at`, which would delay the whole shared sequence. Remove the event
-    /// with `retract(event_id)`.
-    #[error(
-        "cannot schedule event `{event_type}` ({event_id}) in a shared sequence; emit it from an aggregate outside it"
-    )]
+    /// A timer's name is empty, too long or contains a control character.
+    #[error("invalid timer name {name:?}: use 1 to 128 characters, without control characters")]
     #[non_exhaustive]
-    ScheduledInSharedSequence {
-        /// The event's type.
-        event_type: &'static str,
-        /// The event's ID.
-        event_id: Uuid,
-    },
-    /// An aggregate used `emit_at`, but [Debezium](crate::admin::debezium) publishes this outbox.
-    #[error("cannot schedule an event of aggregate `{aggregate}`: Debezium would publish it immediately; use `emit`")]
-    #[non_exhaustive]
-    ScheduledWithDebezium {
-        /// The aggregate's name.
-        aggregate: &'static str,
+    TimerName {
+        /// The name.
+        name: String,
     },
     /// The aggregate's sequence [continues in another outbox](crate::admin::copy_sequence).
     #[error("cannot append to aggregate `{aggregate}`: it has moved to another shard; repeat the change there")]

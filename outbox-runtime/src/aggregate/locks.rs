@@ -43,7 +43,7 @@ pub(super) fn save_timeout(db: &DatabaseConnection) -> Option<Duration> {
 /// Begins a transaction whose waits for locks are limited if a transaction on the same pool is awaiting it. MySQL and
 /// SQLite always limit them.
 pub(super) async fn open_with_limit(db: &DatabaseConnection, options: TransactionOptions) -> Result<Tx, TxError> {
-    let tx = Tx::open(db, options).await?;
+    let tx = Tx::open(db, options).await?.in_session_schema();
     if tx.get_database_backend() == DbBackend::Postgres && tx.locks().is_enclosed() {
         let sql = format!(
             "SELECT set_config('lock_timeout', '{}', true) WHERE current_setting('lock_timeout') = '0'",

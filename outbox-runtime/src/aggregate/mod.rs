@@ -21,7 +21,7 @@ mod root_row;
 mod row;
 mod save;
 mod save_transaction;
-mod schedule;
+mod timers;
 mod transact;
 
 pub use append::Append;
@@ -30,13 +30,12 @@ pub use erase::Erasure;
 pub(crate) use erase::{EraseRequest, erase_aggregate};
 pub use error::{LoadError, SaveError, find_cause};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
-pub use pending::PendingEvent;
+pub use pending::{PendingEvent, PendingTimer};
 pub use root::Aggregate;
 pub use save::{Deleted, Saved, StoredEvent, save_all};
-pub use schedule::{Schedule, ScheduleOutcome};
 pub use transact::{FromTxError, TxPolicy, transact};
 
-pub use crate::{store::outbox::schedule::ScheduledEvent, telemetry::propagation::with_tenant};
+pub use crate::{store::outbox::timers::Timer, telemetry::propagation::with_tenant};
 
 /// Items used by the code that `#[aggregate]` generates.
 pub(crate) mod generated {

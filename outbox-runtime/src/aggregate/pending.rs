@@ -2,15 +2,12 @@
 
 use std::{fmt, sync::Arc};
 
-use chrono::{DateTime, DurationRound as _, TimeDelta, Utc};
+use chrono::{DateTime, DurationRound as _, SubsecRound as _, TimeDelta, Utc};
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::{
-    event::{
-        COMPATIBLE_VERSION_HEADER, DomainEvent, HeaderBuilder, HeaderError, Headers, PayloadError, SCHEDULED_HEADER,
-        to_payload,
-    },
+    event::{COMPATIBLE_VERSION_HEADER, DomainEvent, HeaderBuilder, HeaderError, Headers, PayloadError, to_payload},
     telemetry::propagation,
 };
 
@@ -30,7 +27,6 @@ use crate::{
 pub struct PendingEvent<M> {
     event_id: Uuid,
     occurred_at: DateTime<Utc>,
-    available_at: Option<DateTime<Utc>>,
     event_type: &'static str,
     schema_version: u16,
     headers: HeaderBuilder,
@@ -69,19 +65,11 @@ impl<M> PendingEvent<M> {
             event_id: Uuid::now_v7(),
             // PostgreSQL rounds to microseconds whereas the driver truncates. Truncate here so that both agree.
             occurred_at: now.duration_trunc(TimeDelta::microseconds(1)).unwrap_or(now),
-            available_at: None,
             event_type: E::TYPE,
             schema_version: E::VERSION,
             headers,
             body,
         }
-    }
-
-    /// Delays publication of this event, and later events of its aggregate, until `instant`.
-    pub(super) fn not_before(mut self, instant: DateTime<Utc>) -> Self {
-        let instant = storable_time(instant);
-        self.headers.unchecked_mut().insert(SCHEDULED_HEADER.to_owned(), instant.to_rfc3339());
-        Self { available_at: Some(instant), ..self }
     }
 
     /// Returns the event's ID, which is the same in every delivery.
@@ -102,11 +90,6 @@ impl<M> PendingEvent<M> {
     /// Returns the time of `emit` according to the application's clock, truncated to microseconds.
     pub fn occurred_at(&self) -> DateTime<Utc> {
         self.occurred_at
-    }
-
-    /// Returns the earliest publication time if set by `emit_at`, capped at the end of the year 9999.
-    pub fn available_at(&self) -> Option<DateTime<Utc>> {
-        self.available_at
     }
 
     /// Returns the payload, or `None` if it is invalid or will be built from the saved row (`emit_with`).
@@ -165,7 +148,6 @@ impl<M> Clone for PendingEvent<M> {
         Self {
             event_id: self.event_id,
             occurred_at: self.occurred_at,
-            available_at: self.available_at,
             event_type: self.event_type,
             schema_version: self.schema_version,
             headers: self.headers.clone(),
@@ -184,7 +166,52 @@ impl<M> fmt::Debug for PendingEvent<M> {
     }
 }
 
-/// Truncates `instant` to microseconds and caps it at the latest time that every database can store.
-pub(super) fn storable_time(instant: DateTime<Utc>) -> DateTime<Utc> {
-    DateTime::from_timestamp_micros(instant.min(MAX_TIMESTAMP).timestamp_micros()).unwrap_or(MAX_TIMESTAMP)
+/// A timer that a root has scheduled or cancelled, but not saved.
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # fn main() {
+/// let mut order = Order::place(4_200);
+/// order.schedule_timer("fee", chrono::Utc::now(), order::OrderRaised { by_cents: 500 });
+/// let timer = &order.pending_timers()[0];
+/// assert_eq!((timer.name(), timer.event().map(|event| event.event_type())), ("fee", Some("order.raised")));
+/// order.discard();
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct PendingTimer {
+    name: String,
+    scheduled: Option<(DateTime<Utc>, PendingEvent<()>)>,
+}
+
+impl PendingTimer {
+    pub(super) fn scheduled<E: DomainEvent>(name: &str, due_at: DateTime<Utc>, event: &E) -> Self {
+        let due_at = due_at.clamp(DateTime::UNIX_EPOCH, MAX_TIMESTAMP).trunc_subsecs(6);
+        Self { name: name.to_owned(), scheduled: Some((due_at, PendingEvent::ready(event))) }
+    }
+
+    pub(super) fn cancelled(name: &str) -> Self {
+        Self { name: name.to_owned(), scheduled: None }
+    }
+
+    /// Returns the timer's name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns when the timer is due, or `None` if it is cancelled.
+    ///
+    /// The time is truncated to microseconds, and limited to the years 1970 to 9999.
+    pub fn due_at(&self) -> Option<DateTime<Utc>> {
+        self.scheduled.as_ref().map(|(due_at, _)| *due_at)
+    }
+
+    /// Returns the timer's event, or `None` if it is cancelled. Firing gives the event a new ID and time.
+    pub fn event(&self) -> Option<&PendingEvent<()>> {
+        self.scheduled.as_ref().map(|(_, event)| event)
+    }
+
+    pub(super) fn event_mut(&mut self) -> Option<&mut PendingEvent<()>> {
+        self.scheduled.as_mut().map(|(_, event)| event)
+    }
 }

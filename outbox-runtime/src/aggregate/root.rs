@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::{
     children::{Contents, Relations},
-    pending::PendingEvent,
+    pending::{PendingEvent, PendingTimer},
     row::{VersionCheck, Write, WriteError},
 };
 use crate::{
@@ -87,6 +87,9 @@ pub struct RootState<M> {
     /// Whether a save was attempted since the last `emit`. Suppresses the warning on drop.
     save_attempted: bool,
     pending: Vec<PendingEvent<M>>,
+    timers: Vec<PendingTimer>,
+    /// Whether a timer was queued after the last event, so that a header belongs to it.
+    is_timer_last: bool,
     /// The listed relations that were not loaded when the root was created.
     pub(super) unloaded: Vec<&'static str>,
 }
@@ -126,6 +129,8 @@ impl<M> RootState<M> {
             commit_status: CommitStatus::Committed,
             save_attempted: false,
             pending: Vec::new(),
+            timers: Vec::new(),
+            is_timer_last: false,
             unloaded: Vec::new(),
         }
     }
@@ -137,25 +142,42 @@ impl<M> RootState<M> {
 
     /// Queues an event of the root `R`.
     pub fn emit<R, E: EventOf<R>>(&mut self, event: &E) {
-        self.save_attempted = false;
+        (self.save_attempted, self.is_timer_last) = (false, false);
         self.pending.push(PendingEvent::ready(event));
     }
 
-    /// Queues an event of the root `R` that is not published before `instant`.
-    pub fn emit_at<R, E: EventOf<R>>(&mut self, instant: DateTime<Utc>, event: &E) {
-        self.save_attempted = false;
-        self.pending.push(PendingEvent::ready(event).not_before(instant));
+    /// Returns the unsaved changes to timers, with at most one per name.
+    pub fn timers(&self) -> &[PendingTimer] {
+        &self.timers
+    }
+
+    /// Queues a timer of the root `R`.
+    pub fn schedule_timer<R, E: EventOf<R>>(&mut self, name: &str, due_at: DateTime<Utc>, event: &E) {
+        self.push_timer(PendingTimer::scheduled(name, due_at, event));
+    }
+
+    /// Queues the cancellation of a timer.
+    pub fn cancel_timer(&mut self, name: &str) {
+        self.push_timer(PendingTimer::cancelled(name));
+    }
+
+    fn push_timer(&mut self, timer: PendingTimer) {
+        (self.save_attempted, self.is_timer_last) = (false, true);
+        self.timers.retain(|other| other.name() != timer.name());
+        self.timers.push(timer);
     }
 
     /// Queues an event of the root `R` whose payload is built from the row as the database returns it.
     pub fn emit_with<R, E: EventOf<R>>(&mut self, build: impl Fn(&M) -> E + Send + Sync + 'static) {
-        self.save_attempted = false;
+        (self.save_attempted, self.is_timer_last) = (false, false);
         self.pending.push(PendingEvent::from_row(build));
     }
 
     /// Sets a custom header on the last unsaved event. Logs a warning if there is none.
     pub fn set_header(&mut self, name: String, value: String) {
-        if let Some(event) = self.pending.last_mut() {
+        if let Some(event) = self.timers.last_mut().filter(|_| self.is_timer_last).and_then(PendingTimer::event_mut) {
+            event.set_header(name, value);
+        } else if let Some(event) = self.pending.last_mut() {
             event.set_header(name, value);
         } else {
             tracing::warn!(header = name, "header ignored because there is no unsaved event; call `emit` first");
@@ -169,9 +191,10 @@ impl<M> RootState<M> {
         self.pending.len() < before
     }
 
-    /// Removes all unsaved events.
+    /// Removes all unsaved events and timers.
     pub fn clear(&mut self) {
         self.pending.clear();
+        self.timers.clear();
     }
 
     /// Returns the row's status as seen from the `current` transaction, or `None` if the last save may have been
@@ -193,7 +216,7 @@ impl<M> RootState<M> {
 
     /// Records a successful save or delete and clears the pending events.
     pub(super) fn mark_saved(&mut self, row_status: RowStatus, commit_status: CommitStatus) {
-        self.pending.clear();
+        self.clear();
         self.row_status = row_status;
         self.commit_status = commit_status;
     }
@@ -206,6 +229,8 @@ impl<M> Clone for RootState<M> {
             commit_status: self.commit_status.clone(),
             save_attempted: self.save_attempted,
             pending: self.pending.clone(),
+            timers: self.timers.clone(),
+            is_timer_last: self.is_timer_last,
             unloaded: self.unloaded.clone(),
         }
     }
@@ -223,9 +248,10 @@ impl<M> fmt::Debug for RootState<M> {
 
 impl<M> Drop for RootState<M> {
     fn drop(&mut self) {
-        if !self.pending.is_empty() && !self.save_attempted && !std::thread::panicking() {
+        if (!self.pending.is_empty() || !self.timers.is_empty()) && !self.save_attempted && !std::thread::panicking() {
             tracing::warn!(
                 events = ?self.pending,
+                timers = ?self.timers,
                 "aggregate root dropped with unsaved events; call `.save(&db).await?` or `.discard()`"
             );
         }

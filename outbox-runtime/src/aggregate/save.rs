@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 
+use futures_util::future::BoxFuture;
 use sea_orm::{ActiveModelTrait as _, ConnectionTrait as _, DbErr, FromQueryResult as _, ModelTrait as _};
 use tracing::Instrument as _;
 use uuid::Uuid;
@@ -12,20 +13,25 @@ use super::{
     direct,
     error::SaveError,
     key, locks,
-    pending::PendingEvent,
+    pending::{PendingEvent, PendingTimer},
     root::{Aggregate, RowStatus},
     row::{Write, has_unchanged_key, no_match_error},
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
     db::{ConnectionRef, HistoryScope},
-    event::{MAX_AGGREGATE_ID, is_shared_sequence},
+    event::{MAX_AGGREGATE_ID, with_tenant_prefix},
     store::{
         inbox::history::{Withheld, withhold},
-        outbox::append::{NewEvent, append, append_after, is_duplicate_event, lock_shared_sequence},
+        outbox::{
+            append::{NewEvent, append, append_after, is_duplicate_event, lock_shared_sequence},
+            timers::{self, NewTimer, Owner, TimerChange},
+        },
     },
     telemetry::{propagation, span},
 };
+
+const MAX_TIMER_NAME: usize = 128;
 
 /// The ID and sequence number of a saved event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +65,9 @@ pub struct Saved<M> {
     pub aggregate_id: String,
     /// The stored events, in the order they were emitted.
     pub events: Vec<StoredEvent>,
+    /// The names passed to `cancel_timer` whose timers were still waiting. Any other has already fired, or was never
+    /// saved. Empty in a handler of [history](crate::Delivery::is_replay).
+    pub cancelled_timers: Vec<String>,
 }
 
 impl<M> Deref for Saved<M> {
@@ -163,6 +172,8 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     let unset = || SaveError::Key { aggregate: A::NAME, problem: "key is not set".into() };
     let aggregate_id = key::encode(A::NAME, row.get_primary_key_value().ok_or_else(unset)?)?;
     let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
+    let mut timers = vec![(timer_owner(A::NAME, A::SEQUENCE_NAME, &aggregate_id)?, TimerChange::CancelAll)];
+    timers.extend(build_timers(A::NAME, A::SEQUENCE_NAME, state.timers(), &aggregate_id)?);
     let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);
     let history = history_of(db);
     let work = async move |tx: ConnectionRef<'_>| {
@@ -176,6 +187,7 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
             Err(error) => return Err(SaveFailure::from_write::<A>(error, false)),
         }
         let events = append_events(A::NAME, tx, new_events, history).await?;
+        change_timers(A::NAME, tx, timers, history).await?;
         Ok(Deleted { aggregate_id: id.to_owned(), events })
     };
     let events = EventIds::of(std::slice::from_ref(root));
@@ -210,9 +222,6 @@ fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Wr
         event.validate_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?;
         if let Some(error) = event.payload_error() {
             return Err(SaveError::Payload { event_type, event_id, source: error.clone() });
-        }
-        if event.available_at().is_some() && is_shared_sequence(A::SEQUENCE_NAME) {
-            return Err(SaveError::ScheduledInSharedSequence { event_type, event_id });
         }
     }
     if propagation::is_tenant_missing(A::NAME) {
@@ -277,7 +286,7 @@ async fn write_all<A: Aggregate>(
         };
         let (row, model) = result.map_err(|error| SaveFailure::from_write::<A>(error, !written.is_empty()))?;
         let aggregate_id = key::encode(A::NAME, model.get_primary_key_value())?;
-        written.push((index, row, Saved { model, aggregate_id, events: Vec::new() }));
+        written.push((index, row, Saved { model, aggregate_id, events: Vec::new(), cancelled_timers: Vec::new() }));
     }
     written.sort_by_key(|(index, ..)| *index);
 
@@ -287,11 +296,15 @@ async fn write_all<A: Aggregate>(
         new_events.extend(build_events(A::NAME, A::SEQUENCE_NAME, pending, &saved.aggregate_id, Some(&saved.model))?);
     }
     let mut stored = append_events(A::NAME, tx, &new_events, history).await?.into_iter();
-    let results = roots.iter().zip(written).map(|(root, (_, row, mut saved))| {
-        saved.events = stored.by_ref().take(root.__parts().1.pending().len()).collect();
-        (row, saved)
-    });
-    Ok(results.collect())
+    let mut results = Vec::with_capacity(roots.len());
+    for (root, (_, row, mut saved)) in roots.iter().zip(written) {
+        let state = root.__parts().1;
+        saved.events = stored.by_ref().take(state.pending().len()).collect();
+        let timers = build_timers(A::NAME, A::SEQUENCE_NAME, state.timers(), &saved.aggregate_id)?;
+        saved.cancelled_timers = change_timers(A::NAME, tx, timers, history).await?;
+        results.push((row, saved));
+    }
+    Ok(results)
 }
 
 /// Writes a root that [fits one statement](direct::fits_one_statement).
@@ -315,7 +328,8 @@ async fn write_in_one_statement<A: Aggregate>(
     };
     let model = A::Model::from_query_result(&row, "").map_err(|error| SaveFailure::undecodable(A::NAME, error))?;
     let row = direct::to_row::<A>(&model);
-    Ok((row, Saved { model: A::SavedModel::from(model), aggregate_id, events: stored_events(&new_events, sequences) }))
+    let events = stored_events(&new_events, sequences);
+    Ok((row, Saved { model: A::SavedModel::from(model), aggregate_id, events, cancelled_timers: Vec::new() }))
 }
 
 pub(super) fn build_events<M>(
@@ -343,7 +357,6 @@ pub(super) fn build_events<M>(
                 payload,
                 headers: event.build_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?,
                 occurred_at: event.occurred_at(),
-                available_at: event.available_at(),
             };
             let length = new_event.sequence_id().chars().count();
             if length > MAX_AGGREGATE_ID {
@@ -353,6 +366,66 @@ pub(super) fn build_events<M>(
             Ok(new_event)
         })
         .collect()
+}
+
+/// Identifies an aggregate of the current tenant.
+pub(super) fn timer_owner(aggregate: &'static str, sequence_name: &'static str, id: &str) -> Result<Owner, SaveError> {
+    if propagation::is_tenant_missing(aggregate) {
+        return Err(SaveError::TenantRequired { aggregate });
+    }
+    Ok(Owner::new(aggregate, sequence_name, propagation::tenant_sequence_id(id)))
+}
+
+pub(super) fn build_timers(
+    aggregate: &'static str,
+    sequence_name: &'static str,
+    pending: &[PendingTimer],
+    aggregate_id: &str,
+) -> Result<Vec<(Owner, TimerChange)>, SaveError> {
+    let mut changes = Vec::new();
+    for timer in pending {
+        let (name, owner) = (timer.name().to_owned(), timer_owner(aggregate, sequence_name, aggregate_id)?);
+        if !(1..=MAX_TIMER_NAME).contains(&name.chars().count()) || name.contains(char::is_control) {
+            return Err(SaveError::TimerName { name });
+        }
+        let event = timer.event().map(std::slice::from_ref).unwrap_or_default();
+        let event = build_events(aggregate, sequence_name, event, aggregate_id, None)?.pop();
+        let Some((due_at, event)) = timer.due_at().zip(event) else {
+            changes.push((owner, TimerChange::Cancel(name)));
+            continue;
+        };
+        // The event's tenant selects its sequence when it fires.
+        let key = with_tenant_prefix(aggregate_id, &event.headers).into_owned();
+        let NewEvent { aggregate_id, schema_version, payload, headers, .. } = event;
+        let (aggregate_type, event_type) = (aggregate.to_owned(), event.event_type.to_owned());
+        let timer =
+            NewTimer { name, due_at, aggregate_type, aggregate_id, event_type, schema_version, payload, headers };
+        changes.push((Owner::new(aggregate, sequence_name, key), TimerChange::Schedule(Box::new(timer))));
+    }
+    Ok(changes)
+}
+
+/// Applies `changes`, and returns the names of the timers that were cancelled in time.
+pub(super) fn change_timers<'t>(
+    aggregate: &'static str,
+    tx: ConnectionRef<'t>,
+    changes: Vec<(Owner, TimerChange)>,
+    history: Option<&'t HistoryScope>,
+) -> BoxFuture<'t, Result<Vec<String>, SaveFailure>> {
+    Box::pin(async move {
+        let failure = |source| SaveFailure::from_append(aggregate, source, None);
+        let mut cancelled = Vec::new();
+        for (owner, change) in changes {
+            if let Some(scope) = history {
+                withhold(&tx, scope, &[Withheld::Timer(owner, change)]).await.map_err(failure)?;
+            } else if timers::apply(&tx, &owner, &change).await.map_err(failure)?
+                && let TimerChange::Cancel(name) = change
+            {
+                cancelled.push(name);
+            }
+        }
+        Ok(cancelled)
+    })
 }
 
 /// Returns the event that `db` applies as history, if it is a handler's transaction.

@@ -21,7 +21,7 @@ use crate::{
     },
     fault::{FaultPoint, reach},
     notify::signal,
-    store::outbox::{append::NewEvent, debezium::is_scheduling_error, log::event_exists, producer::is_moved_error},
+    store::outbox::{append::NewEvent, log::event_exists, producer::is_moved_error},
 };
 
 /// The IDs of the events that a save appends.
@@ -74,9 +74,6 @@ impl SaveFailure {
     }
 
     pub(super) fn from_append(aggregate: &'static str, source: DbErr, duplicate: Option<Uuid>) -> Self {
-        if is_scheduling_error(&source) {
-            return Self::from(SaveError::ScheduledWithDebezium { aggregate });
-        }
         if is_moved_error(&source) {
             return Self::from(SaveError::Moved { aggregate });
         }
@@ -214,7 +211,7 @@ async fn run_in_new_transaction<T, F>(
 where
     F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
-    let tx = begin(db, default_options(db)).await?;
+    let tx = begin(db, default_options(db)).await?.in_session_schema();
     let limit = locks::save_timeout(db).unwrap_or(Duration::MAX);
     // `abort` would wait for the blocked statement, so the transaction is dropped instead.
     let result = timeout(limit, work(ConnectionRef::transaction(&tx))).await;

@@ -740,7 +740,9 @@ impl ConsumerBuilder {
         };
         let store =
             Inbox::new(&db, &name, retry_order, config.handler_timeout, &types).map_err(ConsumerError::Tables)?;
-        Ok(Processor::new(Instance { name, config, db, quota, memory, store, sagas, status, shutdown }, handlers))
+        let schemas = std::sync::OnceLock::new();
+        let instance = Instance { name, config, db, quota, memory, schemas, store, sagas, status, shutdown };
+        Ok(Processor::new(instance, handlers))
     }
 }
 

@@ -28,33 +28,27 @@ pub struct Delivery {
     event: Arc<Envelope>,
     consumer: Arc<str>,
     attempt: u32,
-    /// The index among the decoded events. An upcast can split one stored event into several.
-    part: i32,
-    /// The index within a split event, step name and response of each successful effect.
-    responses: Arc<[(i32, String, StoredResponse)]>,
+    /// The step name and response of each successful effect.
+    responses: Arc<[(String, StoredResponse)]>,
     /// The responses that handlers asked for but did not get.
     missed: Arc<Mutex<Vec<Withheld>>>,
 }
 
 impl Delivery {
     pub(crate) fn new(event: Arc<Envelope>, consumer: Arc<str>, attempt: u32) -> Self {
-        Self { event, consumer, attempt, part: 0, responses: Arc::default(), missed: Arc::default() }
+        Self { event, consumer, attempt, responses: Arc::default(), missed: Arc::default() }
     }
 
-    pub(crate) fn set_responses(&mut self, responses: Vec<(i32, String, StoredResponse)>) {
+    pub(crate) fn set_responses(&mut self, responses: Vec<(String, StoredResponse)>) {
         self.responses = responses.into();
     }
 
-    pub(super) fn has_response(&self, part: i32, step: &str) -> bool {
-        self.responses.iter().any(|(index, name, _)| *index == part && name == step)
+    pub(super) fn has_response(&self, step: &str) -> bool {
+        self.responses.iter().any(|(name, _)| name == step)
     }
 
     pub(super) fn take_missed_responses(&self) -> Vec<Withheld> {
         std::mem::take(&mut *self.missed.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    pub(super) fn for_part(&self, part: i32) -> Self {
-        Self { part, ..self.clone() }
     }
 
     pub(super) fn event(&self) -> &Arc<Envelope> {
@@ -73,12 +67,12 @@ impl Delivery {
     /// Returns [`EffectError::InvalidResponse`] if the response cannot be deserialized as `T`, and
     /// [`EffectError::ResponseNotStored`] if the call succeeded but its response was discarded.
     pub fn response<T: DeserializeOwned>(&self, step: &str) -> Result<Option<T>, EffectError> {
-        let entry = self.responses.iter().find(|(part, name, _)| *part == self.part && name == step);
+        let entry = self.responses.iter().find(|(name, _)| name == step);
         if entry.is_none() && self.is_replay() {
-            self.missed.lock().unwrap_or_else(PoisonError::into_inner).push(Withheld::Response(self.part, step.into()));
+            self.missed.lock().unwrap_or_else(PoisonError::into_inner).push(Withheld::Response(step.into()));
         }
-        let entry = entry.filter(|(_, _, stored)| !stored.as_ref().is_err_and(|reason| reason == ERASED_TEXT));
-        entry.map(|(_, _, stored)| decode_response(step, stored)).transpose()
+        let entry = entry.filter(|(_, stored)| !stored.as_ref().is_err_and(|reason| reason == ERASED_TEXT));
+        entry.map(|(_, stored)| decode_response(step, stored)).transpose()
     }
 
     /// Returns the event's ID, which is the same for every delivery and attempt.

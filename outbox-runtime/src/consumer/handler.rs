@@ -18,11 +18,14 @@ use super::{
     types::{Failure, Handling, Mode, is_history},
 };
 use crate::{
-    db::{Scope, StoreError, Tx},
+    db::{Scope, Tx},
     event::{DecodeError, Envelope, EventSet, ExternalStep, LocalUpcasters, UNREADABLE_EVENT},
     fault::{Mutation, is_mutated},
     telemetry::{propagation::caused_by, span},
 };
+
+const SPLIT_EFFECTS: &str = "`effects` cannot take an `EventSet` that splits events, because the parts would share \
+                             their idempotency keys; give it a set that has the stored event as a variant";
 
 /// An async function or closure that takes `(E, Delivery, &Tx)` and returns `anyhow::Result<T>`, with a `Send` future.
 ///
@@ -187,7 +190,7 @@ pub struct Next {
     middleware: std::vec::IntoIter<Middleware>,
     delivery: Delivery,
     scope: Scope,
-    calls: Vec<(i32, HandlerCall)>,
+    calls: Vec<HandlerCall>,
 }
 
 impl Next {
@@ -205,8 +208,8 @@ impl Next {
             let delivery = self.delivery.clone();
             return middleware(self, delivery, tx).await;
         }
-        for (part, call) in self.calls {
-            call(self.delivery.for_part(part), tx).await?;
+        for call in self.calls {
+            call(self.delivery.clone(), tx).await?;
         }
         Ok(Handled(()))
     }
@@ -235,6 +238,7 @@ pub(super) struct Handlers {
     on_event: Vec<Prepare<HandlerCall>>,
     on_batch: Vec<NewBatchCall>,
     effects: Vec<Prepare<EffectsCall>>,
+    has_split_effects: bool,
     middleware: Vec<Middleware>,
     external_steps: Vec<ExternalStep>,
     event_types: Vec<&'static str>,
@@ -281,6 +285,7 @@ impl Handlers {
             Box::new(move |delivery, effects| Box::pin(F::clone(&closure)(event, delivery, effects)))
         });
         self.effects.push(prepare);
+        self.has_split_effects |= E::__HAS_SPLIT;
     }
 
     pub(super) fn add_middleware(&mut self, middleware: impl Handler<Next, Handled>) {
@@ -290,6 +295,7 @@ impl Handlers {
     /// Refuses the combinations in which a batch handler could not receive events together.
     pub(super) fn validate(&self) -> Result<(), ConsumerError> {
         let problem = match self.on_batch.len() {
+            _ if self.has_split_effects => SPLIT_EFFECTS,
             1 if !self.middleware.is_empty() => {
                 "`middleware` wraps one event and cannot wrap `on_batch`; move its code into the handlers, or use `on`"
             }
@@ -353,7 +359,12 @@ impl Handlers {
         let find_mode = || {
             let mut mode = EffectMode::None;
             for prepare in &self.effects {
-                if !prepare(decoder, event)?.1.is_empty() {
+                let (_, calls) = prepare(decoder, event)?;
+                // A manual `EventSet` can split an event without declaring it.
+                if calls.len() > 1 {
+                    return Err(Failure::from_handler(permanent(SPLIT_EFFECTS)));
+                }
+                if !calls.is_empty() {
                     let is_live = !is_history(event) || is_mutated(Mutation::HistoryRunsEffects);
                     mode = if is_live { EffectMode::Run } else { EffectMode::LoadResponses };
                 }
@@ -361,15 +372,6 @@ impl Handlers {
             Ok(mode)
         };
         catch_unwind(AssertUnwindSafe(find_mode)).unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
-    }
-
-    /// Returns the event's number of parts for each effects closure whose set contains it.
-    pub(super) fn part_counts(&self, decoder: &Decoder, event: &Envelope) -> Vec<usize> {
-        let count = |prepare: &Prepare<EffectsCall>| match prepare(decoder, event) {
-            Ok((Handling::Accepted, calls)) => Some(calls.len()),
-            _ => None,
-        };
-        catch_unwind(AssertUnwindSafe(|| self.effects.iter().filter_map(count).collect())).unwrap_or_default()
     }
 
     /// Calls each effects closure whose set contains the event, and converts a panic to a failure.
@@ -383,10 +385,9 @@ impl Handlers {
         let future = async {
             for prepare in &self.effects {
                 let (_, calls) = prepare(decoder, event)?;
-                let part_count = i32::try_from(calls.len()).unwrap_or(i32::MAX);
-                for (part, call) in (0..).zip(calls) {
-                    let effects = Effects::new(Arc::clone(context), part, part_count);
-                    let Err(error) = call(delivery.for_part(part), effects).await else { continue };
+                for call in calls {
+                    let effects = Effects::new(Arc::clone(context));
+                    let Err(error) = call(delivery.clone(), effects).await else { continue };
                     if !Box::pin(context.ends_at_erased_response(&error)).await {
                         return Err(Failure::from_handler(error));
                     }
@@ -418,12 +419,7 @@ impl Handlers {
                 tx.locks().enclose(self.call_handlers(decoder, delivery, tx)).await
             };
             interrupted.disarm();
-            if tx.has_failed_call() {
-                // If the procedure has committed, the processor quarantines the event instead.
-                tx.mark_transient();
-            }
             let mut handling = result?;
-            check_still_recorded(instance, tx, event, handling).await?;
             for saga in &instance.sagas {
                 handling = handling.max(saga.handle(event, tx, &instance.status).await?);
             }
@@ -440,7 +436,7 @@ impl Handlers {
         for prepare in &self.on_event {
             let (result, parts) = prepare(decoder, delivery.event())?;
             handling = handling.max(result);
-            calls.extend((0..).zip(parts));
+            calls.extend(parts);
         }
         // An event that only has effects still counts as handled.
         for prepare in &self.effects {
@@ -474,37 +470,7 @@ fn prepare_together<E: EventSet, C>(bind: impl Fn(Vec<E>) -> C + Send + Sync + '
 
 /// Pairs each part of an event with its delivery.
 fn with_deliveries<E>(parts: Vec<E>, delivery: &Delivery) -> Vec<(E, Delivery)> {
-    (0..).zip(parts).map(|(part, event)| (event, delivery.for_part(part))).collect()
-}
-
-/// Fails if a saga's statements would not find the event's row, because a handler has selected another schema.
-async fn check_still_recorded(
-    instance: &Instance,
-    tx: &Tx,
-    event: &Envelope,
-    handling: Handling,
-) -> Result<(), Failure> {
-    let was_handled = handling == Handling::Accepted;
-    // In a batch, the handlers of an earlier event have used the transaction too.
-    let precedes_saga = (was_handled || instance.config.max_batch_size() > 1)
-        && instance.sagas.iter().any(|saga| saga.is_triggered_by(event));
-    // The commit reports a transaction that is already known to have failed.
-    if !precedes_saga || tx.check_committable().await.is_err() {
-        return Ok(());
-    }
-    let (store, id) = (&instance.store, event.context.event_id);
-    // An event is parked while handlers that call procedures run.
-    let find = async { Ok(store.processed.contains(tx, id).await? || store.parked.get(tx, id).await?.is_some()) };
-    let error = match find.await {
-        Ok(true) => return Ok(()),
-        Ok(false) => {
-            tx.mark_lost();
-            StoreError::RowMissing { table: "processed_events" }
-        }
-        Err(error) => error,
-    };
-    tx.discard_connection();
-    Err(Failure::Handler(Box::new(error)))
+    parts.into_iter().map(|event| (event, delivery.clone())).collect()
 }
 
 /// Decodes events with the settings of one consumer.

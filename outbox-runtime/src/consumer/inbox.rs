@@ -39,8 +39,11 @@ use crate::{
             history::{Mark, Standing, Withheld, withhold},
             rebuild::SharedLock,
         },
-        migrations::{Schema, check_inbox, check_outbox},
-        outbox::append::{NewEvent, append},
+        migrations::{Schema, check_inbox, check_outbox, pin_schemas},
+        outbox::{
+            append::{NewEvent, append},
+            timers,
+        },
         quarantine::INCOMPLETE_HISTORY,
         stats::{database, doctor},
     },
@@ -49,10 +52,6 @@ use crate::{
 };
 
 const CONTENDED_LOCK_DELAY: Duration = Duration::from_millis(100);
-
-/// The error of a [provisional quarantine](InboxTx::quarantine_provisionally).
-pub(super) const PROCEDURE_COMMITTED: &str = "a procedure committed the handler's transaction, so only part of its \
-                                              work is stored; remove the commit and undo that work before you retry";
 
 const MAY_HAVE_EXPIRED: &str = "this event is older than `inbox_retention`, so it may be a duplicate; retry it if it \
                                 was never delivered before, and skip it otherwise";
@@ -144,14 +143,14 @@ pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_
     Box::pin(async move {
         let Instance { db, store, .. } = instance;
         let inbox_id = with_retry(instance, || check_inbox(db)).await?;
-        store.set_id(&inbox_id);
+        let _ = instance.schemas.set(with_retry(instance, || pin_schemas(db)).await?);
         instance.status.set_database(with_retry(instance, || database::label(db)).await?);
         with_retry(instance, || Schema::Inbox.check_settings(db)).await?;
         with_retry(instance, || doctor::check_consumer_privileges(db)).await?;
         with_retry(instance, || store.rebuild_lock.ensure_exists(db)).await?;
         if has_effects {
             let journal = store.effects(Uuid::nil());
-            with_retry(instance, || journal.get(db, (0, ""))).await?;
+            with_retry(instance, || journal.get(db, "")).await?;
         }
         for saga in &instance.sagas {
             let outbox = try_with_retry(instance, || check_outbox(db)).await?;
@@ -233,7 +232,7 @@ impl<'a> InboxTx<'a> {
             // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
             // must not set one, because that would prevent rebuilds.
             if sequence > ready.position && (is_new || !ready.event.context.is_foreign()) {
-                self.require_row(store.positions.advance(tx, &key, sequence).await?, "consumer_positions")?;
+                store.positions.advance(tx, &key, sequence).await?;
             }
             if instance.config.is_ordered() && ready.continuity(instance.config.join_mid_stream) == Continuity::Joined {
                 store.positions.join(tx, &key, sequence).await?;
@@ -320,9 +319,12 @@ impl<'a> InboxTx<'a> {
         let mut events = Vec::new();
         for item in withheld.map_err(|error| Failure::Handler(Box::new(error)))? {
             match item {
+                Withheld::Timer(owner, change) => {
+                    timers::apply(self.tx, &owner, &change).await.map_err(|error| Failure::Handler(Box::new(error)))?;
+                }
                 Withheld::Event(event) => events.push(NewEvent::from(*event)),
-                Withheld::Response(part, step) if !delivery.has_response(part, &step) => {}
-                Withheld::Response(..) | Withheld::Schedule | Withheld::Erasure => {
+                Withheld::Response(step) if !delivery.has_response(&step) => {}
+                Withheld::Response(..) | Withheld::TimerList | Withheld::Erasure => {
                     return Err(Failure::from_handler(permanent(INCOMPLETE_HISTORY)));
                 }
             }
@@ -332,40 +334,6 @@ impl<'a> InboxTx<'a> {
             self.tx.on_commit(signal::committed);
         }
         Ok(())
-    }
-
-    /// Quarantines an event in place of [recording](Self::record) it, for handlers that call MySQL procedures. If a
-    /// procedure commits, it commits this row too, so the event neither counts as applied nor runs again by itself.
-    ///
-    /// Returns `false` and changes nothing for a duplicate.
-    pub(super) async fn quarantine_provisionally(self, ready: &ReadyEvent) -> Result<bool, AttemptError> {
-        let Self { store, tx, .. } = self;
-        let event_id = ready.event.context.event_id;
-        if store.processed.contains(tx, event_id).await? {
-            return Ok(false);
-        }
-        let (reason, error) = (ParkReason::Quarantined, Some(PROCEDURE_COMMITTED.to_owned()));
-        let state = ParkState { reason, attempts: ready.attempt, retry_after: None, error };
-        if matches!(ready.via, ReadyVia::Parked { .. }) {
-            store.parked.update(tx, event_id, &state).await?;
-        } else if !self.retry_if_duplicate(store.parked.insert(tx, &ready.event, &state).await)? {
-            // A live copy was parked during a rebuild. It must not be removed together with the quarantine.
-            tx.mark_transient();
-            return Err(DbErr::RecordNotInserted.into());
-        }
-        Ok(true)
-    }
-
-    /// Replaces a [provisional quarantine](Self::quarantine_provisionally) with the record that the event is processed.
-    /// Returns whether a parked event may be due now.
-    pub(super) async fn record_after_handlers(self, ready: &ReadyEvent) -> Result<bool, AttemptError> {
-        self.require_row(self.store.parked.remove(self.tx, ready.event.context.event_id).await?, "consumer_parked")?;
-        let Recorded { is_duplicate, more_due } = self.record(ready).await?;
-        if is_duplicate {
-            self.tx.mark_transient();
-            return Err(DbErr::RecordNotInserted.into());
-        }
-        Ok(more_due)
     }
 
     /// Reschedules or quarantines a parked event after a failed attempt.
@@ -378,7 +346,7 @@ impl<'a> InboxTx<'a> {
         let info = AttemptInfo::new(&ready.event, info.attempt);
         let state = park_state_after_waiting(failure, info.attempt, age, &self.instance.config);
         Box::pin(async move {
-            self.require_row(self.store.parked.update(self.tx, info.event_id, &state).await?, "consumer_parked")?;
+            self.store.parked.update(self.tx, info.event_id, &state).await?;
             self.clear_late_error(&ready).await?;
             // The attempt's clearing was rolled back, and an operator may now skip the marker.
             if is_erasure(&ready.event) {
@@ -984,19 +952,12 @@ impl<'a> InboxTx<'a> {
     /// Returns `false` if a rebuild has requested the lock, in which case no event may be applied.
     async fn try_share_rebuild_lock(self) -> Result<bool, StoreError> {
         let lock = self.store.rebuild_lock.try_share(self.tx).await?;
-        self.require_row(lock != SharedLock::Missing, "consumer_rebuild_locks")?;
+        if lock == SharedLock::Missing {
+            return Err(StoreError::RowMissing { table: "consumer_rebuild_locks" });
+        }
         let rebuild = if let SharedLock::Rebuild(id) = &lock { Some(id.as_str()) } else { None };
         self.instance.status.set_blocked_by_rebuild(rebuild);
         Ok(rebuild.is_none())
-    }
-
-    /// Fails if a statement missed its row. Application code may have pointed the session at other tables.
-    fn require_row(self, was_found: bool, table: &'static str) -> Result<(), StoreError> {
-        if was_found {
-            return Ok(());
-        }
-        self.tx.discard_connection();
-        Err(StoreError::RowMissing { table })
     }
 
     /// Fails if another instance holds the position lock. A parked event becomes due in all instances at once, and they

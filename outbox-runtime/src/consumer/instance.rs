@@ -1,13 +1,16 @@
 //! The settings and handles shared by all parts of a running consumer.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
 use super::{config::Config, memory::MemoryBudget, saga::SagaRunner, status::StatusReporter, types::Halt};
 use crate::{
-    db::{PoolShare, StoreError, Tx, default_options},
+    db::{PoolShare, Schemas, StoreError, Tx, default_options},
     event::Envelope,
     store::inbox::Inbox,
 };
@@ -21,6 +24,8 @@ pub(super) struct Instance {
     /// This instance's share of the connections of `db`.
     pub(super) quota: PoolShare,
     pub(super) memory: Arc<MemoryBudget>,
+    /// Keeps the schemas of `db` pinned after startup.
+    pub(super) schemas: OnceLock<Option<Arc<Schemas>>>,
     pub(super) store: Inbox,
     pub(super) sagas: Vec<SagaRunner>,
     pub(super) status: StatusReporter,
@@ -39,7 +44,7 @@ impl Instance {
 
     /// Clears the steps that an erasure has missed because they started after it.
     pub(super) async fn clear_attempt(&self, attempted: &Envelope) -> Result<(), StoreError> {
-        let tx = Tx::open_without_calls(&self.db, default_options(&self.db)).await?;
+        let tx = Tx::open(&self.db, default_options(&self.db)).await?;
         if let Err(error) = self.store.erasures.clear_attempt(&tx, attempted).await {
             tx.abort().await;
             return Err(error.into());

@@ -1,13 +1,6 @@
 //! Runs the transactions that apply events.
 
-use std::{
-    mem,
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{mem, pin::pin, sync::Arc};
 
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
 use tokio::time::{Instant, timeout};
@@ -18,9 +11,8 @@ use super::{
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
-    error::permanent,
     handler::{BatchCall, Decoder, EffectMode, Handlers},
-    inbox::{InboxTx, PROCEDURE_COMMITTED, ParkedRetry, Plan, ReadyEvent, Recorded},
+    inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     instance::Instance,
     ordering,
     retry::{ProcessError, Retry},
@@ -31,10 +23,9 @@ use super::{
     },
 };
 use crate::{
-    db::{ConnectionRef, PROBE, Session, StoreError, Tx, TxError, default_options, is_outage},
+    db::{PROBE, Session, StoreError, Tx, TxError, default_options, is_outage},
     event::{DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
     fault::{FaultPoint, reach},
-    store::inbox::ParkReason,
     telemetry::{chain, propagation::without_cause, span},
 };
 
@@ -88,30 +79,18 @@ pub(super) struct Processor {
     handlers: Handlers,
     decoder: Decoder,
     batch_size: BatchSize,
-    /// Set once application code has tried to call a MySQL procedure. Events are then recorded after their handlers.
-    calls_procedures: AtomicBool,
 }
 
 impl Processor {
     pub(super) fn new(instance: Instance, handlers: Handlers) -> Self {
         let config = &instance.config;
         let batch_size = BatchSize::new(config.max_batch_size());
-        Self {
-            decoder: Decoder::new(config),
-            batch_size,
-            instance: Arc::new(instance),
-            handlers,
-            calls_procedures: AtomicBool::new(false),
-        }
+        Self { decoder: Decoder::new(config), batch_size, instance: Arc::new(instance), handlers }
     }
 
     /// Returns the current limits of a batch.
     pub(super) fn batch_limits(&self) -> BatchLimits {
-        if self.calls_procedures.load(Ordering::Relaxed) {
-            BatchLimits::SINGLE
-        } else {
-            self.batch_size.get(Instant::now())
-        }
+        self.batch_size.get(Instant::now())
     }
 
     pub(super) fn instance(&self) -> &Instance {
@@ -188,8 +167,7 @@ impl Processor {
 
     async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
         let db = &self.instance.db;
-        let allows_calls = self.calls_procedures.load(Ordering::Relaxed);
-        let tx = match Tx::open_without_calls(db, default_options(db)).await {
+        let tx = match Tx::open(db, default_options(db)).await {
             Ok(tx) => tx,
             Err(error) => {
                 let is_transient = error.is_transient(db);
@@ -197,22 +175,12 @@ impl Processor {
             }
         };
         let plan = InboxTx::new(&self.instance, &tx).plan(item, prior).await;
-        let attempted = match &plan {
-            Ok(Plan::Apply(ready)) => Some((Arc::clone(&ready.event), ready.attempt, true)),
-            Ok(Plan::Retry(retry)) => Some((Arc::clone(&retry.ready.event), retry.ready.attempt, false)),
-            _ => None,
-        };
         let result = match plan {
             Ok(Plan::Commit(outcome)) => Ok(outcome),
             Ok(Plan::Apply(ready)) => self.apply(&tx, &ready, prior).await,
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
             Err(error) => Err(Rollback::Error(error)),
         };
-        let (has_failed_call, has_committed_call) = (tx.has_failed_call(), tx.has_committed_call());
-        if !allows_calls && has_failed_call {
-            self.calls_procedures.store(true, Ordering::Relaxed);
-            tx.mark_transient();
-        }
         let mut is_transient = tx.saw_transient_failure();
         let reason = match result {
             Ok(outcome) => {
@@ -226,27 +194,7 @@ impl Processor {
                 reason
             }
         };
-        if has_failed_call && let Some((event, attempt, is_new)) = attempted {
-            let info = || AttemptInfo::new(&event, attempt);
-            if let Some(outcome) = Box::pin(self.committed_quarantine(info(), is_new)).await {
-                return Ok(outcome);
-            }
-            // The procedure has rolled back the provisional quarantine, and committed later writes.
-            if has_committed_call {
-                let failure = Failure::from_handler(permanent(PROCEDURE_COMMITTED));
-                return Err(Aborted { reason: AttemptError::failed(info(), failure).into(), is_transient: false });
-            }
-        }
         Err(Aborted { reason, is_transient })
-    }
-
-    /// Returns the outcome to report if a procedure has committed the provisional quarantine of this attempt.
-    async fn committed_quarantine(&self, info: AttemptInfo, is_new: bool) -> Option<Outcome> {
-        let pool = ConnectionRef::pool(&self.instance.db);
-        let entry = self.instance.store.parked.get(&pool, info.event_id).await.ok().flatten()?;
-        let (reason, error) = (ParkReason::Quarantined, Some(PROCEDURE_COMMITTED.to_owned()));
-        let is_committed = entry.reason == Some(reason) && entry.attempts == info.attempt;
-        is_committed.then_some(Outcome::Parked { info, reason, is_new, is_failure: true, error })
     }
 
     /// Applies a parked event in a savepoint, so that a failure can be recorded before the position lock is released.
@@ -286,31 +234,10 @@ impl Processor {
 
     async fn record_and_handle(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
         let inbox = InboxTx::new(&self.instance, tx);
-        if self.calls_procedures.load(Ordering::Relaxed) && inbox.quarantine_provisionally(ready).await? {
-            tx.allow_calls();
-            let mut outcome = self.handle_ready(tx, ready, prior, false).await?;
-            // The commit reports a transaction that is already known to have failed.
-            if let Outcome::Applied { more_due, .. } | Outcome::Ignored { more_due, .. } = &mut outcome
-                && tx.check_committable().await.is_ok()
-            {
-                *more_due = inbox.record_after_handlers(ready).await?;
-            }
-            return Ok(outcome);
-        }
         let Recorded { is_duplicate, more_due } = inbox.record(ready).await?;
         if is_duplicate {
             return Ok(Outcome::Duplicate { more_due });
         }
-        self.handle_ready(tx, ready, prior, more_due).await
-    }
-
-    async fn handle_ready(
-        &self,
-        tx: &Tx,
-        ready: &ReadyEvent,
-        prior: &PriorAttempt,
-        more_due: bool,
-    ) -> Result<Outcome, Rollback> {
         let (event, attempt) = (&ready.event, ready.attempt);
         if event.context.is_foreign() && !self.instance.config.accept_foreign_events {
             let problem =
@@ -350,36 +277,15 @@ impl Processor {
                 can_be_overtaken,
             });
         }
-        if self.has_effects()
-            && let Some(step) = Box::pin(self.orphaned_step(tx, event)).await?
-        {
-            let failure = Failure::from_handler(permanent(format!(
-                "step `{step}` has not succeeded, and the event now has another number of parts; check the outcome of \
-                 its call, and then skip the event"
-            )));
-            return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
-        }
         if mode != EffectMode::None {
             delivery.set_responses(self.instance.store.effects(event.context.event_id).responses(tx).await?);
         }
-        let inbox = InboxTx::new(&self.instance, tx);
         inbox.before_handlers(ready, &delivery).await?;
         let continuity = ready.continuity(self.instance.config.join_mid_stream);
         let outcome = self.handle(tx, &delivery, ready.mode, more_due, continuity).await?;
         inbox.after_handlers(ready, &delivery).await?;
         // The event was counted when history applied it.
         Ok(if ready.mode == Mode::Completion { Outcome::Duplicate { more_due } } else { outcome })
-    }
-
-    /// Returns an unfinished step whose part may no longer exist, for example because of an erasure or a repair.
-    async fn orphaned_step(&self, tx: &Tx, event: &Envelope) -> Result<Option<String>, DbErr> {
-        let counts = self.handlers.part_counts(&self.decoder, event);
-        if counts.is_empty() || is_history(event) || event.event_type == SKIPPED_EVENT {
-            return Ok(None);
-        }
-        let steps = self.instance.store.effects(event.context.event_id).unfinished(tx).await?;
-        let is_current = |count: i32| usize::try_from(count).is_ok_and(|count| counts.contains(&count));
-        Ok(steps.into_iter().find(|(_, count)| !is_current(*count)).map(|(step, _)| step))
     }
 
     /// Returns whether this instance has no handler, effects or saga for an event, although another one could.

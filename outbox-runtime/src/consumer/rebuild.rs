@@ -14,10 +14,10 @@ use super::{
     types::{DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, RebuildPass, WorkItem},
 };
 use crate::{
-    db::{ConnectionRef, StoreError, Tx, TxError, is_outage, read_committed},
+    db::{StoreError, Tx, TxError, is_outage, read_committed},
     event::{BoxError, DecodeError, Envelope, UNREADABLE_EVENT},
     store::inbox::{
-        ParkReason,
+        ParkReason, ParkedEntry,
         rebuild::{PositionTable, RebuildPhase},
     },
 };
@@ -44,7 +44,7 @@ pub(crate) enum ReplayOutcome {
     /// Another rebuild has taken over the consumer.
     Superseded,
     Undecodable(DecodeError),
-    /// A handler failed, or the database rejected a statement. If a procedure committed, the event is quarantined.
+    /// A handler failed, or the database rejected a statement.
     Failed(BoxError),
 }
 
@@ -151,9 +151,6 @@ impl ReplayConsumer {
         };
         instance.status.record_without_lag(&outcome);
         Ok(match outcome {
-            Outcome::Parked { error: Some(error), .. } if stop_on.failed && error == inbox::PROCEDURE_COMMITTED => {
-                ReplayOutcome::Failed(error.into())
-            }
             Outcome::Parked { reason: ParkReason::Failing, .. } if defers => ReplayOutcome::Accepted,
             Outcome::Parked { is_failure: true, error, .. }
             | Outcome::Parked { reason: ParkReason::Unavailable, error, .. } => {
@@ -192,11 +189,11 @@ impl ReplayConsumer {
     /// Applies each aggregate's parked events until one fails. Returns the failures, and whether any event was applied.
     async fn retry_pass(&self, origin: DeliveryOrigin) -> Result<(Vec<(Envelope, BoxError)>, bool), Halt> {
         let instance = self.processor.instance();
-        let (parked, pool) = (&instance.store.parked, &ConnectionRef::pool(&instance.db));
+        let parked = &instance.store.parked;
         let (mut failures, mut has_progress, mut key) = (Vec::new(), false, String::new());
         while let Some(next) = with_retry(instance, || parked.next_key(&instance.db, &key)).await? {
             key = next;
-            while let Some(head) = with_retry(instance, || parked.first_unprocessed(pool, &key)).await? {
+            while let Some(head) = with_retry(instance, || first_unprocessed(instance, &key)).await? {
                 let (Some(ParkReason::Failing | ParkReason::BehindParked), Ok(mut event)) =
                     (head.reason, head.envelope)
                 else {
@@ -497,4 +494,11 @@ fn is_caused_by_reset(error: &TxError, db: &DatabaseConnection) -> bool {
         TxError::Commit(cause) | TxError::Rejected(cause) => !is_outage(cause) && !error.is_transient(db),
         TxError::Aborted | TxError::Unfinished => true,
     }
+}
+
+async fn first_unprocessed(instance: &Instance, key: &str) -> Result<Option<ParkedEntry>, StoreError> {
+    let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
+    let head = instance.store.parked.first_unprocessed(&tx, key).await;
+    tx.abort().await;
+    head
 }

@@ -23,7 +23,7 @@ use crate::{
     db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
         CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters,
-        MAX_AGGREGATE_ID, REPLAY_HEADER, SCHEDULED_HEADER, TENANT_HEADER, reply_to, with_tenant_prefix,
+        MAX_AGGREGATE_ID, REPLAY_HEADER, TENANT_HEADER, reply_to, with_tenant_prefix,
     },
     notify::signal,
     saga::{
@@ -170,7 +170,7 @@ impl SagaRunner {
     }
 
     fn precedes_start_point(&self, event: &Envelope) -> bool {
-        self.start_point.get().is_none_or(|at| due_at(event) < *at)
+        self.start_point.get().is_none_or(|at| event.context.occurred_at < *at)
     }
 
     /// Returns whether an instance that `event` started may have finished and been deleted since.
@@ -178,9 +178,7 @@ impl SagaRunner {
         // Another instance, or an earlier release, may have a shorter retention than this one.
         let retention = self.store.registration(tx, false).await?.retention;
         let (retention, now) = (retention.and_then(|period| TimeDelta::from_std(period).ok()), Utc::now());
-        // In a redelivery, a scheduled event has its original time, and may have been released long before that.
-        Ok(retention
-            .is_some_and(|limit| now - event.context.occurred_at > limit && (now - due_at(event)).abs() > limit))
+        Ok(retention.is_some_and(|limit| now - event.context.occurred_at > limit))
     }
 
     async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Ignored>, Failure> {
@@ -323,7 +321,6 @@ impl SagaRunner {
             payload,
             headers,
             occurred_at: Utc::now().trunc_subsecs(6),
-            available_at: None,
         }
     }
 
@@ -458,13 +455,6 @@ enum Deadline {
     NotDue,
     /// The transition must wait, or this deployment cannot compute it, for the given reason.
     Failed(String),
-}
-
-/// Returns the time at which a scheduled event was released, or else the time at which it occurred.
-fn due_at(event: &Envelope) -> DateTime<Utc> {
-    let context = &event.context;
-    let scheduled = context.headers.get(SCHEDULED_HEADER).and_then(|time| time.parse::<DateTime<Utc>>().ok());
-    scheduled.map_or(context.occurred_at, |time| time.max(context.occurred_at))
 }
 
 fn failed(error: impl Into<StoreError>) -> Failure {

@@ -14,6 +14,7 @@ use super::{
     failover::reconnect_if_read_only,
     pool::must_finish_statements,
     pooler::is_behind_pooler,
+    schemas::Schemas,
     transaction::{
         connection::ConnectionRef,
         guard::{begin, default_options},
@@ -22,7 +23,7 @@ use super::{
 
 /// The idle timeout ends the transaction of a frozen process, which would otherwise keep its locks. JIT compilation
 /// takes longer than any of these statements. Local settings are safe on shared pools and behind poolers.
-const POSTGRES_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+pub(crate) const POSTGRES_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     SET LOCAL idle_in_transaction_session_timeout = '10s';
     SET LOCAL plan_cache_mode = force_custom_plan; SET LOCAL jit = off";
 
@@ -160,6 +161,14 @@ impl<T: Send, F: Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync> Operat
     }
 }
 
+/// Qualifies the tables of a statement that runs directly on `db`.
+fn qualify(db: &DatabaseConnection, mut statement: Statement) -> Statement {
+    if let Some(schemas) = Schemas::of(db) {
+        schemas.qualify(&mut statement);
+    }
+    statement
+}
+
 async fn run_with_retry<O: Operation>(
     plan: Plan<'_>,
     statement: impl Fn() -> Statement + Send,
@@ -171,7 +180,7 @@ async fn run_with_retry<O: Operation>(
     };
     let mut attempt = 1;
     loop {
-        let statement = statement();
+        let statement = qualify(db, statement());
         let result = if needs_transaction {
             Box::pin(run_in_transaction(db, statement, operation)).await
         } else {

@@ -10,7 +10,7 @@ use chrono::{DateTime, NaiveDateTime, Utc};
 use sea_orm::{ColIdx, ConnectionTrait, DbBackend, DbErr, QueryResult, Statement, Value};
 use uuid::Uuid;
 
-use super::error::StoreError;
+use super::{error::StoreError, schemas::MARKER};
 
 /// The SQL dialect of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Dialect {
 
     fn bind(self, sql: String, values: Vec<Value>) -> Statement {
         if self == Self::Postgres {
-            return Statement::from_sql_and_values(DbBackend::Postgres, sql, values);
+            return Statement::from_sql_and_values(DbBackend::Postgres, sql + MARKER, values);
         }
         let mut parts = sql.split('$');
         let mut translated = String::with_capacity(sql.len());
@@ -61,7 +61,7 @@ impl Dialect {
         if self == Self::Sqlite {
             Statement::from_sql_and_values(DbBackend::Sqlite, translated, values)
         } else {
-            Statement::from_sql_and_values(DbBackend::MySql, translated, positional)
+            Statement::from_sql_and_values(DbBackend::MySql, translated + MARKER, positional)
         }
     }
 
@@ -241,7 +241,7 @@ mod tests {
         let translate = |dialect: Dialect| dialect.statement("$10, '$[0]', $1, $10, '$'", (1..=10).map(Value::from));
         assert_eq!(translate(Dialect::Sqlite).sql, "?10, '$[0]', ?1, ?10, '$'");
         let mysql = translate(Dialect::MySql);
-        assert_eq!(mysql.sql, "?, '$[0]', ?, ?, '$'");
+        assert_eq!(mysql.sql, "?, '$[0]', ?, ?, '$' /* outbox */");
         assert_eq!(mysql.values.map(|values| values.0), Some(vec![10.into(), 1.into(), 10.into()]));
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod failover;
 pub(crate) mod pool;
 mod pooler;
 mod quota;
+mod schemas;
 mod timeout;
 mod transaction;
 
@@ -20,6 +21,7 @@ pub use error::{StoreError, TxError};
 pub(crate) use error::{setup_hint, wrap_in_db_err};
 pub use pooler::is_behind_pooler;
 pub(crate) use quota::{ConnectionPermit, PoolQuota, PoolShare};
+pub(crate) use schemas::Schemas;
 pub(crate) use timeout::with_timeout;
 pub(crate) use transaction::{
     atomic::AtomicSection,

@@ -44,6 +44,11 @@ pub(super) fn parent_of<DB: Database>(pool: &Pool<DB>) -> Option<DatabaseConnect
     DEDICATED.read().unwrap_or_else(PoisonError::into_inner).get(&address(pool)).cloned()
 }
 
+/// Returns the pool that `db` was derived from, or else `db`.
+pub(super) fn application_pool(db: &DatabaseConnection) -> DatabaseConnection {
+    DEDICATED.read().unwrap_or_else(PoisonError::into_inner).get(&PoolInfo::of(db).address).unwrap_or(db).clone()
+}
+
 /// Returns whether a cancelled statement on `db` must be finished in a background task.
 ///
 /// sqlx's MySQL driver can lose track of the response to a cancelled statement, and the connection then hangs (sqlx
@@ -88,7 +93,7 @@ pub(super) fn address<DB: Database>(pool: &Pool<DB>) -> usize {
 /// The identity and `max_connections` of a pool.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PoolInfo {
-    address: usize,
+    pub(super) address: usize,
     pub(super) size: usize,
 }
 

@@ -47,3 +47,11 @@ impl AggregateDescriptor {
         inventory::iter::<Self>.into_iter()
     }
 }
+
+/// Returns the aggregate's name, followed by its former names if it is in a shared sequence.
+#[cfg(feature = "_database")]
+pub(crate) fn names_of(aggregate: &'static str, sequence_name: &str) -> Vec<&'static str> {
+    let declared =
+        AggregateDescriptor::all().filter(|known| (known.name, known.sequence_name) == (aggregate, sequence_name));
+    std::iter::once(aggregate).chain(declared.flat_map(|known| known.formerly).copied()).collect()
+}

@@ -21,9 +21,6 @@ pub const TENANT_HEADER: &str = "outbox-tenant";
 /// The header with the ID of the saga command from which an event results. A command has its own ID here. Unlike the
 /// causation ID, it is inherited along a chain of handlers.
 pub(crate) const COMMAND_HEADER: &str = "outbox-saga-command";
-/// The header with the RFC 3339 time at which a relay released a scheduled event. The log, and therefore a replay, has
-/// the time for which it was originally scheduled.
-pub(crate) const SCHEDULED_HEADER: &str = "outbox-scheduled";
 
 const LIBRARY_HEADERS: [&str; 5] =
     [COMPATIBLE_VERSION_HEADER, CORRELATION_HEADER, CAUSATION_HEADER, "traceparent", "tracestate"];

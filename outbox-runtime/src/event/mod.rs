@@ -27,6 +27,8 @@ mod upcaster;
 mod validate;
 
 pub use aggregates::AggregateDescriptor;
+#[cfg(feature = "_database")]
+pub(crate) use aggregates::names_of;
 pub use cloudevents::{CloudEventError, CloudEventMessage, CloudEvents};
 #[cfg(feature = "_database")]
 pub(crate) use decode::ANY_EVENT_TYPE;
@@ -52,7 +54,7 @@ pub use error::{BoxError, DecodeError};
 #[cfg(feature = "_database")]
 pub(crate) use headers::is_reserved;
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};
-pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, SCHEDULED_HEADER, reply_to, with_tenant_prefix};
+pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, reply_to, with_tenant_prefix};
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
 #[cfg(feature = "_database")]
 pub(crate) use redact::is_sensitive;

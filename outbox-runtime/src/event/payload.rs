@@ -196,6 +196,9 @@ pub trait EventOf<Root>: DomainEvent {}
     note = "use an event struct, `Envelope`, the enum that `#[aggregate]` generates, or `#[derive(EventSet)]`"
 )]
 pub trait EventSet: Sized {
+    #[doc(hidden)]
+    const __HAS_SPLIT: bool = false;
+
     /// Decodes a stored event. An event declared with `split` can yield zero or more values.
     ///
     /// # Errors

@@ -104,15 +104,6 @@ pub(super) struct QueueInfo {
     pub(super) route: Option<usize>,
 }
 
-/// The result of [`Buffer::next`].
-#[derive(Debug)]
-pub(super) enum Next {
-    /// These events are now in flight.
-    Publish(SequenceKey, Vec<BufferedEvent>),
-    /// The aggregate's first event is not available yet.
-    Scheduled(SequenceKey),
-}
-
 impl Buffer {
     pub(super) fn new(queue_capacity: usize, routes: usize, max_batch_size: usize) -> Self {
         let ready = (0..routes).map(|_| ReadyList::default()).collect();
@@ -207,7 +198,7 @@ impl Buffer {
         route: usize,
         may_publish: impl Fn(i16) -> bool,
         probe_rank: Option<&impl Fn(&SequenceKey) -> (u64, u64)>,
-    ) -> Option<Next> {
+    ) -> Option<(SequenceKey, Vec<BufferedEvent>)> {
         loop {
             let ready = self.ready.get_mut(route)?;
             let key = match probe_rank {
@@ -225,23 +216,16 @@ impl Buffer {
                 queue.list(key, &mut self.ready);
                 continue;
             };
-            // Even a due event goes through a hold, whose poll settles a race with its cancellation.
-            if first.available_at.is_some() {
-                return Some(Next::Scheduled(key));
-            }
             let limit = if first.is_batchable() { self.max_batch_size } else { 1 };
             let mut bytes = if limit > 1 && queue.events.len() > 1 { first.envelope.memory_size() } else { 0 };
             let can_follow = |event: &&BufferedEvent| {
                 bytes += event.envelope.memory_size();
-                event.is_batchable()
-                    && event.route() == route
-                    && event.available_at.is_none()
-                    && bytes <= MAX_BATCH_BYTES
+                event.is_batchable() && event.route() == route && bytes <= MAX_BATCH_BYTES
             };
             let count = 1 + queue.events.iter().take(limit).skip(1).take_while(can_follow).count();
             queue.is_in_flight = true;
             self.lanes.entry(key.lane).or_default().batches_in_flight += 1;
-            return Some(Next::Publish(key, queue.events.drain(..count).collect()));
+            return Some((key, queue.events.drain(..count).collect()));
         }
     }
 

@@ -45,11 +45,10 @@ impl Driver {
     /// If `is_deferred`, leaves both to [`run`](Self::run), so that a waiting relay keeps no lanes from others.
     pub(super) async fn register(
         mut state: RelayState,
-        executor: Executor,
+        executor: Arc<Executor>,
         status: watch::Sender<RelayStatus>,
         is_deferred: bool,
     ) -> Result<Self, StoreError> {
-        let executor = Arc::new(executor);
         executor.delete_stale_relays().await?;
         if is_deferred {
             tracing::info!(relay = %executor.relay_id(), "relay starts once the service's sources have connected");
@@ -78,7 +77,8 @@ impl Driver {
         gate: Option<CancellationToken>,
         mut signals: Signals,
     ) -> Result<(), StoreError> {
-        let database = Arc::clone(self.executor.database());
+        let executor = Arc::clone(&self.executor);
+        let database = executor.database();
         if let Some(gate) = gate {
             tokio::select! {
                 () = gate.cancelled() => tracing::info!(relay = %self.executor.relay_id(), %database, "relay started"),
@@ -94,7 +94,7 @@ impl Driver {
                         let started = self.start(operation).await;
                         operations.push(started);
                     }
-                    Command::Publish(batch) => in_flight.push(publish(publisher, batch, publish_timeout, &database)),
+                    Command::Publish(batch) => in_flight.push(publish(publisher, batch, publish_timeout, &executor)),
                     Command::ReportQuarantine(event) => self.executor.report_quarantine(&event),
                 }
                 now = Instant::now();

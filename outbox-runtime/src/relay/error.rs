@@ -5,9 +5,9 @@ use crate::{db::StoreError, event::DuplicateEventError};
 pub(super) const TRANSPORT_REMEDY: &str = "use one transport for all relays, and forward `Publisher::routes` in a \
     wrapper. To move to a broker, stop the relays, let the consumers catch up and remove their subscriptions";
 
-pub(super) const SERVICE_REMEDY: &str = "relays divide the events among themselves, so give each service its own \
-    database or schema. To switch brokers, stop the old relays and run `outbox reset-owner` or call \
-    `admin::reset_owner`. If the relays belong together, set the same `outbox_name` on all of them";
+pub(super) const SERVICE_REMEDY: &str = "relays divide the events among themselves, so they must all use the same \
+    brokers and `outbox_name`. To switch, or to accept a broker that has lost its data, stop the relays that use \
+    another one, run `outbox reset-owner`, and then recover lost events with `outbox verify --repair`";
 
 /// An error from starting or stopping a [`Relay`](crate::Relay).
 ///
@@ -21,7 +21,7 @@ pub enum RelayError {
     /// Only some of the outbox's relays and consumers would use the database transport, so consumers would miss events.
     #[error("{0}; {TRANSPORT_REMEDY}")]
     OtherTransport(String),
-    /// The outbox appears to belong to another service, so events would reach the wrong broker. See
+    /// The outbox has another name or other destinations, so events would reach the wrong broker. See
     /// [`RelayBuilder::outbox_name`](crate::relay::RelayBuilder::outbox_name).
     #[error("{0}; {SERVICE_REMEDY}")]
     OtherService(String),

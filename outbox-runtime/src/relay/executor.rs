@@ -6,13 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use chrono::Utc;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use sea_orm::DatabaseConnection;
 use tracing::{Instrument as _, Span};
 
 use super::{
     config::RelayConfig,
+    destinations::Destinations,
     error::{SERVICE_REMEDY, TRANSPORT_REMEDY},
     idle::IdleGate,
     status::Quarantined,
@@ -20,7 +20,6 @@ use super::{
 };
 use crate::{
     db::{StoreError, pool::close_idle_connections, with_timeout},
-    event::SCHEDULED_HEADER,
     fault::{FaultPoint, reach},
     notify::signal,
     retention::Retention,
@@ -28,11 +27,11 @@ use crate::{
         migrations::Schema,
         outbox::{
             completion::{self, LeasedEvent},
-            holds::{self, DueHold, Head},
-            lanes::{Conflict, Lanes, Lease, RelayReport, find_conflict},
+            firing,
+            holds::{self, Head},
+            lanes::{Lanes, Lease, RelayReport, find_conflict},
             payloads::Page,
             pending::{self, PendingRow},
-            profile::RelayProfile,
         },
         quarantine::redacted_error,
     },
@@ -48,7 +47,7 @@ pub(super) struct Executor {
     config: RelayConfig,
     lanes: Lanes,
     routes: Routes,
-    profile: RelayProfile,
+    destinations: Arc<Destinations>,
     /// When the database's settings last passed their check.
     settings_checked_at: Arc<Mutex<Option<Instant>>>,
     /// A copy of this executor that uses a single connection.
@@ -61,11 +60,11 @@ impl Executor {
         relay_id: String,
         config: RelayConfig,
         routes: Routes,
-        profile: RelayProfile,
+        destinations: Arc<Destinations>,
     ) -> Result<Self, StoreError> {
         let retention_ms = config.retention.map(Retention::retention_ms);
-        let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms, routes.transport(), &profile)?;
-        Ok(Self { db, relay_id, config, lanes, routes, profile, settings_checked_at: Arc::default(), idle: None })
+        let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms, routes.transport())?;
+        Ok(Self { db, relay_id, config, lanes, routes, destinations, settings_checked_at: Arc::default(), idle: None })
     }
 
     /// Runs operations on `single` while the relay is idle.
@@ -124,6 +123,16 @@ impl Executor {
         .boxed()
     }
 
+    /// Returns the time until the next timer is due.
+    pub(super) async fn next_timer(self: Arc<Self>) -> Result<Option<Duration>, StoreError> {
+        if let Some((gate, single)) = self.idle.as_deref()
+            && let Some(_permit) = gate.enter().await
+        {
+            return firing::next_due(&single.db).await;
+        }
+        firing::next_due(&self.db).await
+    }
+
     /// Each query is boxed, so that the frequent operations do not allocate space for the largest one.
     async fn run(&self, operation: Operation, timeout: Duration) -> Input {
         let Self { db, relay_id, .. } = self;
@@ -175,7 +184,6 @@ impl Executor {
             }
             Operation::PollHolds { leases, limit, max_bytes, after } => {
                 let page = run_query(timeout, holds::due(db, &leases, limit, max_bytes, after).boxed()).await;
-                let page = page.map(with_release_times);
                 Input::HoldsPolled(leases, page.map(|page| self.with_routes(page, |hold| hold.head.as_ref())))
             }
         }
@@ -191,13 +199,13 @@ impl Executor {
         let peers = self.lanes.heartbeat(report).await?;
         if is_check_due {
             // This follows the heartbeat, so two relays that start together cannot overlook each other.
-            let conflict = find_conflict(&self.db, &self.relay_id, self.routes.transport(), &self.profile).await?;
-            if let Some(conflict) = conflict {
+            let conflict = match find_conflict(&self.db, &self.relay_id, self.routes.transport()).await? {
+                Some(problem) => Some((problem, TRANSPORT_REMEDY)),
+                None => self.destinations.profile().compare(&self.db).await?.map(|problem| (problem, SERVICE_REMEDY)),
+            };
+            if let Some((problem, remedy)) = conflict {
                 self.lanes.deregister().await?;
-                return Err(match conflict {
-                    Conflict::Transport(problem) => StoreError::Setting { problem, remedy: TRANSPORT_REMEDY },
-                    Conflict::Service(problem) => StoreError::Setting { problem, remedy: SERVICE_REMEDY },
-                });
+                return Err(StoreError::Setting { problem, remedy });
             }
             *checked_at() = Some(Instant::now());
         }
@@ -247,23 +255,16 @@ impl Executor {
     }
 }
 
-/// Records in each scheduled event that it leaves the outbox now. It may have been rescheduled, released or held since
-/// it was stored.
-fn with_release_times(mut page: Page<DueHold>) -> Page<DueHold> {
-    for event in page.rows.iter_mut().filter_map(|hold| hold.head.as_mut()?.event.as_mut().ok()) {
-        if let Some(time) = event.context.headers.get_mut(SCHEDULED_HEADER) {
-            *time = Utc::now().to_rfc3339();
-        }
-    }
-    page
-}
-
 async fn run_query<T>(timeout: Duration, query: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
     with_timeout(timeout, quiet(query)).await
 }
 
 /// Publishes a batch. After a timeout, the whole batch counts as unacknowledged.
-pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: Duration, database: &Arc<str>) -> Input {
+pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: Duration, executor: &Executor) -> Input {
+    let (database, destinations) = (executor.database(), &executor.destinations);
+    if let Err(error) = destinations.check(batch.route, timeout).await {
+        return Input::Published(batch, 0, Err(error));
+    }
     // Each event belongs to its own trace. The publisher's spans become children of the first.
     let spans: Vec<_> = batch
         .events
@@ -286,6 +287,9 @@ pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: D
         Err(error) => (0, Err(PublishError::unavailable(error))),
     };
     drop(spans);
+    if result.is_err() {
+        destinations.invalidate(batch.route);
+    }
     metrics::record_duration_in(database, metrics::PUBLISH_SECONDS, batch.started_at.elapsed());
     for event in batch.events.iter().take(acknowledged) {
         metrics::record_duration_in(

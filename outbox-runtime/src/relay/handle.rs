@@ -8,11 +8,12 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, timeout},
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use uuid::Uuid;
 
 use super::{
     config::{RelayConfig, Topology},
+    destinations::Destinations,
     driver::{Driver, Signals},
     error::RelayError,
     executor::Executor,
@@ -29,14 +30,12 @@ use crate::{
     retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, Retention, SharedSink, policy::is_forever},
     settings::apply_settings,
     store::{
-        migrations::check_outbox,
-        outbox::{
-            lanes::{Conflict, find_conflict},
-            profile::RelayProfile,
-        },
+        migrations::{check_outbox, pin_schemas},
+        outbox::lanes::find_conflict,
         stats::database,
     },
     telemetry::{Health, quiet},
+    timers::TimerTask,
     transport::Publisher,
 };
 
@@ -45,7 +44,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to a background task that publishes committed events at least once, in order per aggregate.
 ///
-/// Any number of relays can serve one outbox. They divide its lanes among themselves.
+/// Any number of relays can serve one outbox. They divide its lanes among themselves, and also fire its timers.
 ///
 /// Call [`stop`](Self::stop) for a graceful shutdown. Dropping the handle aborts the task: its lanes stay idle until
 /// their leases expire, and events in flight are published again.
@@ -234,12 +233,14 @@ impl<P: Publisher> RelayBuilder<P> {
         self
     }
 
-    /// Names the outbox that this relay expects to publish, usually after its service. Defaults to none.
+    /// Names the outbox after its service and environment, such as `shop-staging`. Defaults to none.
     ///
-    /// Relays divide an outbox's events among themselves, so a starting relay compares itself with the running ones and
-    /// with the first one, which the table `outbox_owner` records. If both have a name, only the names are compared.
-    /// Otherwise they conflict if they have no kind of broker and topic in common, or if their programs define
-    /// aggregates but share none. Addresses, credentials and topics that a function selects are not compared.
+    /// The first relay records its name and destinations in `outbox_owner`. Another relay starts only if it has the
+    /// same name and one of those destinations. A Kafka or Redis broker must also have the recorded identity, or it
+    /// counts as unavailable. NATS, RabbitMQ and webhooks have no stable identity, so read the name from the same
+    /// configuration as their address.
+    ///
+    /// To change the name or the broker, use [`reset_owner`](crate::admin::reset_owner).
     pub fn outbox_name(mut self, name: impl Into<String>) -> Self {
         self.config.outbox_name = Some(name.into());
         self
@@ -365,7 +366,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Sets how long published events stay in the log. By default this relay deletes nothing, but does not prevent
     /// other processes from doing so.
     ///
-    /// Pending, held, quarantined and scheduled events are never deleted. One relay at a time deletes expired events
+    /// Pending, held and quarantined events are never deleted. One relay at a time deletes expired events
     /// in the background; see [`cleanup_config`](Self::cleanup_config) and [`RelayStatus::cleanup`]. With
     /// [`Retention::None`], events are deleted on acknowledgement and cleanup removes any that were published earlier.
     ///
@@ -490,14 +491,13 @@ impl<P: Publisher> RelayBuilder<P> {
                 "expected {expected} lanes, but the outbox was created with {lanes} lanes"
             )));
         }
+        let schemas = Box::pin(quiet(pin_schemas(&db))).await?;
         let routes = publisher.routes();
-        let profile = RelayProfile::new(config.outbox_name.clone(), routes.brokers(), routes.transport());
-        match Box::pin(find_conflict(&db, &id, routes.transport(), &profile)).await? {
-            Some(Conflict::Transport(problem)) => return Err(RelayError::OtherTransport(problem)),
-            Some(Conflict::Service(problem)) => return Err(RelayError::OtherService(problem)),
-            None => {}
+        if let Some(problem) = Box::pin(find_conflict(&db, &id, routes.transport())).await? {
+            return Err(RelayError::OtherTransport(problem));
         }
-        if let Some(problem) = Box::pin(profile.claim_outbox(&db)).await? {
+        let destinations = Arc::new(Destinations::new(db.clone(), config.outbox_name.clone(), &routes));
+        if let Some(problem) = Box::pin(destinations.profile().claim_outbox(&db)).await? {
             return Err(RelayError::OtherService(problem));
         }
         config.database = Box::pin(quiet(database::label(&db))).await?;
@@ -522,17 +522,21 @@ impl<P: Publisher> RelayBuilder<P> {
         let max_batch_size = publisher.max_batch_size();
         let topology = Topology { dialect: Dialect::of(&db)?, lanes, routes: routes.count(), max_batch_size };
         let state = RelayState::new(id.clone(), config.clone(), topology, Instant::now());
-        let executor = Executor::new(db.clone(), id.clone(), config.clone(), routes, profile)?;
-        let executor = executor.with_idle_pool(single);
+        let executor = Executor::new(db.clone(), id.clone(), config.clone(), routes, Arc::clone(&destinations))?;
+        let executor = Arc::new(executor.with_idle_pool(single));
         let (sender, status) = watch::channel(state.status(Instant::now()));
-        let driver = Box::pin(Driver::register(state, executor, sender.clone(), gate.is_some())).await?;
+        let driver = Box::pin(Driver::register(state, Arc::clone(&executor), sender.clone(), gate.is_some())).await?;
 
         let shutdown = CancellationToken::new();
         let cleanup = cleanup.map(|runner| spawn_cleanup(runner, in_use.clone(), sender, shutdown.clone()));
         let signals = Signals::new(shutdown.clone(), notifications);
+        let timers = TimerTask::spawn(db, shutdown.child_token(), move || Box::pin(Arc::clone(&executor).next_timer()));
         let task = tokio::spawn(async move {
-            let _in_use = in_use;
-            driver.run(&publisher, publish_timeout, gate, signals).await
+            let first_check = AbortOnDropHandle::new(tokio::spawn(destinations.check_all(publish_timeout)));
+            let _guards = (in_use, schemas, first_check);
+            let result = driver.run(&publisher, publish_timeout, gate, signals).await;
+            timers.stop().await;
+            result
         });
         Ok(Relay { id, lease, shutdown_timeout, shutdown, status, task: Some(task), cleanup, pool_closed })
     }

@@ -1,6 +1,6 @@
 //! Schedules the operations on `outbox_holds`.
 //!
-//! A hold is *written* when its head fails or is scheduled. *Polling* returns the head once it is due. After the broker
+//! A hold is *written* when its head fails. *Polling* returns the head once it is due. After the broker
 //! acknowledges the head, the relay *confirms* that no repair intervened, completes the head and *releases* the hold.
 
 use std::{
@@ -18,7 +18,7 @@ use crate::{
     backoff::FailureBackoff,
     store::outbox::{
         completion::LeasedEvent,
-        holds::{DueHold, Head, HoldState, SequenceKey},
+        holds::{DueHold, Head, SequenceKey},
         lanes::Lease,
         payloads::Page,
     },
@@ -26,7 +26,7 @@ use crate::{
 
 /// Maximum number of holds per operation, where each needs its own statement or a place in the buffer.
 const MAX_BATCH: usize = 256;
-/// Maximum number of scheduled holds or blocked events per write. These share one statement.
+/// Maximum number of blocked events per write. These share one statement.
 const MAX_BULK: usize = 5_000;
 /// Maximum number of blocked events waiting to be flagged. A later scan finds the rest.
 const MAX_BLOCKED: usize = 20_000;
@@ -231,12 +231,7 @@ impl Holds {
         let count = if self.blocked.is_empty() && self.writes.front().is_some_and(|first| first.is_isolated) {
             1
         } else {
-            let mut statements = 0;
-            let fits = |pending: &&PendingHold| {
-                statements += usize::from(pending.hold.state != HoldState::Scheduled);
-                statements <= self.write_size && !pending.is_isolated
-            };
-            self.writes.iter().take(limit).take_while(fits).count()
+            self.writes.iter().take(self.write_size).take_while(|pending| !pending.is_isolated).count()
         };
         let blocked = (0..limit).map_while(|_| self.blocked.pop_first()).collect();
         HoldWrite { holds: self.writes.drain(..count).collect(), blocked }

@@ -10,6 +10,7 @@ mod breaker;
 mod buffer;
 mod completions;
 mod config;
+mod destinations;
 mod driver;
 mod error;
 mod executor;

@@ -78,8 +78,4 @@ impl HoldDecision {
     pub(super) fn retry(attempts: u32, delay: Duration) -> Self {
         Self { state: HoldState::Retrying, attempts, retry_after: Some(delay), skip_marker: None }
     }
-
-    pub(super) fn scheduled(delay: Duration) -> Self {
-        Self { state: HoldState::Scheduled, ..Self::retry(0, delay) }
-    }
 }

@@ -512,7 +512,7 @@ mod tests {
             let context = order(7, sequence);
             let event_id = context.event_id;
             let event = Ok(Envelope { context, event_type: "paid".into(), schema_version: 1, payload: ().into() });
-            (PendingRow { lane: 3, position, event_id, event, is_held: false, delay: None, omitted_bytes: None }, None)
+            (PendingRow { lane: 3, position, event_id, event, is_held: false, omitted_bytes: None }, None)
         };
         let checked = |dialect, cursor, batch, is_truncated| {
             let now = Instant::now();

@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::{
     breaker::{Breaker, Failure, Outage},
-    buffer::{Buffer, Next},
+    buffer::Buffer,
     completions::Completions,
     config::{RelayConfig, Topology},
     holds::Holds,
@@ -124,8 +124,6 @@ impl RelayState {
             .pop_front()
             .or_else(|| self.next_operation(now).map(Command::Database))
             .or_else(|| self.next_batch(now).map(Command::Publish))
-            // Searching for a batch may have queued holds for scheduled events, which also frees space for a read.
-            .or_else(|| self.next_operation(now).map(Command::Database))
     }
 
     /// Returns when a command can next become due without any input, given that there was none at `now`.
@@ -565,7 +563,7 @@ impl RelayState {
             self.probe_search_reads = 0;
         }
         self.buffer.reset_lane_overflows();
-        let admission = self.admit(page.rows, &out_of_order, now);
+        let admission = self.admit(page.rows, &out_of_order);
         self.scanner.finish_scan(progress, admission.admitted, now);
         if !self.is_stopping() {
             self.status.caught_up = admission.deferred == 0 && self.scanner.has_seen_everything();
@@ -584,7 +582,7 @@ impl RelayState {
             !row.is_held && row.event.as_ref().is_ok_and(|event| event.context.aggregate_sequence == *sequence)
         });
         rows.truncate(consecutive.count());
-        let admitted = self.admit(rows, &HashSet::new(), now).admitted;
+        let admitted = self.admit(rows, &HashSet::new()).admitted;
         self.scanner.finish_prefetch(key.lane, admitted);
         if admitted == limit {
             self.buffer.expect_more(key);
@@ -594,11 +592,11 @@ impl RelayState {
     }
 
     /// Buffers the rows of one read. Once a row is deferred, so are the later rows of its aggregate.
-    fn admit(&mut self, rows: Vec<Routed<PendingRow>>, out_of_order: &HashSet<Uuid>, now: Instant) -> Admission {
+    fn admit(&mut self, rows: Vec<Routed<PendingRow>>, out_of_order: &HashSet<Uuid>) -> Admission {
         let mut capacities = self.route_capacities();
         let mut admission = Admission::default();
         let mut deferred = HashSet::new();
-        for (PendingRow { lane, event_id, event, is_held, delay, .. }, route) in rows {
+        for (PendingRow { lane, event_id, event, is_held, .. }, route) in rows {
             if self.buffer.is_duplicate(&event_id) {
                 continue;
             }
@@ -611,7 +609,7 @@ impl RelayState {
                 }
             };
             let key = SequenceKey::of(lane, &envelope.context);
-            let event = BufferedEvent { envelope, route, available_at: delay.map(|delay| now + delay), hold: None };
+            let event = BufferedEvent { envelope, route, hold: None };
             let is_out_of_order = out_of_order.contains(&event_id);
             if is_out_of_order && !self.is_unavailable(event.route()) {
                 self.buffer.record_gap(&key);
@@ -744,28 +742,18 @@ impl RelayState {
     }
 
     fn next_batch_on(&mut self, route: usize, free_slots: usize, now: Instant) -> Option<Batch> {
-        loop {
-            let breaker = self.breakers.get_mut(route)?;
-            if !breaker.permits_publish(now) || !self.limits.has_publish_slot(breaker.in_flight(), free_slots) {
-                return None;
-            }
-            let probe_rank = breaker.is_open().then_some(|key: &SequenceKey| breaker.probe_rank(key));
-            match self.buffer.next(route, |lane| self.leases.may_publish(lane, now), probe_rank.as_ref())? {
-                Next::Scheduled(key) => {
-                    let events = Vec::from(self.buffer.take_queue(&key));
-                    let delay = events.first()?.available_at? - now;
-                    self.hold(&key, &events, HoldDecision::scheduled(delay), None);
-                }
-                Next::Publish(key, events) => {
-                    let lease = self.leases.get(key.lane)?;
-                    breaker.on_started(&key);
-                    if is_mutated(Mutation::CompleteBeforePublish) {
-                        self.acknowledge(&key, lease, &events, now);
-                    }
-                    return Some(Batch { key, lease, route, events, started_at: now });
-                }
-            }
+        let breaker = self.breakers.get_mut(route)?;
+        if !breaker.permits_publish(now) || !self.limits.has_publish_slot(breaker.in_flight(), free_slots) {
+            return None;
         }
+        let probe_rank = breaker.is_open().then_some(|key: &SequenceKey| breaker.probe_rank(key));
+        let (key, events) = self.buffer.next(route, |lane| self.leases.may_publish(lane, now), probe_rank.as_ref())?;
+        let lease = self.leases.get(key.lane)?;
+        breaker.on_started(&key);
+        if is_mutated(Mutation::CompleteBeforePublish) {
+            self.acknowledge(&key, lease, &events, now);
+        }
+        Some(Batch { key, lease, route, events, started_at: now })
     }
 
     fn on_published(&mut self, batch: Batch, acknowledged: usize, result: Result<(), PublishError>, now: Instant) {
@@ -820,7 +808,7 @@ impl RelayState {
     fn acknowledge(&mut self, key: &SequenceKey, lease: Lease, events: &[BufferedEvent], now: Instant) {
         for event in events {
             self.buffer.release_bytes(event.id());
-            if event.hold.is_some_and(|hold| hold.version.is_some()) {
+            if event.hold.is_some() {
                 self.holds.queue_confirmation(event.to_head(key, lease));
             } else {
                 self.completions.push(LeasedEvent { lease, event_id: event.id() }, now);
@@ -1007,16 +995,14 @@ impl RelayState {
                 continue;
             };
             let is_outdated = self.holds.is_outdated(&due);
-            let DueHold { key, event_id, state, attempts, retry_at, head } = due;
-            let available_at = head.as_ref().and_then(|row| row.delay).map(|delay| now + delay);
+            let DueHold { key, event_id, attempts, retry_at, head } = due;
             match head.map(|row| row.event) {
                 None => self.holds.queue_release(lease, key),
                 Some(_) if is_outdated => {}
                 Some(Err(corrupt)) => self.report_corrupt_event(event_id, &corrupt.problem),
                 Some(Ok(envelope)) => {
-                    let hold =
-                        Some(HoldInfo { attempts, version: (state != HoldState::Scheduled).then_some(retry_at) });
-                    let event = BufferedEvent { envelope, route, available_at, hold };
+                    let hold = Some(HoldInfo { attempts, version: retry_at });
+                    let event = BufferedEvent { envelope, route, hold };
                     let is_next_probe = event.envelope.event_type == SKIPPED_EVENT
                         && self.breakers.get_mut(event.route()).is_some_and(|breaker| breaker.record_skip(&key));
                     if self.buffer.contains(&event_id) {

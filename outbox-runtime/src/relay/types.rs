@@ -116,8 +116,6 @@ pub(super) struct BufferedEvent {
     pub(super) envelope: Envelope,
     /// `None` if routing panicked. Publishing then panics too, which counts as a rejection.
     pub(super) route: Option<usize>,
-    /// Set if the event was read while it was scheduled. This copy is then never published.
-    pub(super) available_at: Option<Instant>,
     /// Set if the event is the head of a hold.
     pub(super) hold: Option<HoldInfo>,
 }
@@ -145,7 +143,7 @@ impl BufferedEvent {
     }
 
     pub(super) fn to_head(&self, key: &SequenceKey, lease: Lease) -> Head {
-        Head { key: key.clone(), lease, event_id: self.id(), version: self.hold.and_then(|hold| hold.version) }
+        Head { key: key.clone(), lease, event_id: self.id(), version: self.hold.map(|hold| hold.version) }
     }
 }
 
@@ -153,7 +151,7 @@ impl BufferedEvent {
 pub(super) struct HoldInfo {
     pub(super) attempts: u32,
     /// See [`Head::version`].
-    pub(super) version: Option<DateTime<Utc>>,
+    pub(super) version: DateTime<Utc>,
 }
 
 /// Events of one aggregate that take the same route, in sequence order.

@@ -24,7 +24,7 @@
 //! once, in sequence order per aggregate. Events committed later may be left to the relay.
 //!
 //! A replay never overtakes the relay. When it reaches a pending event, it defers the aggregate until the event has
-//! been published, so a relay must be running. It does not wait for an event that is quarantined, is scheduled, or has
+//! been published, so a relay must be running. It does not wait for an event that is quarantined or has
 //! been failing for five minutes while others succeed. [`Outcome::held`] lists the affected aggregates.
 //!
 //! Progress is saved after each page of up to 200 events. [`Replay::resume`] continues an interrupted replay and may

@@ -41,7 +41,7 @@ pub struct Outcome {
     /// The first 1,000 events that were not applied because the consumer's position is past them, although they are
     /// not in its inbox. See [`Replay::redeliver`](super::Replay::redeliver).
     pub stale_events: Vec<ReportedEvent>,
-    /// Aggregates left incomplete because an event is quarantined, is scheduled, or has been failing for five minutes.
+    /// Aggregates left incomplete because an event is quarantined or has been failing for five minutes.
     ///
     /// Each entry holds the aggregate type, the aggregate ID and the first sequence number that was not sent.
     pub held: Vec<(String, String, i64)>,

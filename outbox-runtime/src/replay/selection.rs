@@ -77,7 +77,7 @@ impl Selection {
     }
 
     /// Keeps the events that a relay has published at or after `from`, by the database clock, however long they were
-    /// scheduled, held or queued. Use this for a redelivery.
+    /// held or queued. Use this for a redelivery.
     ///
     /// Only late publications are recorded, so this also keeps the published events that were saved up to five minutes
     /// before `from`. Debezium records no publications.

@@ -19,9 +19,8 @@ pub(super) const MAX_EARLY_EVENTS: usize = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StartPoint {
-    /// Those whose `occurred_at` is at or after this time, and scheduled events that are published from then on. The
-    /// others are ignored with a warning, however late they arrive. Use this to take over from other code, which must
-    /// handle those.
+    /// Those whose `occurred_at` is at or after this time. The others are ignored with a warning, however late they
+    /// arrive. Use this to take over from other code, which must handle those.
     At(DateTime<Utc>),
     /// All that the consumer receives, **including old ones that the broker has retained**. To leave those out, set
     /// `ConsumerBuilder::start_from` to `StartFrom::Now`.

@@ -17,7 +17,7 @@ use crate::{
 
 /// The error of a live event that handlers have applied as history with a different result.
 pub(crate) const INCOMPLETE_HISTORY: &str = "a handler applied this event as history, without an effect's response or \
-                                             the scheduled events, or without its erasure; rebuild the consumer, or \
+                                             the list of timers, or without its erasure; rebuild the consumer, or \
                                              skip the event to keep that result and emit nothing";
 
 /// A short number after one of these words is a status or error code, not an ID.

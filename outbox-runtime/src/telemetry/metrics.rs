@@ -134,7 +134,7 @@ define_metrics! {
     PUBLISH_SECONDS: Histogram("outbox_publish_seconds", ["database"]),
         "Duration of publish attempts, including failed ones.";
 
-    /// Includes the delay of scheduled events and any clock skew between producer and relay.
+    /// Includes any clock skew between producer and relay.
     PUBLISH_LAG_SECONDS: Histogram("outbox_publish_lag_seconds", ["database"]),
         "Time from emitting an event to the broker's acknowledgement.";
 
@@ -146,7 +146,7 @@ define_metrics! {
     SAMPLE_FAILED: Gauge("outbox_sample_failed", ["database"]),
         "1 if the last sample of the database failed or was cancelled, otherwise 0.";
 
-    /// Includes held and scheduled events.
+    /// Includes held events.
     PENDING: Gauge("outbox_pending_events", ["database"]),
         "Events that are committed but not yet published.";
 
@@ -163,9 +163,12 @@ define_metrics! {
     OLDEST_READY_AGE_SECONDS: Gauge("outbox_oldest_ready_age_seconds", ["database"]),
         "Age of the oldest pending event that is neither held nor blocked by a hold.";
 
-    /// `state` is `retrying`, `scheduled` or `quarantined`.
+    /// `state` is `retrying` or `quarantined`.
     HELD: Gauge("outbox_held_aggregates", ["database", "state"]),
         "Aggregates whose next event is on hold.";
+
+    OVERDUE_TIMERS: Gauge("outbox_overdue_timers", ["database"]),
+        "Timers that have failed to fire or are more than a minute overdue.";
 
     LIVE_RELAYS: Gauge("outbox_live_relays", ["database"]),
         "Relays with an unexpired heartbeat.";

@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     db::{Dialect, StoreError, autocommit},
     notify::signal,
+    timers::fire_due,
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
 const TIMESTAMP_COLUMNS: [(&str, &[&str]); 10] = [
     ("outbox_events", &["recorded_at"]),
-    ("outbox_pending", &["available_at"]),
+    ("outbox_timers", &["due_at", "fire_at"]),
     ("outbox_holds", &["retry_at", "since"]),
     ("outbox_published", &["published_at"]),
     ("outbox_idempotency_keys", &["recorded_at"]),
@@ -23,8 +25,9 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 10] = [
     ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
 ];
 
-/// Simulates that `duration` has passed, so that retries, scheduled events and saga deadlines become due and old rows
-/// expire.
+/// Simulates that `duration` has passed, so that timers fire, retries and saga deadlines become due and old rows
+/// expire. The events of the timers are in the outbox when this returns, unless one cannot be appended or another
+/// transaction keeps its aggregate locked.
 ///
 /// These depend on the database clock, which a test cannot set, so this moves the stored timestamps into the past
 /// instead. Leases are unchanged because their owners are still running. Relays in this process check their holds
@@ -43,7 +46,7 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 10] = [
 /// ) -> Result<(), outbox_runtime::BoxError> {
 ///     let week = Duration::from_secs(7 * 24 * 3_600);
 ///     let mut order = Order::place(4_200);
-///     order.emit_at(chrono::Utc::now() + week, OrderRaised { by_cents: 0 });
+///     order.schedule_timer("reminder", chrono::Utc::now() + week, OrderRaised { by_cents: 0 });
 ///     order.save(db).await?;
 ///     publisher.wait_for(1).await;
 ///     advance_clock(db, week).await?;
@@ -70,6 +73,9 @@ pub async fn advance_clock(db: &DatabaseConnection, duration: Duration) -> Resul
         let assignments: Vec<_> = columns.iter().map(|column| format!("{column} = {column} - {interval}")).collect();
         let sql = format!("UPDATE {table} SET {}", assignments.join(", "));
         autocommit::execute(db, &dialect.statement(sql, [micros.into()])).await?;
+    }
+    if autocommit::query_one(db, &dialect.table_exists("outbox_timers")).await?.is_some() {
+        Box::pin(fire_due(db, &CancellationToken::new())).await?;
     }
     signal::repaired();
     Ok(())

@@ -108,7 +108,7 @@ impl DeliveryBuilder {
         event.context.aggregate_id = key::encode(self.aggregate_type, self.key)?;
         let mut responses = Vec::new();
         for (step, json) in self.responses {
-            responses.push((0, step, Ok(json?)));
+            responses.push((step, Ok(json?)));
         }
         let mut delivery = Delivery::new(Arc::new(event), Arc::from(self.consumer), self.attempt);
         delivery.set_responses(responses);

@@ -21,7 +21,7 @@ use crate::{
 ///
 /// The mock needs results only for the statements on your own tables. Loading, saving, deleting, appending and
 /// [`transact`](crate::transact) are supported. Relays, consumers and [`transact_once`](crate::transact_once) require a
-/// real database.
+/// real database. Timers are accepted, but are not recorded and never fire.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -238,7 +238,9 @@ impl MockDatabaseTrait for Driver {
 }
 
 fn uses_outbox(sql: &str) -> bool {
-    [" outbox_events ", " outbox_sequences ", " outbox_pending "].iter().any(|table| sql.contains(table))
+    [" outbox_events ", " outbox_sequences ", " outbox_pending ", " outbox_timers "]
+        .iter()
+        .any(|table| sql.contains(table))
 }
 
 fn bound_values(statement: &Statement) -> Vec<Json> {

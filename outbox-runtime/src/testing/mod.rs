@@ -8,7 +8,7 @@
 //! | The effect of a request on consumers | [`deliver_pending`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
 //! | Relays and consumers that are connected in memory | [`LocalBus`] |
-//! | Retries, scheduled events and retention | [`advance_clock`] |
+//! | Retries, timers and retention | [`advance_clock`] |
 //! | The transitions of a saga | [`SagaTest`] |
 //! | Crash recovery | [`crash_test`], or [`fault`] for individual faults |
 //! | A broker adapter | [`conformance`] |

@@ -11,6 +11,7 @@ use crate::{
     db::StoreError,
     event::BoxError,
     store::outbox::{completion::complete_without_lease, pending::first_ready},
+    timers::fire_due,
 };
 
 /// Delivers the pending events in the outbox of `db` to each of `consumers`, and returns the number of events.
@@ -19,7 +20,7 @@ use crate::{
 /// also delivers the events that handlers emit, so it returns only once they stop emitting. A delivered event is no
 /// longer pending, so pass all consumers in the same call, and do not run a relay on `db`.
 ///
-/// A scheduled event and the later events of its aggregate stay pending until it is due; see
+/// The timers that are due at the start of the call fire first. For later ones, use
 /// [`advance_clock`](super::advance_clock). Saga deadlines are not processed.
 ///
 /// ```
@@ -55,6 +56,7 @@ pub async fn deliver_pending(
             return Err(error.into());
         }
     }
+    Box::pin(fire_due(db, &CancellationToken::new())).await?;
     let mut delivered = 0;
     while let Some(event) = Box::pin(first_ready(db)).await? {
         let event_id = event.context.event_id;

@@ -17,6 +17,8 @@ pub use error::{PublishError, SourceError};
 pub use factory::Transport;
 pub use publisher::{BoxPublisher, Publisher};
 pub use router::Router;
+#[cfg(feature = "_database")]
+pub(crate) use routes::Destination;
 pub use routes::Routes;
 pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Lag, LagFuture, Source, StartFrom};
 pub(crate) use timeout::publish_with_timeout;

@@ -96,7 +96,7 @@ async fn read_counters(pool: &PgPool, started: DateTime<Utc>) -> Result<(f64, f6
     // Acquire the whole pool. A connection that was just used may not be idle yet and would otherwise be missed.
     let pool_size = pool.options().get_max_connections();
     let sessions = try_join_all((0..pool_size).map(|_| pool.acquire())).await?;
-    let flushes = sessions.into_iter().map(async |mut session| {
+    let flushes = sessions.into_iter().map(|mut session| async move {
         let flush = "SELECT pg_backend_pid() FROM pg_stat_force_next_flush()";
         sqlx::query_scalar::<_, i32>(flush).fetch_one(&mut *session).await
     });

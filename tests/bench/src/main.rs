@@ -29,6 +29,7 @@ mod saga;
 mod sample;
 mod soak;
 mod stream;
+mod timers;
 mod upcast;
 mod verify;
 
@@ -66,6 +67,8 @@ enum Suite {
     /// Child process of `saga`. Prints its peak memory use in kB.
     #[command(hide = true)]
     SagaChild { url: String, sagas: u32 },
+    /// Measures the cost of waiting timers, and of many that are due at once.
+    Timers(timers::TimersArguments),
     /// Measures the time to decode and upcast an old payload.
     Upcast(upcast::UpcastArguments),
     /// Measures end-to-end throughput through real brokers.
@@ -88,7 +91,7 @@ enum Suite {
     Verify(verify::VerifyArguments),
     /// Measures the time to sample all gauges with a large backlog.
     Sample(sample::SampleArguments),
-    /// Measures idle CPU use and the delay caused by slow or scheduled events.
+    /// Measures idle CPU use and the delay caused by a slow aggregate.
     Overhead(overhead::OverheadArguments),
     /// Measures the peak memory use of a relay, a replay and a consumer with a backlog of large events.
     Memory(memory::MemoryArguments),
@@ -105,7 +108,7 @@ enum Suite {
         #[arg(long)]
         url: String,
     },
-    /// Child process of `growth`. Drains a queue and prints its peak memory use in kB.
+    /// Child process of `growth` and `timers`. Drains a queue and prints its peak memory use in kB.
     #[command(hide = true)]
     Drain {
         #[arg(long)]
@@ -130,6 +133,7 @@ impl Suite {
             Self::Verify(arguments) => (postgres, arguments.options.json),
             Self::Stream(arguments) => (postgres, arguments.options.json),
             Self::Saga(arguments) => (postgres, arguments.options.json),
+            Self::Timers(arguments) => (postgres, arguments.options.json),
             Self::Upcast(arguments) => (None, arguments.options.json),
             #[cfg(feature = "brokers")]
             Self::Brokers(arguments) => (postgres, arguments.options.json),
@@ -191,6 +195,7 @@ async fn main() -> anyhow::Result<()> {
         Suite::Stream(arguments) => Box::pin(stream::run(&arguments)).await,
         Suite::Saga(arguments) => Box::pin(saga::run(&arguments)).await,
         Suite::SagaChild { url, sagas } => Box::pin(saga::run_child(&url, sagas)).await,
+        Suite::Timers(arguments) => Box::pin(timers::run(&arguments)).await,
         Suite::Upcast(arguments) => upcast::run(arguments.payloads, &arguments.options).await,
         #[cfg(feature = "brokers")]
         Suite::Brokers(arguments) => Box::pin(brokers::run(&arguments)).await,

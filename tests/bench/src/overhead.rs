@@ -28,7 +28,7 @@ pub(crate) struct OverheadArguments {
     /// Duration of each idle measurement, in seconds.
     #[arg(long, default_value_t = 15, default_value_if("quick", IS_SET, "1"))]
     seconds: u64,
-    /// Number of blocked events. Half belong to one slow aggregate and half are scheduled for later.
+    /// Number of blocked events, which belong to one slow aggregate.
     #[arg(long, default_value_t = 40_000, default_value_if("quick", IS_SET, "2000"))]
     blocked: u32,
     #[command(flatten)]
@@ -109,12 +109,11 @@ async fn drain_millis(ahead: u32, are_blocked: bool) -> Result<f64> {
     let (total, blocked) = (ahead + READY, if are_blocked { ahead } else { 0 });
     db.fill_log(total, total).await?;
     let queue = format!(
-        "INSERT INTO outbox_pending (lane, event_id, available_at) \
-         SELECT 0, event_id, CASE WHEN n >= {blocked} / 2 AND n < {blocked} THEN now() + interval '1 hour' END \
-         FROM outbox_events, CAST(aggregate_id AS bigint) n ORDER BY n; \
+        "INSERT INTO outbox_pending (lane, event_id) \
+         SELECT 0, event_id FROM outbox_events, CAST(aggregate_id AS bigint) n ORDER BY n; \
          UPDATE outbox_events SET aggregate_id = 'slow', sequence_id = 'slow', \
            aggregate_sequence = aggregate_id::bigint + 1 \
-         WHERE aggregate_id::bigint < {blocked} / 2; \
+         WHERE aggregate_id::bigint < {blocked}; \
          ANALYZE outbox_events, outbox_pending"
     );
     db.conn.execute_unprepared(&queue).await?;

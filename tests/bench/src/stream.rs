@@ -120,7 +120,6 @@ async fn save_by_hand(db: &DatabaseConnection, [lock, insert, append]: &Statemen
         .bind(serde_json::json!({}))
         .bind(chrono::Utc::now())
         .bind(0_i64)
-        .bind(None::<chrono::DateTime<chrono::Utc>>)
         .bind("all");
     append.fetch_one(&mut *tx).await?;
     Ok(tx.commit().await?)

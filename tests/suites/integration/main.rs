@@ -54,3 +54,4 @@ mod saga;
 mod schema;
 mod store;
 mod telemetry;
+mod timers;

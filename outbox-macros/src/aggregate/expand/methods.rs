@@ -8,7 +8,7 @@ use super::{super::check::Aggregate, builders, root};
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { vis, root, krate, .. } = aggregate;
     let (row, saved) = (root::row_type(aggregate), root::saved_type(aggregate));
-    let load = load_methods(aggregate);
+    let (timers, load) = (timer_methods(aggregate), load_methods(aggregate));
     let stored = builders::store(aggregate, &quote!(row.into()));
     quote! {
         #[automatically_derived]
@@ -30,18 +30,6 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 self
             }
 
-            /// Queues an event that is not published before `instant`, by the database clock.
-            ///
-            /// Later events of this aggregate are delayed too, to preserve their order.
-            #vis fn emit_at<__E: #krate::event::EventOf<Self>>(
-                &mut self,
-                instant: #krate::__private::chrono::DateTime<#krate::__private::chrono::Utc>,
-                event: __E,
-            ) -> &mut Self {
-                self.__outbox_state.emit_at::<Self, __E>(instant, &event);
-                self
-            }
-
             /// Queues an event that is built from the saved row, including generated keys and column defaults.
             #vis fn emit_with<__E: #krate::event::EventOf<Self>>(
                 &mut self,
@@ -54,7 +42,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 self
             }
 
-            /// Sets a custom header on the event that was queued last: `root.emit(event).with_header("actor", "ada")`.
+            /// Sets a custom header on the last queued event or timer: `root.emit(event).with_header("actor", "ada")`.
             ///
             /// An invalid header makes `save` fail. Logs a warning if no event is queued.
             #vis fn with_header(
@@ -94,7 +82,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 #krate::__private::save(self, db).await
             }
 
-            /// Deletes the row and writes the queued events atomically.
+            /// Deletes the row, cancels its saved timers, and writes the queued events and timers atomically.
             ///
             /// # Errors
             /// See `SaveError`. On failure the root keeps its changes and events.
@@ -105,7 +93,37 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 #krate::__private::delete(self, db).await
             }
 
+            #timers
             #load
+        }
+    }
+}
+
+fn timer_methods(Aggregate { vis, krate, .. }: &Aggregate) -> TokenStream {
+    quote! {
+        /// Queues a timer that appends `event` at `due_at`, by the database clock. It does not delay other events.
+        ///
+        /// The next `save` or `delete` stores it, and replaces this aggregate's timer of that `name`, which has 1 to
+        /// 128 characters. Firing does not change the row, so the event should only say that the time has come.
+        #vis fn schedule_timer<__E: #krate::event::EventOf<Self>>(
+            &mut self,
+            name: &::core::primitive::str,
+            due_at: #krate::__private::chrono::DateTime<#krate::__private::chrono::Utc>,
+            event: __E,
+        ) -> &mut Self {
+            self.__outbox_state.schedule_timer::<Self, __E>(name, due_at, &event);
+            self
+        }
+
+        /// Queues the cancellation of a timer. After the save, `Saved::cancelled_timers` tells whether it was in time.
+        #vis fn cancel_timer(&mut self, name: &::core::primitive::str) -> &mut Self {
+            self.__outbox_state.cancel_timer(name);
+            self
+        }
+
+        /// Returns the unsaved changes to timers, with at most one per name.
+        #vis fn pending_timers(&self) -> &[#krate::aggregate::PendingTimer] {
+            self.__outbox_state.timers()
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::{
     fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -17,6 +18,7 @@ use rdkafka::{
     message::{Header, OwnedHeaders},
     producer::{FutureProducer, FutureRecord, Producer as _},
 };
+use tokio::sync::oneshot;
 
 use super::topics::Topics;
 use crate::{destination::Destination, error::BrokerError};
@@ -55,7 +57,7 @@ const TIMEOUT_TOLERANCE: Duration = Duration::from_millis(500);
 /// assert!(publisher().is_ok()); // does not wait for a connection
 /// ```
 pub struct KafkaPublisher {
-    batching: ReplaceableProducer,
+    batching: Arc<ReplaceableProducer>,
     /// Sends one message per batch, within half of the timeout. Its client is created on first use.
     unbatched: ReplaceableProducer,
     timeout: Duration,
@@ -111,7 +113,7 @@ impl KafkaPublisher {
         let mut unbatched = config.clone();
         unbatched.remove("delivery.timeout.ms").set("message.timeout.ms", (timeout.as_millis() / 2).max(1).to_string());
         unbatched.remove("queue.buffering.max.ms").set("linger.ms", "0").set("batch.num.messages", "1");
-        let batching = ReplaceableProducer::new(config);
+        let batching = Arc::new(ReplaceableProducer::new(config));
         // Report an invalid configuration now.
         batching.get()?;
         Ok(Self {
@@ -224,7 +226,7 @@ impl Publisher for KafkaPublisher {
         let (started, topic) = (Instant::now(), self.topic.resolve(event));
         self.topics.check(&topic).await?;
         // The check may have used half of `client_timeout`.
-        let producer = if started.elapsed() < TIMEOUT_TOLERANCE { &self.batching } else { &self.unbatched };
+        let producer = if started.elapsed() < TIMEOUT_TOLERANCE { &*self.batching } else { &self.unbatched };
         let mut result = self.send(producer, &topic, event).await;
         if let Err(SendError::BatchRejected(error)) = result {
             // A second send could end after `client_timeout`.
@@ -245,7 +247,8 @@ impl Publisher for KafkaPublisher {
     }
 
     fn routes(&self) -> Routes {
-        Routes::broker("Kafka", self.topic.fixed_name())
+        let (producer, timeout) = (Arc::clone(&self.batching), self.timeout / 2);
+        Routes::broker("Kafka", self.topic.fixed_name()).identified_by(move || cluster_id(producer.get(), timeout))
     }
 }
 
@@ -259,6 +262,27 @@ fn classify_error(error: KafkaError) -> SendError {
         ) => SendError::BatchRejected(error),
         _ => SendError::Other(PublishError::unavailable(error)),
     }
+}
+
+async fn cluster_id(
+    producer: Result<Arc<FutureProducer>, KafkaError>,
+    timeout: Duration,
+) -> Result<Option<String>, PublishError> {
+    let fetch = move || -> Result<_, KafkaError> {
+        let producer = producer?;
+        let client = producer.client();
+        if let Some(id) = client.fetch_cluster_id(timeout / 2) {
+            return Ok(Some(id));
+        }
+        // Only this request tells an unreachable cluster from one without an ID.
+        client.fetch_metadata(None, timeout)?;
+        Ok(client.fetch_cluster_id(Duration::ZERO))
+    };
+    // Runtime shutdown would wait for `spawn_blocking`.
+    let (sender, receiver) = oneshot::channel();
+    let builder = thread::Builder::new().name("outbox-kafka-cluster".into());
+    builder.spawn(move || drop(sender.send(fetch()))).map_err(PublishError::unavailable)?;
+    receiver.await.map_err(PublishError::unavailable)?.map_err(PublishError::unavailable)
 }
 
 impl fmt::Debug for KafkaPublisher {

@@ -9,6 +9,11 @@ pub(super) fn stream_key(stream: &str, partition: u16) -> String {
     format!("{{{stream}}}:{partition}")
 }
 
+/// Returns the key of the random ID by which relays recognize the server.
+pub(super) fn identity_key(stream: &str) -> String {
+    format!("{{{stream}}}:identity")
+}
+
 /// The names from which a consumer group's keys are derived.
 #[derive(Clone, Debug)]
 pub(super) struct GroupKeys {

@@ -13,10 +13,11 @@ use outbox_runtime::{
 };
 use redis::{Cmd, RedisError, RedisResult};
 use tokio::sync::OnceCell;
+use uuid::Uuid;
 
 use super::{
     connection::{Connection, RedisConnector},
-    keys::stream_key,
+    keys::{identity_key, stream_key},
 };
 use crate::{destination::Destination, partition::partition_of};
 
@@ -209,6 +210,23 @@ impl RedisPublisher {
         }
         Ok(())
     }
+
+    /// Returns a random ID that is stored with the streams. Redis's own IDs change with a restart or a failover.
+    async fn identify(self) -> Result<Option<String>, PublishError> {
+        let key = identity_key(self.stream.fixed_name().unwrap_or("outbox"));
+        let (current, mut connection) = self.connect().await?;
+        let identity = async {
+            redis::cmd("SET").arg(&key).arg(Uuid::now_v7().to_string()).arg("NX").exec_async(&mut connection).await?;
+            redis::cmd("GET").arg(&key).query_async(&mut connection).await
+        };
+        match identity.await {
+            Err(error) if error.code() == Some("NOPERM") => {
+                tracing::warn!(key, "cannot check the identity of the Redis server; allow `GET` and `SET` on this key");
+                Ok(None)
+            }
+            result => result.map_err(|error| self.reconnect_after_error(&current, error)),
+        }
+    }
 }
 
 /// The server aborts an empty transaction only if it refuses `EXEC`.
@@ -270,7 +288,8 @@ impl Publisher for RedisPublisher {
     }
 
     fn routes(&self) -> Routes {
-        Routes::broker("Redis", self.stream.fixed_name())
+        let publisher = self.clone();
+        Routes::broker("Redis", self.stream.fixed_name()).identified_by(move || publisher.clone().identify())
     }
 }
 

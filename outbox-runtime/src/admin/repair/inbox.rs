@@ -41,7 +41,6 @@ pub(super) async fn apply(
             let marker = skip_marker(tx.row(), audit.reason);
             Ok(tx.discard("discard", Some(&marker), audit.actor, audit.reason).await?)
         }
-        Change::Cancel | Change::Release => Err(AdminError::NotScheduled(request.event_id)),
     }
 }
 
@@ -97,7 +96,6 @@ async fn begin(
         Change::Skip => check_skippable(&tx).await,
         Change::AcceptGap => check_gap(&tx, consumer).await,
         Change::Discard => check_discardable(&tx).await,
-        Change::Cancel | Change::Release => Err(AdminError::NotScheduled(event_id)),
     };
     if let Err(error) = request.check_revision(tx.row().revision).and(result) {
         tx.rollback().await?;

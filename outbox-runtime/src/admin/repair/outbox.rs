@@ -9,10 +9,7 @@ use crate::{
     admin::error::AdminError,
     notify::signal,
     store::{
-        outbox::{
-            repair::{self, Repair, RepairTransaction, SKIP_MARKER_VERSION},
-            schedule::{self, ScheduleChange},
-        },
+        outbox::repair::{self, Repair, RepairTransaction, SKIP_MARKER_VERSION},
         quarantine::{self, Selection},
     },
 };
@@ -36,9 +33,6 @@ pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, change: &Chan
         }
         Change::AcceptGap => Err(AdminError::NoGap(event_id)),
         Change::Discard => Err(AdminError::NotDiscardable(event_id)),
-        Change::Cancel | Change::Release => {
-            schedule::find(db, event_id).await?.map(drop).ok_or(AdminError::NotScheduled(event_id))
-        }
     }
 }
 
@@ -49,28 +43,7 @@ pub(super) async fn apply(db: &DatabaseConnection, request: Request<'_>, change:
         Change::Skip => skip(db, request).await,
         Change::AcceptGap => Err(AdminError::NoGap(request.event_id)),
         Change::Discard => Err(AdminError::NotDiscardable(request.event_id)),
-        Change::Cancel => {
-            let Audit { actor, reason } = request.audit;
-            end_schedule(db, request, "cancel", ScheduleChange::Cancel { actor, reason }).await
-        }
-        Change::Release => end_schedule(db, request, "release", ScheduleChange::Release).await,
     }
-}
-
-async fn end_schedule(
-    db: &DatabaseConnection,
-    request: Request<'_>,
-    kind: &str,
-    change: ScheduleChange<'_>,
-) -> Result<(), AdminError> {
-    let Request { event_id, audit: Audit { actor, reason }, .. } = request;
-    // Every audited change ends the schedule, so a scheduled event has no audit entries.
-    request.check_revision(0)?;
-    if !schedule::apply_audited(db, event_id, change, [kind, actor, reason]).await? {
-        return Err(AdminError::NotScheduled(event_id));
-    }
-    signal::repaired();
-    Ok(())
 }
 
 async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), AdminError> {

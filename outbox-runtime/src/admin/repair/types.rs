@@ -83,15 +83,6 @@ pub enum Change {
     /// Fails with [`AdminError::NotDiscardable`] for the outbox, and with [`AdminError::BlockedByGap`] for an erasure
     /// that follows an event which is not applied yet.
     Discard,
-    /// Cancels a scheduled event of the outbox. A marker takes its place without delay, as with [`Skip`](Self::Skip).
-    ///
-    /// Fails with [`AdminError::NotScheduled`] if a relay or another change came first. A scheduled event has
-    /// revision 0.
-    Cancel,
-    /// Publishes a scheduled event of the outbox as soon as the earlier events of its aggregate are published.
-    ///
-    /// Fails like [`Cancel`](Self::Cancel).
-    Release,
 }
 
 /// The arguments that all repairs of one event have.

@@ -26,7 +26,7 @@ use crate::{
     },
     db::{StoreError, Tx, is_invalid_data, read_committed},
     event::{ERASED_TEXT, Envelope},
-    store::inbox::effects::{EffectJournal, EffectState, NewCall, StepKey, StoredResponse},
+    store::inbox::effects::{EffectJournal, EffectState, NewCall, StoredResponse},
     telemetry::chain,
 };
 
@@ -73,7 +73,7 @@ pub(in crate::consumer) struct EffectContext {
     /// Whether an erasure's marker can be applied before the event, so that each step has to look for one.
     can_be_overtaken: bool,
     journal: EffectJournal,
-    used_names: Mutex<HashSet<(i32, String)>>,
+    used_names: Mutex<HashSet<String>>,
     running_steps: watch::Sender<usize>,
     /// The cause of the first [`EffectError::Interrupted`].
     interruption: Mutex<Option<AttemptError>>,
@@ -121,33 +121,27 @@ impl EffectContext {
         self.interruption.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    pub(super) fn key(&self, part: i32, step: &str) -> Uuid {
-        idempotency_key(self.event.context.event_id, part, step, &self.instance.name)
+    pub(super) fn key(&self, step: &str) -> Uuid {
+        idempotency_key(self.event.context.event_id, step, &self.instance.name)
     }
 
     /// Records that a call is about to be made, unless the step has already succeeded.
     pub(super) async fn start(
         &self,
-        (part, step): StepKey<'_>,
-        part_count: i32,
+        step: &str,
         timeout: Duration,
         overlap: Overlap,
     ) -> Result<StepStart, EffectError> {
-        self.reserve_name(part, step)?;
-        // A repair, an erasure or a deployment can renumber the parts, which would give a step another key.
-        if self.with_retry(step, || self.journal.is_renumbered(&self.instance.db, step, part_count)).await? {
-            let reason = "already used while this event had another number of parts, so its call could be repeated";
-            return Err(EffectError::InvalidName { step: step.to_owned(), reason });
-        }
-        let (key, call) = ((part, step), NewCall { id: Uuid::now_v7(), timeout, part_count });
-        let start = Box::pin(self.claim(key, call, overlap, self.can_be_overtaken)).await?;
+        self.reserve_name(step)?;
+        let call = NewCall { id: Uuid::now_v7(), timeout };
+        let start = Box::pin(self.claim(step, call, overlap, self.can_be_overtaken)).await?;
         if let StepStart::Claimed(claim) = &start
             && !self.can_be_overtaken
         {
-            self.with_retry(step, || self.erase_if_late(key)).await?;
+            self.with_retry(step, || self.erase_if_late(step)).await?;
             // That may have waited for an outage to end, during which another instance can have made the call.
             if claim.deadline <= Instant::now() {
-                return Box::pin(self.claim(key, call, overlap, true)).await;
+                return Box::pin(self.claim(step, call, overlap, true)).await;
             }
         }
         Ok(start)
@@ -155,21 +149,21 @@ impl EffectContext {
 
     async fn claim(
         &self,
-        key: StepKey<'_>,
+        step: &str,
         call: NewCall,
         overlap: Overlap,
         stays_erased: bool,
     ) -> Result<StepStart, EffectError> {
-        let (db, journal, step) = (&self.instance.db, &self.journal, key.1);
+        let (db, journal) = (&self.instance.db, &self.journal);
         let NewCall { id: call_id, timeout, .. } = call;
         // Each write computes a new deadline, because an outage may outlast the timeout. It does so before the database
         // reads its clock, so that the call is cancelled before other instances see the claim expire.
         loop {
-            if let Some(deadline) = self.with_retry(step, || self.insert_step(key, call)).await? {
+            if let Some(deadline) = self.with_retry(step, || self.insert_step(step, call)).await? {
                 return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: false }));
             }
             let queried_at = Instant::now();
-            let Some(row) = self.with_retry(step, || journal.get(db, key)).await? else { continue };
+            let Some(row) = self.with_retry(step, || journal.get(db, step)).await? else { continue };
             if row.state == EffectState::Succeeded {
                 return Ok(StepStart::AlreadySucceeded(row.response));
             }
@@ -183,7 +177,7 @@ impl EffectContext {
             }
             let restart = || async move {
                 let deadline = Instant::now() + timeout;
-                Ok(journal.restart(db, key, call, row.call_id, stays_erased).await?.then_some(deadline))
+                Ok(journal.restart(db, step, call, row.call_id, stays_erased).await?.then_some(deadline))
             };
             if let Some(deadline) = self.with_retry(step, restart).await? {
                 let is_in_doubt = row.state != EffectState::Failed;
@@ -196,11 +190,7 @@ impl EffectContext {
     ///
     /// A marker also takes the position lock, so either it finds the step or the step finds it. The outcome is then
     /// recorded without waiting for that lock, because a delay could repeat the call.
-    fn insert_step<'a>(
-        &'a self,
-        step: StepKey<'a>,
-        call: NewCall,
-    ) -> BoxFuture<'a, Result<Option<Instant>, StoreError>> {
+    fn insert_step<'a>(&'a self, step: &'a str, call: NewCall) -> BoxFuture<'a, Result<Option<Instant>, StoreError>> {
         Box::pin(async move {
             if !self.can_be_overtaken {
                 let deadline = Instant::now() + call.timeout;
@@ -208,10 +198,10 @@ impl EffectContext {
                 return Ok(is_new.then_some(deadline));
             }
             let (journal, event) = (self.journal.clone(), Arc::clone(&self.event));
-            let (part, name) = (step.0, step.1.to_owned());
+            let name = step.to_owned();
             self.with_position_lock(move |tx, is_erased| {
                 Box::pin(async move {
-                    let (step, deadline) = ((part, name.as_str()), Instant::now() + call.timeout);
+                    let (step, deadline) = (name.as_str(), Instant::now() + call.timeout);
                     let is_new = journal.start_locked(tx, step, call, &event.context, is_erased).await?;
                     Ok(is_new.then_some(deadline))
                 })
@@ -222,7 +212,7 @@ impl EffectContext {
 
     /// Keeps a step from storing its outcome if other instances have applied both the event and a later erasure while
     /// this one was stalled. If the event is still pending, the marker will find the step.
-    fn erase_if_late<'a>(&'a self, step: StepKey<'a>) -> BoxFuture<'a, Result<(), StoreError>> {
+    fn erase_if_late<'a>(&'a self, step: &'a str) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
             let Instance { db, store, .. } = &*self.instance;
             let context = &self.event.context;
@@ -231,9 +221,9 @@ impl EffectContext {
             {
                 return Ok(());
             }
-            let (journal, part, name) = (self.journal.clone(), step.0, step.1.to_owned());
+            let (journal, name) = (self.journal.clone(), step.to_owned());
             self.with_position_lock(move |tx, is_erased| {
-                Box::pin(async move { if is_erased { journal.erase(tx, (part, &name)).await } else { Ok(()) } })
+                Box::pin(async move { if is_erased { journal.erase(tx, &name).await } else { Ok(()) } })
             })
             .await
         })
@@ -269,14 +259,13 @@ impl EffectContext {
     /// not accept it.
     pub(super) async fn record_success(
         &self,
-        part: i32,
         step: &str,
         mut response: StoredResponse,
     ) -> Result<StoredResponse, EffectError> {
-        let (db, journal, key) = (&self.instance.db, &self.journal, (part, step));
+        let (db, journal) = (&self.instance.db, &self.journal);
         let (mut delays, mut rejections) = (rejection_backoff(), 0);
         loop {
-            let error = match try_with_retry(&self.instance, || journal.record_success(db, key, &response)).await {
+            let error = match try_with_retry(&self.instance, || journal.record_success(db, step, &response)).await {
                 Ok(Ok(())) => {
                     self.instance.status.record_effect(EffectState::Succeeded);
                     return Ok(response);
@@ -296,17 +285,11 @@ impl EffectContext {
         }
     }
 
-    pub(super) async fn record_failure(
-        &self,
-        part: i32,
-        step: &str,
-        claim: &Claim,
-        error: &CallError,
-    ) -> Result<(), EffectError> {
-        let (db, journal, key) = (&self.instance.db, &self.journal, (part, step));
+    pub(super) async fn record_failure(&self, step: &str, claim: &Claim, error: &CallError) -> Result<(), EffectError> {
+        let (db, journal) = (&self.instance.db, &self.journal);
         let state = if error.is_rejection() { EffectState::Failed } else { EffectState::Unknown };
         let message = error.describe();
-        self.with_retry(step, || journal.record_failure(db, key, claim.call_id, state, &message)).await?;
+        self.with_retry(step, || journal.record_failure(db, step, claim.call_id, state, &message)).await?;
         self.instance.status.record_effect(state);
         Ok(())
     }
@@ -324,11 +307,11 @@ impl EffectContext {
         is_complete
     }
 
-    fn reserve_name(&self, part: i32, step: &str) -> Result<(), EffectError> {
+    fn reserve_name(&self, step: &str) -> Result<(), EffectError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         let reason = if step.is_empty() || step.len() > 64 || !step.chars().all(is_allowed) {
             "expected 1 to 64 characters from a-z, A-Z, 0-9, `-`, `_`, `.` and `:`"
-        } else if !self.used_names.lock().unwrap_or_else(PoisonError::into_inner).insert((part, step.to_owned())) {
+        } else if !self.used_names.lock().unwrap_or_else(PoisonError::into_inner).insert(step.to_owned()) {
             "already used by another step of this event"
         } else {
             return Ok(());
@@ -372,20 +355,19 @@ fn erased_step(error: &HandlerError) -> Option<&str> {
 }
 
 /// Derives a step's key. Changing the result would repeat calls, such as payments, after an upgrade.
-fn idempotency_key(event_id: Uuid, part: i32, step: &str, consumer: &str) -> Uuid {
-    Uuid::new_v5(&event_id, format!("{part}/{step}/{consumer}").as_bytes())
+fn idempotency_key(event_id: Uuid, step: &str, consumer: &str) -> Uuid {
+    Uuid::new_v5(&event_id, format!("{step}/{consumer}").as_bytes())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The expected values come from Python: `uuid.uuid5(event_id, "0/charge/billing")`.
+    /// The expected values come from Python: `uuid.uuid5(event_id, "charge/billing")`.
     #[test]
     fn idempotency_keys_are_stable() {
         let event_id = Uuid::from_u128(0x0193_d7f0_0000_7000_8000_0000_0000_0001);
-        let key = |part| idempotency_key(event_id, part, "charge", "billing").to_string();
-        assert_eq!(key(0), "6ed7dacd-e91f-529d-97af-ad4e170d15ad");
-        assert_eq!(key(1), "d4863df4-6cab-5911-9373-e54da07c93ad");
+        let key = idempotency_key(event_id, "charge", "billing").to_string();
+        assert_eq!(key, "1831effb-a4de-5100-8a70-dbf827e51009");
     }
 }

@@ -109,8 +109,7 @@ pub enum EffectError {
         #[source]
         source: serde_json::Error,
     },
-    /// The step's name is malformed or was already used for this event. That includes an earlier attempt in which the
-    /// event was split into another number of parts. Check the outcome of that call, and then skip the event.
+    /// The step's name is malformed or was already used for this event.
     #[error("invalid step name `{step}`: {reason}")]
     #[non_exhaustive]
     InvalidName {

@@ -55,14 +55,12 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 #[doc(alias("side effect", "activity"))]
 pub struct Effects {
     context: Arc<EffectContext>,
-    part: i32,
-    part_count: i32,
     timeout: Duration,
 }
 
 impl Effects {
-    pub(in crate::consumer) fn new(context: Arc<EffectContext>, part: i32, part_count: i32) -> Self {
-        Self { context, part, part_count, timeout: DEFAULT_TIMEOUT }
+    pub(in crate::consumer) fn new(context: Arc<EffectContext>) -> Self {
+        Self { context, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Returns a copy with a different timeout per step. Defaults to 30 seconds and is capped at one day.
@@ -74,12 +72,9 @@ impl Effects {
 
     /// Returns a step's idempotency key, which is stable across attempts, restarts and library versions.
     ///
-    /// The key is a version 5 UUID with the event ID as its namespace and `{part}/{step}/{consumer}` as its name. The
-    /// part is 0, or the event's zero-based index if an upcast has split the stored event. The order of the parts must
-    /// therefore not change while the event may be retried. If their number changes, a step that has already started
-    /// fails with [`EffectError::InvalidName`]. The event also fails if an unfinished step's part disappears.
+    /// The key is a version 5 UUID with the event ID as its namespace and `{step}/{consumer}` as its name.
     pub fn key(&self, step: &str) -> Uuid {
-        self.context.key(self.part, step)
+        self.context.key(step)
     }
 
     /// Calls a service that deduplicates requests by the [key](Self::key) passed to `call`.
@@ -96,7 +91,7 @@ impl Effects {
         C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
     {
         let _step = self.context.step_guard();
-        match self.context.start((self.part, step), self.part_count, self.timeout, Overlap::Allow).await? {
+        match self.context.start(step, self.timeout, Overlap::Allow).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
             StepStart::Claimed(claim) => self.execute(step, &claim, call(self.key(step))).await,
         }
@@ -129,7 +124,7 @@ impl Effects {
         C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
     {
         let _step = self.context.step_guard();
-        let claim = match self.context.start((self.part, step), self.part_count, self.timeout, Overlap::Forbid).await? {
+        let claim = match self.context.start(step, self.timeout, Overlap::Forbid).await? {
             StepStart::AlreadySucceeded(stored) => return decode_response(step, &stored),
             StepStart::Claimed(claim) => claim,
         };
@@ -162,7 +157,7 @@ impl Effects {
         C: AsyncFnOnce() -> Result<T, CallError>,
     {
         let _step = self.context.step_guard();
-        match self.context.start((self.part, step), self.part_count, self.timeout, Overlap::Forbid).await? {
+        match self.context.start(step, self.timeout, Overlap::Forbid).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
             StepStart::Claimed(claim) => self.execute(step, &claim, call()).await,
         }
@@ -177,14 +172,14 @@ impl Effects {
     ) -> Result<T, EffectError> {
         let error = match timeout_at(claim.deadline, call).await {
             Ok(Ok(response)) => {
-                let stored = self.context.record_success(self.part, step, encode_response(&response)).await?;
+                let stored = self.context.record_success(step, encode_response(&response)).await?;
                 // Decode the stored form, so that this attempt and later ones return the same result.
                 return decode_response(step, &stored);
             }
             Ok(Err(error)) => error,
             Err(_) => format!("call timed out after {:?}", self.timeout).into(),
         };
-        self.context.record_failure(self.part, step, claim, &error).await?;
+        self.context.record_failure(step, claim, &error).await?;
         let (step, is_rejection, source) = (step.to_owned(), error.is_rejection(), error.into_source());
         Err(if is_rejection { EffectError::Rejected { step, source } } else { EffectError::Unknown { step, source } })
     }

@@ -17,11 +17,16 @@ use tokio::{
 };
 
 use super::{
-    mysql::{Effect, count_commits, effect_of},
+    mysql::{Effect, effect_of},
     spawn_on_drop::SpawnOnDrop,
     sqlite,
 };
-use crate::db::{classify::is_outage, error::TxError, pool::must_finish_statements, pooler};
+use crate::db::{
+    error::TxError,
+    pool::must_finish_statements,
+    pooler,
+    schemas::{MARKER, Schemas},
+};
 
 /// Returns options for `READ COMMITTED`, so that statements see everything committed before a lock was acquired.
 ///
@@ -73,6 +78,7 @@ pub(crate) struct TransactionGuard {
     tx: Arc<DatabaseTransaction>,
     /// Declared after `tx`, so that it holds the last reference when dropped.
     top_level: Arc<TopLevel>,
+    schemas: Option<Arc<Schemas>>,
 }
 
 impl TransactionGuard {
@@ -83,14 +89,11 @@ impl TransactionGuard {
             connection: must_finish_statements(db).then(Arc::default),
             savepoints: Mutex::default(),
             discard: AtomicBool::new(false),
-            restores_autocommit: AtomicBool::new(false),
+            restores_search_path: AtomicBool::new(false),
             allows_ddl: AtomicBool::new(false),
-            refuses_calls: AtomicBool::new(false),
-            has_failed_call: AtomicBool::new(false),
-            has_committed_call: AtomicBool::new(false),
             is_sqlite: db.get_database_backend() == DbBackend::Sqlite && !db.is_mock_connection(),
         };
-        Self { tx, top_level: Arc::new(top_level) }
+        Self { tx, top_level: Arc::new(top_level), schemas: Schemas::of(db) }
     }
 
     /// Returns the underlying transaction if its statements can be cancelled without this guard.
@@ -109,89 +112,75 @@ impl TransactionGuard {
         self
     }
 
-    /// Sets whether procedure calls fail on MySQL, where a procedure can commit.
-    pub(super) fn refuse_calls(&self, refuses: bool) {
-        self.top_level.refuses_calls.store(refuses, Ordering::Release);
+    /// Makes the library's statements follow the session's schema, like the application's own.
+    pub(crate) fn in_session_schema(self) -> Self {
+        Self { schemas: None, ..self }
     }
 
-    /// Returns whether a MySQL procedure was refused, or may have ended the transaction. It then cannot commit.
-    pub(super) fn has_failed_call(&self) -> bool {
-        self.top_level.has_failed_call.load(Ordering::Acquire)
-    }
-
-    pub(super) fn has_committed_call(&self) -> bool {
-        self.top_level.has_committed_call.load(Ordering::Acquire)
-    }
-
-    /// Returns whether `sql` runs other statements, or an error if it would end a MySQL transaction.
-    fn is_call(&self, sql: &str) -> Result<bool, DbErr> {
-        let TopLevel { connection, allows_ddl, .. } = &*self.top_level;
-        let is_mysql = self.tx.get_database_backend() == DbBackend::MySql && connection.is_some();
-        if !is_mysql || allows_ddl.load(Ordering::Acquire) {
-            return Ok(false);
+    /// Refuses SQL that could end a MySQL transaction, and notes whether it may select another schema.
+    fn inspect(&self, sql: &str) -> Result<(), DbErr> {
+        let TopLevel { connection, allows_ddl, restores_search_path, .. } = &*self.top_level;
+        if connection.is_none() || sql.ends_with(MARKER) || allows_ddl.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        if self.tx.get_database_backend() == DbBackend::Postgres {
+            let sets_path = |sql: &str| sql.contains("search_path") || sql.contains("set schema");
+            if self.schemas.is_some() && sets_path(&sql.to_ascii_lowercase()) {
+                restores_search_path.store(true, Ordering::Release);
+            }
+            return Ok(());
         }
         match effect_of(sql) {
             Effect::Ends(keyword) => Err(DbErr::Custom(format!(
                 "cannot run `{keyword}` in a transaction, because MySQL would end the transaction early; run it on \
                  the pool, or use `DELETE` to empty a table"
             ))),
-            effect => Ok(effect == Effect::Unknown),
+            Effect::Unknown => Err(DbErr::Custom(
+                "cannot run `CALL`, `EXECUTE` or a compound statement in a transaction, because it could commit; use \
+                 plain statements or `Tx::call_risking_partial_commit`"
+                    .into(),
+            )),
+            Effect::SelectsDatabase if self.schemas.is_some() => Err(DbErr::Custom(
+                "cannot run `USE` in a handler, because prepared statements would keep the previous database; qualify \
+                 the table names instead"
+                    .into(),
+            )),
+            Effect::SelectsDatabase | Effect::None => Ok(()),
         }
     }
 
-    /// Runs a statement like [`run`](Self::run). If it is a call, fails unless the transaction outlasts it.
-    ///
-    /// A savepoint disappears when its transaction ends. Without autocommit, later statements can be rolled back.
-    async fn run_checked<T, F>(
-        &self,
-        is_call: bool,
-        statement: impl FnOnce(Arc<DatabaseTransaction>) -> F + Send + 'static,
-    ) -> Result<T, DbErr>
-    where
-        T: Send + 'static,
-        F: Future<Output = Result<T, DbErr>> + Send + 'static,
-    {
-        if !is_call {
-            return self.run(statement).await;
+    fn prepare(&self, mut statement: Statement) -> Result<Statement, DbErr> {
+        self.inspect(&statement.sql)?;
+        if let Some(schemas) = &self.schemas {
+            schemas.qualify(&mut statement);
         }
-        let top_level = Arc::clone(&self.top_level);
-        let call = async move |tx: Arc<DatabaseTransaction>| {
-            let had_failed = top_level.has_failed_call.swap(true, Ordering::AcqRel);
-            if top_level.refuses_calls.load(Ordering::Acquire) {
-                return Err(DbErr::Custom(
-                    "cannot call a procedure in this transaction, because it could commit".into(),
-                ));
-            }
-            top_level.restores_autocommit.store(true, Ordering::Release);
-            tx.execute_unprepared("SET autocommit = 0; SAVEPOINT outbox_call").await?;
-            let commits = count_commits(&tx).await?;
-            let result = statement(Arc::clone(&tx)).await;
-            let released = tx.execute_unprepared("RELEASE SAVEPOINT outbox_call").await;
-            if released.is_err() && count_commits(&tx).await.is_ok_and(|count| count != commits) {
-                top_level.has_committed_call.store(true, Ordering::Release);
-            }
-            match released {
-                Ok(_) => top_level.has_failed_call.store(had_failed, Ordering::Release),
-                Err(error) if result.is_ok() => {
-                    let problem = "a procedure ended the transaction by committing or by swallowing a deadlock";
-                    return Err(if is_outage(&error) { error } else { DbErr::Custom(problem.into()) });
-                }
-                Err(_) => {}
-            }
-            result
-        };
-        Box::pin(self.run(call)).await
+        Ok(statement)
+    }
+
+    /// Runs a statement that [`inspect`](Self::inspect) may refuse.
+    pub(super) async fn query_unchecked(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
+        self.run(|tx| async move { tx.query_all_raw(statement).await }).await
+    }
+
+    /// Keeps a handler's `SET search_path` from outliving the commit. Deferred triggers still see its value.
+    pub(super) async fn restore_search_path(&self) -> Result<(), DbErr> {
+        let is_needed = self.top_level.restores_search_path.load(Ordering::Acquire);
+        let Some(schemas) = self.schemas.as_ref().filter(|_| is_needed) else { return Ok(()) };
+        let sql = "SELECT set_config('search_path', $1, false), set_config('search_path', path, true)
+                   FROM current_setting('search_path') AS path";
+        let values = [schemas.search_path.as_str().into()];
+        self.execute_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, values)).await.map(drop)
     }
 
     /// Creates a savepoint. If this fails or is cancelled, the driver may roll back enclosing levels.
     pub(super) async fn savepoint(&self, options: TransactionOptions) -> Result<Self, DbErr> {
-        let top_level = Arc::clone(&self.top_level);
+        let (top_level, schemas) = (Arc::clone(&self.top_level), self.schemas.clone());
         self.run(move |parent| async move {
             let tx = Arc::new(parent.begin_with_options(options).await?);
             if top_level.connection.is_some() {
                 top_level.savepoints().push(Arc::clone(&tx));
             }
-            Ok::<_, DbErr>(Self { tx, top_level })
+            Ok::<_, DbErr>(Self { tx, top_level, schemas })
         })
         .await
     }
@@ -202,7 +191,8 @@ impl TransactionGuard {
         statement: Statement,
         sender: mpsc::Sender<Result<QueryResult, DbErr>>,
     ) -> Result<(), DbErr> {
-        self.run_checked(self.is_call(&statement.sql)?, move |tx| async move {
+        let statement = self.prepare(statement)?;
+        self.run(move |tx| async move {
             let mut rows = sea_orm::StreamTrait::stream_raw(&*tx, statement).await?;
             while let Some(row) = rows.next().await {
                 let row = row?;
@@ -242,18 +232,12 @@ impl TransactionGuard {
     }
 
     async fn commit_locked(self) -> Result<(), DbErr> {
-        let Self { tx, top_level } = self;
+        let Self { tx, top_level, .. } = self;
         if let Some(savepoint) = Arc::into_inner(tx) {
             return savepoint.commit().await;
         }
         let top_level =
             Arc::into_inner(top_level).ok_or_else(|| DbErr::Custom("cannot commit: a savepoint is open".into()))?;
-        if top_level.has_failed_call.load(Ordering::Acquire) {
-            return Err(DbErr::Custom("cannot commit: a procedure has ended the transaction".into()));
-        }
-        if top_level.must_restore_autocommit() {
-            return restore_autocommit(top_level.into_transaction()?, "COMMIT").await;
-        }
         let (is_sqlite, discard, tx) = (top_level.is_sqlite, top_level.must_discard(), top_level.into_transaction()?);
         if discard {
             // The new transaction keeps the server connection behind a pooler.
@@ -268,14 +252,11 @@ impl TransactionGuard {
     }
 
     async fn rollback_locked(self) -> Result<(), DbErr> {
-        let Self { tx, top_level } = self;
+        let Self { tx, top_level, .. } = self;
         if let Some(savepoint) = Arc::into_inner(tx) {
             return savepoint.rollback().await;
         }
         let Some(top_level) = Arc::into_inner(top_level) else { return Ok(()) };
-        if top_level.must_restore_autocommit() {
-            return restore_autocommit(top_level.into_transaction()?, "ROLLBACK").await;
-        }
         let (is_sqlite, discard, tx) = (top_level.is_sqlite, top_level.must_discard(), top_level.into_transaction()?);
         if discard {
             close_connection(tx).await;
@@ -294,15 +275,6 @@ impl TransactionGuard {
             tracing::debug!(%error, "ROLLBACK failed");
         }
     }
-}
-
-/// Runs `end` and turns autocommit on again. Closes the connection if that fails.
-async fn restore_autocommit(tx: DatabaseTransaction, end: &str) -> Result<(), DbErr> {
-    let result = tx.execute_unprepared(&format!("{end}; SET autocommit = 1")).await;
-    if result.is_err() {
-        close_connection(tx).await;
-    }
-    result.map(drop)
 }
 
 /// Rolls back and makes the server close the connection, which SeaORM cannot remove from its pool.
@@ -343,17 +315,21 @@ impl ConnectionTrait for TransactionGuard {
         self.tx.get_database_backend()
     }
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
-        self.run_checked(self.is_call(&statement.sql)?, |tx| async move { tx.execute_raw(statement).await }).await
+        let statement = self.prepare(statement)?;
+        self.run(|tx| async move { tx.execute_raw(statement).await }).await
     }
     async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
         let sql = sql.to_owned();
-        self.run_checked(self.is_call(&sql)?, |tx| async move { tx.execute_unprepared(&sql).await }).await
+        self.inspect(&sql)?;
+        self.run(|tx| async move { tx.execute_unprepared(&sql).await }).await
     }
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
-        self.run_checked(self.is_call(&statement.sql)?, |tx| async move { tx.query_one_raw(statement).await }).await
+        let statement = self.prepare(statement)?;
+        self.run(|tx| async move { tx.query_one_raw(statement).await }).await
     }
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
-        self.run_checked(self.is_call(&statement.sql)?, |tx| async move { tx.query_all_raw(statement).await }).await
+        let statement = self.prepare(statement)?;
+        self.run(|tx| async move { tx.query_all_raw(statement).await }).await
     }
     fn support_returning(&self) -> bool {
         self.tx.support_returning()
@@ -370,11 +346,8 @@ struct TopLevel {
     savepoints: Mutex<Vec<Arc<DatabaseTransaction>>>,
     /// The session may have state that a rollback does not undo, so the connection must not be reused.
     discard: AtomicBool,
-    restores_autocommit: AtomicBool,
+    restores_search_path: AtomicBool,
     allows_ddl: AtomicBool,
-    refuses_calls: AtomicBool,
-    has_failed_call: AtomicBool,
-    has_committed_call: AtomicBool,
     /// The connection uses sqlx's SQLite driver, which a mock does not.
     is_sqlite: bool,
 }
@@ -396,10 +369,6 @@ impl TopLevel {
         self.connection.is_some() && self.discard.load(Ordering::Acquire)
     }
 
-    fn must_restore_autocommit(&self) -> bool {
-        self.restores_autocommit.load(Ordering::Acquire) && !self.must_discard()
-    }
-
     fn into_transaction(mut self) -> Result<DatabaseTransaction, DbErr> {
         self.tx.take().and_then(Arc::into_inner).ok_or_else(|| DbErr::Custom("the transaction is still in use".into()))
     }
@@ -411,7 +380,7 @@ impl Drop for TopLevel {
         let Some(tx) = self.tx.take().and_then(Arc::into_inner) else { return };
         if self.is_sqlite {
             sqlite::start_rollback(tx);
-        } else if (self.must_discard() || self.must_restore_autocommit())
+        } else if self.must_discard()
             && let Ok(runtime) = Handle::try_current()
         {
             runtime.spawn(close_connection(tx));

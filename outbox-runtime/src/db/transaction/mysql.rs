@@ -2,54 +2,48 @@
 //!
 //! See <https://dev.mysql.com/doc/refman/8.4/en/implicit-commit.html>. Triggers and functions cannot commit.
 
-use sea_orm::{ConnectionTrait as _, DatabaseTransaction, DbBackend, DbErr, Statement};
-
 /// The first keywords of statements that end the transaction.
 const ENDING: [&str; 16] = [
     "ALTER", "ANALYZE", "BEGIN", "COMMIT", "CREATE", "DROP", "FLUSH", "GRANT", "LOCK", "OPTIMIZE", "RENAME", "REPAIR",
     "REVOKE", "ROLLBACK", "START", "TRUNCATE",
 ];
 
+/// The first keywords of statements that run others. MariaDB allows compound statements outside stored programs.
+const RUNNING: [&str; 9] = ["CALL", "CASE", "DECLARE", "EXECUTE", "FOR", "IF", "LOOP", "REPEAT", "WHILE"];
+
 /// The effect of SQL on the current transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     None,
+    /// `USE`, which a rollback does not undo.
+    SelectsDatabase,
     /// The statement with this keyword commits or rolls back.
     Ends(&'static str),
     /// The statement runs other statements, which can commit or swallow a deadlock.
     Unknown,
 }
 
-/// Returns how many statements that can commit the session has run, including those in procedures.
-///
-/// Only MariaDB has separate counters for temporary tables, which do not commit.
-pub(super) async fn count_commits(tx: &DatabaseTransaction) -> Result<u64, DbErr> {
-    let keywords: Vec<_> = ENDING.into_iter().filter(|keyword| *keyword != "ROLLBACK").collect();
-    let pattern = format!("^com_({})", keywords.join("|").to_lowercase());
-    let sql = format!(
-        "SHOW SESSION STATUS WHERE LOWER(Variable_name) RLIKE '{pattern}' AND Variable_name NOT LIKE '%temporary%'"
-    );
-    let rows = tx.query_all_raw(Statement::from_string(DbBackend::MySql, sql)).await?;
-    rows.iter().map(|row| Ok(row.try_get::<String>("", "Value")?.parse::<u64>().unwrap_or_default())).sum()
-}
-
-/// Returns the effect of the first statement in `sql` that has one.
+/// Returns the most serious effect of the statements in `sql`.
 pub(super) fn effect_of(mut sql: &str) -> Effect {
+    let mut effect = Effect::None;
     while !sql.is_empty() {
         let mut words = [""; 4];
         sql = read_statement(sql, &mut words);
         let [first, rest @ ..] = words;
         let starts_with = |keyword: &str| first.eq_ignore_ascii_case(keyword);
         let has = |keyword: &str| rest.iter().any(|word| word.eq_ignore_ascii_case(keyword));
-        if starts_with("CALL") || starts_with("EXECUTE") || (starts_with("BEGIN") && has("ATOMIC")) {
+        if RUNNING.into_iter().any(starts_with) || (starts_with("BEGIN") && has("ATOMIC")) {
             return Effect::Unknown;
         }
         let is_exempt = has("TEMPORARY") || (starts_with("ROLLBACK") && has("TO"));
         if let Some(keyword) = ENDING.into_iter().find(|keyword| starts_with(keyword) && !is_exempt) {
             return Effect::Ends(keyword);
         }
+        if starts_with("USE") {
+            effect = Effect::SelectsDatabase;
+        }
     }
-    Effect::None
+    effect
 }
 
 /// Stores the first words of a statement, ignoring comments and quoted text. Returns the SQL after its semicolon.
@@ -100,6 +94,8 @@ mod tests {
             ("DELETE FROM a WHERE b = 'ü';\n# next\nDROP TABLE b", Effect::Ends("DROP")),
             ("BEGIN", Effect::Ends("BEGIN")),
             ("BEGIN NOT ATOMIC SELECT 1; END", Effect::Unknown),
+            ("IF 1 THEN COMMIT; END IF", Effect::Unknown),
+            ("use acme; SELECT 1", Effect::SelectsDatabase),
             (" call bump(?)", Effect::Unknown),
         ] {
             assert_eq!(effect_of(sql), effect, "{sql}");

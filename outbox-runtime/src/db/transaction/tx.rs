@@ -28,7 +28,11 @@ use super::{
     liveness::{CancelGuard, Liveness, PROBE},
     locks::Locks,
 };
-use crate::db::{classify::is_transient, error::TxError, failover::reconnect_if_read_only};
+use crate::db::{
+    classify::{is_outage, is_transient},
+    error::TxError,
+    failover::reconnect_if_read_only,
+};
 
 /// An open transaction, passed to [`transact`](crate::transact) closures and consumer handlers.
 ///
@@ -129,6 +133,8 @@ struct State {
     on_commit: OnceLock<fn()>,
     /// Inherited by savepoints.
     history: OnceLock<HistoryScope>,
+    /// Inherited by savepoints.
+    refuses_calls: bool,
     /// The number of [`Locks`] that the transaction held when this savepoint was created.
     inherited_locks: usize,
 }
@@ -200,20 +206,58 @@ impl Tx {
         })
     }
 
-    /// Begins a transaction whose bookkeeping precedes the application code that it stands for, as in a delivery or a
-    /// rebuild's reset. A MySQL procedure could commit it early, so calling one fails the transaction.
+    /// See [`TransactionGuard::in_session_schema`].
+    pub(crate) fn in_session_schema(self) -> Self {
+        Self { inner: self.inner.in_session_schema(), ..self }
+    }
+
+    /// Like [`open`](Self::open), for a batch or a rebuild's reset. An early commit would affect many events, so even
+    /// explicit calls of MySQL procedures fail.
     pub(crate) async fn open_without_calls(
         db: &DatabaseConnection,
         options: TransactionOptions,
     ) -> Result<Self, TxError> {
-        let tx = Self::open(db, options).await?;
-        tx.inner.refuse_calls(true);
-        Ok(tx)
+        Ok(Self {
+            state: Arc::new(State { refuses_calls: true, ..State::default() }),
+            ..Self::open(db, options).await?
+        })
     }
 
-    /// Lifts the restriction of [`Tx::open_without_calls`], once an early commit would be safe.
-    pub(crate) fn allow_calls(&self) {
-        self.inner.refuse_calls(false);
+    /// Calls a stored procedure and returns its rows.
+    ///
+    /// On MySQL and MariaDB, the other methods refuse `CALL`, `EXECUTE` and compound statements, because those can end
+    /// the transaction. On other databases, this is an ordinary query.
+    ///
+    /// **The procedure must not commit, roll back, run DDL or swallow a deadlock.** If it does, part of the work stays
+    /// in the database. In a handler, a commit also records the event as processed, so it is not retried. The call is
+    /// refused in a rebuild's reset and in a batch, whose events then run separately.
+    ///
+    /// # Errors
+    ///
+    /// Returns the statement's error. If the procedure has ended the transaction, this fails, and so do all further
+    /// statements and the commit. On MySQL and MariaDB, dropping the future also prevents the commit.
+    pub async fn call_risking_partial_commit(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
+        if self.inner.get_database_backend() != DbBackend::MySql {
+            return self.query_all_raw(statement).await;
+        }
+        if self.state.refuses_calls {
+            self.mark_failed();
+            return Err(self.reject("cannot call a procedure in a batch or a reset, because it could commit"));
+        }
+        // A savepoint disappears when its transaction ends.
+        self.execute_unprepared("SAVEPOINT outbox_call").await?;
+        let cancel_guard = self.liveness.lose_on_cancel();
+        let result = self.track(self.inner.query_unchecked(statement)).await;
+        let released = self.inner.execute_unprepared("RELEASE SAVEPOINT outbox_call").await;
+        cancel_guard.disarm();
+        let Err(error) = released else { return result };
+        self.mark_lost();
+        if is_outage(&error) || self.saw_contention() && result.is_err() {
+            return result.and(Err(error));
+        }
+        let problem = "a procedure ended the transaction, so part of its work may be committed";
+        tracing::error!("{problem}");
+        result.and(Err(DbErr::Custom(problem.into())))
     }
 
     /// Commits and runs the commit callback. Rolls back instead if [`Tx::check_committable`] fails.
@@ -222,6 +266,7 @@ impl Tx {
             self.abort().await;
             return Err(error);
         }
+        Box::pin(self.inner.restore_search_path()).await.map_err(TxError::Rejected)?;
         self.inner.commit().await.map_err(TxError::from_commit)?;
         self.scope.committed.store(true, Ordering::Release);
         if let Some(callback) = self.state.on_commit.get() {
@@ -246,7 +291,7 @@ impl Tx {
         if self.state.unfinished_saves.load(Ordering::Acquire) > 0 || self.has_open_savepoint() {
             return Err(TxError::Unfinished);
         }
-        if self.is_lost() || self.has_failed_call() {
+        if self.is_lost() {
             return Err(TxError::Aborted);
         }
         if !self.state.failed.load(Ordering::Acquire) {
@@ -302,16 +347,6 @@ impl Tx {
 
     pub(crate) fn saw_failed_statement(&self) -> bool {
         self.state.failed.load(Ordering::Acquire)
-    }
-
-    /// Returns whether a MySQL procedure was refused, or may have ended the transaction.
-    pub(crate) fn has_failed_call(&self) -> bool {
-        self.inner.has_failed_call()
-    }
-
-    /// Returns whether a MySQL procedure that ended the transaction has run a statement that commits.
-    pub(crate) fn has_committed_call(&self) -> bool {
-        self.inner.has_committed_call()
     }
 
     /// Records a transient failure, such as a deadlock. This alone does not prevent a commit.
@@ -481,6 +516,7 @@ impl Tx {
         let state = Arc::new(State {
             streaming: Arc::clone(&self.state.streaming),
             history: self.state.history.clone(),
+            refuses_calls: self.state.refuses_calls,
             inherited_locks: self.locks.len(),
             ..State::default()
         });

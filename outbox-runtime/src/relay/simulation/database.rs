@@ -38,7 +38,6 @@ pub(super) struct Event {
     aggregate: usize,
     sequence: i64,
     position: i64,
-    available_at: DateTime<Utc>,
     committed_at: Option<DateTime<Utc>>,
     is_pending: bool,
     is_flagged: bool,
@@ -125,12 +124,11 @@ impl Database {
     }
 
     /// Appends an event whose position follows those of up to `disorder` later events.
-    pub(super) fn append(&mut self, aggregate: usize, delay: Duration, first_valid_revision: u64, disorder: i64) {
+    pub(super) fn append(&mut self, aggregate: usize, first_valid_revision: u64, disorder: i64) {
         let nth = self.events.len() as i64 + 1;
         let position = (nth + fastrand::i64(0..=disorder)) * 1_000 + nth;
         let sequence = self.events.iter().filter(|event| event.aggregate == aggregate).count() as i64 + 1;
-        let available_at = self.now + delay;
-        let event = Event { aggregate, sequence, position, available_at, first_valid_revision, ..Event::default() };
+        let event = Event { aggregate, sequence, position, first_valid_revision, ..Event::default() };
         self.events.push(event);
     }
 
@@ -160,7 +158,6 @@ impl Database {
         assert!(self.lanes[&lease.lane].fence == lease.fence, "INV-5: published under a lost lease: {event:?}");
         assert!(event.is_pending, "INV-5: published again after its completion: {event:?}");
         assert!(envelope.payload.as_u64() >= Some(event.claimed_revision), "INV-6: outdated payload: {event:?}");
-        assert!(event.available_at <= self.now, "published ahead of its schedule: {event:?}");
     }
 
     /// Records that the broker received an event, and accepted it if it is valid and `may_accept` is set.
@@ -312,7 +309,6 @@ impl Database {
                 payload: event.revision.into(),
             }),
             is_held: self.is_blocked(event),
-            delay: (event.available_at - self.now).to_std().ok().filter(|delay| !delay.is_zero()),
             omitted_bytes: None,
         };
         // The route can change within an aggregate, and with a repair.
@@ -398,7 +394,6 @@ impl Database {
             let head = index(new.head.event_id);
             let event = &mut self.events[head];
             if let Some(stored) = self.holds.get(&event.aggregate)
-                && ![stored.state, new.state].contains(&HoldState::Scheduled)
                 && stored.head == head
                 && Some(stored.retry_at) != new.head.version
             {
@@ -408,10 +403,7 @@ impl Database {
                 let was_tried = event.attempted_revision == Some(event.revision);
                 assert!(was_tried || !gives_up, "INV-6: repair was never attempted: {event:?}");
                 event.revision += u64::from(new.skip_marker.is_some());
-                let retry_at = match new.state {
-                    HoldState::Scheduled => event.available_at,
-                    _ => self.now + new.retry_after.unwrap_or_default(),
-                };
+                let retry_at = self.now + new.retry_after.unwrap_or_default();
                 let hold = Hold { head, state: new.state, attempts: new.attempts, retry_at, released_through: 0 };
                 self.holds.insert(event.aggregate, hold);
             }
@@ -460,10 +452,10 @@ impl Database {
         due.retain(|hold| leases.iter().any(|lease| lease.lane == self.lane(hold.head)));
         due.retain(|hold| Some((hold.retry_at, id(hold.head))) > after);
         due.sort_by_key(|hold| (hold.retry_at, hold.head));
-        let to_row = |&Hold { head, state, attempts, retry_at, .. }| {
+        let to_row = |&Hold { head, attempts, retry_at, .. }| {
             let (row, route) = self.row(head);
             let row = self.events[head].is_pending.then_some(row);
-            (DueHold { key: self.key(head), event_id: id(head), state, attempts, retry_at, head: row }, route)
+            (DueHold { key: self.key(head), event_id: id(head), attempts, retry_at, head: row }, route)
         };
         due.into_iter().map(to_row).collect()
     }

@@ -64,7 +64,6 @@ struct Faults {
     broker_hang: f64,
     rejection: f64,
     poison: f64,
-    scheduled: f64,
 }
 
 struct Process {
@@ -141,7 +140,6 @@ impl Simulation {
             broker_hang: pick([0.0, 0.0, 0.2]),
             rejection: pick([0.0, 0.1, 0.4]),
             poison: pick([0.0, 0.1]),
-            scheduled: pick([0.0, 0.1]),
         };
         let now = Instant::now();
         let mut simulation = Self {
@@ -223,7 +221,7 @@ impl Simulation {
             simulation.schedule(up_to(LEASE), Action::StartRelay { partition });
             simulation.run_for(LEASE * 3);
         }
-        simulation.database.append(0, Duration::ZERO, 0, 0);
+        simulation.database.append(0, 0, 0);
         simulation.database.commit(0);
         // Wait for the first failure.
         while simulation.relays.values().all(|relay| relay.state.status(simulation.now).paused_routes == 0) {
@@ -314,8 +312,7 @@ impl Simulation {
             return self.schedule(up_to(LEASE / 20), Action::Append);
         }
         for _ in 0..pick([1, 1, 2, 5]) {
-            let delay = if chance(self.faults.scheduled) { up_to(LEASE * 2) } else { Duration::ZERO };
-            self.database.append(aggregate, delay, u64::from(chance(self.faults.poison)), self.disorder);
+            self.database.append(aggregate, u64::from(chance(self.faults.poison)), self.disorder);
         }
         self.schedule(up_to(LEASE / pick([1_000, 50, 5])), Action::Commit { aggregate });
     }

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Matches the row whose key is bound by [`EffectJournal::step_statement`].
-const MATCH_STEP: &str = "consumer_name = $1 AND event_id = $2 AND part = $3 AND step = $4";
+const MATCH_STEP: &str = "consumer_name = $1 AND event_id = $2 AND step = $3";
 
 /// The state of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,16 +59,11 @@ pub(crate) struct EffectRow {
 /// The JSON response of a successful step, or the reason why it could not be stored.
 pub(crate) type StoredResponse = Result<String, String>;
 
-/// A step's part and name. The part distinguishes events that were decoded from the same stored event.
-pub(crate) type StepKey<'a> = (i32, &'a str);
-
 /// A call that is about to be made.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewCall {
     pub(crate) id: Uuid,
     pub(crate) timeout: Duration,
-    /// The number of parts that the stored event was decoded to.
-    pub(crate) part_count: i32,
 }
 
 /// The external calls that one consumer makes for one event.
@@ -87,7 +82,7 @@ impl EffectJournal {
     pub(crate) async fn start(
         &self,
         db: &DatabaseConnection,
-        step: StepKey<'_>,
+        step: &str,
         call: NewCall,
         event: &EventContext,
     ) -> Result<bool, StoreError> {
@@ -105,7 +100,7 @@ impl EffectJournal {
     pub(crate) async fn start_locked(
         &self,
         tx: &Tx,
-        step: StepKey<'_>,
+        step: &str,
         call: NewCall,
         event: &EventContext,
         is_erased: bool,
@@ -114,31 +109,24 @@ impl EffectJournal {
         Ok(tx.execute_raw(statement).await?.rows_affected() == 1)
     }
 
-    fn insert_statement(&self, step: StepKey<'_>, call: NewCall, event: &EventContext, is_erased: bool) -> Statement {
+    fn insert_statement(&self, step: &str, call: NewCall, event: &EventContext, is_erased: bool) -> Statement {
         let dialect = self.scope.dialect();
-        let row =
-            format!("$1, $2, $3, $4, 'started', $5, {} + {}, $7, $8, $9, $10", dialect.now(), dialect.interval("$6"));
+        let row = format!("$1, $2, $3, 'started', $4, {} + {}, $6, $7, $8", dialect.now(), dialect.interval("$5"));
         let source = match dialect {
             Dialect::Postgres | Dialect::Sqlite => format!("VALUES ({row}) ON CONFLICT DO NOTHING"),
             Dialect::MySql => format!(
                 "SELECT {row} FROM DUAL WHERE NOT EXISTS (SELECT 1 FROM consumer_effects e
-                   WHERE e.consumer_name = $1 AND e.event_id = $2 AND e.part = $3 AND e.step = $4)"
+                   WHERE e.consumer_name = $1 AND e.event_id = $2 AND e.step = $3)"
             ),
         };
         let sql = format!(
-            "INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until,
-               aggregate_key, aggregate_sequence, last_error, part_count) {source}"
+            "INSERT INTO consumer_effects (consumer_name, event_id, step, state, call_id, busy_until,
+               aggregate_key, aggregate_sequence, last_error) {source}"
         );
         let (key, sequence) = (aggregate_key_of(event), event.aggregate_sequence);
         let error: Option<String> = is_erased.then(|| ERASED_TEXT.to_owned());
-        let values: [Value; 6] = [
-            dialect.uuid(call.id),
-            millis(call.timeout).into(),
-            key.into(),
-            sequence.into(),
-            error.into(),
-            call.part_count.into(),
-        ];
+        let values: [Value; 5] =
+            [dialect.uuid(call.id), millis(call.timeout).into(), key.into(), sequence.into(), error.into()];
         self.step_statement(sql, step, values)
     }
 
@@ -147,27 +135,27 @@ impl EffectJournal {
     pub(crate) async fn restart(
         &self,
         db: &DatabaseConnection,
-        step: StepKey<'_>,
+        step: &str,
         call: NewCall,
         previous_call_id: Uuid,
         stays_erased: bool,
     ) -> Result<bool, StoreError> {
         let dialect = self.scope.dialect();
-        let (now, interval) = (dialect.now(), dialect.interval("$6"));
+        let (now, interval) = (dialect.now(), dialect.interval("$5"));
         let error = if stays_erased { "last_error".to_owned() } else { format!("NULLIF(last_error, '{ERASED_TEXT}')") };
         let sql = format!(
             "UPDATE consumer_effects
-             SET state = 'started', attempt_count = attempt_count + 1, call_id = $5, busy_until = {now} + {interval},
+             SET state = 'started', attempt_count = attempt_count + 1, call_id = $4, busy_until = {now} + {interval},
                last_error = {error}
-             WHERE {MATCH_STEP} AND call_id = $7 AND state <> 'succeeded'"
+             WHERE {MATCH_STEP} AND call_id = $6 AND state <> 'succeeded'"
         );
         let values = [dialect.uuid(call.id), millis(call.timeout).into(), dialect.uuid(previous_call_id)];
         Ok(autocommit::execute(db, &self.step_statement(sql, step, values)).await? == 1)
     }
 
     /// Clears a step's outcome, and keeps a running call from storing another.
-    pub(crate) async fn erase(&self, tx: &Tx, step: StepKey<'_>) -> Result<(), DbErr> {
-        let sql = format!("UPDATE consumer_effects SET response = NULL, last_error = $5 WHERE {MATCH_STEP}");
+    pub(crate) async fn erase(&self, tx: &Tx, step: &str) -> Result<(), DbErr> {
+        let sql = format!("UPDATE consumer_effects SET response = NULL, last_error = $4 WHERE {MATCH_STEP}");
         tx.execute_raw(self.step_statement(sql, step, [ERASED_TEXT.into()])).await.map(drop)
     }
 
@@ -176,14 +164,14 @@ impl EffectJournal {
     pub(crate) async fn record_success(
         &self,
         db: &DatabaseConnection,
-        step: StepKey<'_>,
+        step: &str,
         response: &StoredResponse,
     ) -> Result<(), StoreError> {
         let now = self.scope.dialect().now();
         let sql = format!(
             "UPDATE consumer_effects SET state = 'succeeded', ended_at = {now},
-               response = CASE WHEN last_error = '{ERASED_TEXT}' THEN NULL ELSE $5 END,
-               last_error = CASE WHEN last_error = '{ERASED_TEXT}' THEN last_error ELSE $6 END
+               response = CASE WHEN last_error = '{ERASED_TEXT}' THEN NULL ELSE $4 END,
+               last_error = CASE WHEN last_error = '{ERASED_TEXT}' THEN last_error ELSE $5 END
              WHERE {MATCH_STEP} AND state <> 'succeeded'"
         );
         let values: [Value; 2] = [response.as_ref().ok().cloned().into(), response.as_ref().err().cloned().into()];
@@ -195,7 +183,7 @@ impl EffectJournal {
     pub(crate) async fn record_failure(
         &self,
         db: &DatabaseConnection,
-        step: StepKey<'_>,
+        step: &str,
         call_id: Uuid,
         state: EffectState,
         error: &str,
@@ -203,20 +191,16 @@ impl EffectJournal {
         let dialect = self.scope.dialect();
         let now = dialect.now();
         let sql = format!(
-            "UPDATE consumer_effects SET state = $6, ended_at = {now},
-               last_error = CASE WHEN last_error = '{ERASED_TEXT}' THEN last_error ELSE $7 END
-             WHERE {MATCH_STEP} AND call_id = $5 AND state = 'started'"
+            "UPDATE consumer_effects SET state = $5, ended_at = {now},
+               last_error = CASE WHEN last_error = '{ERASED_TEXT}' THEN last_error ELSE $6 END
+             WHERE {MATCH_STEP} AND call_id = $4 AND state = 'started'"
         );
         let values = [dialect.uuid(call_id), state.as_str().into(), error.into()];
         autocommit::execute(db, &self.step_statement(sql, step, values)).await?;
         Ok(())
     }
 
-    pub(crate) async fn get(
-        &self,
-        db: &DatabaseConnection,
-        step: StepKey<'_>,
-    ) -> Result<Option<EffectRow>, StoreError> {
+    pub(crate) async fn get(&self, db: &DatabaseConnection, step: &str) -> Result<Option<EffectRow>, StoreError> {
         let dialect = self.scope.dialect();
         let remaining = dialect.millis_until("busy_until");
         let sql = format!(
@@ -235,52 +219,23 @@ impl EffectJournal {
         }))
     }
 
-    /// Returns whether a step with this name was started while the event had another number of parts.
-    pub(crate) async fn is_renumbered(
-        &self,
-        db: &DatabaseConnection,
-        name: &str,
-        part_count: i32,
-    ) -> Result<bool, StoreError> {
-        let sql = "SELECT 1 FROM consumer_effects
-                   WHERE consumer_name = $1 AND event_id = $2 AND step = $3 AND part_count <> $4 LIMIT 1";
-        let statement = self.scope.event_statement(sql, self.event_id, [Value::from(name), Value::from(part_count)]);
-        Ok(autocommit::query_one(db, &statement).await?.is_some())
-    }
-
-    /// Returns each step that has started and not succeeded, with the number of parts that the event had then.
-    pub(crate) async fn unfinished(&self, tx: &impl ConnectionTrait) -> Result<Vec<(String, i32)>, DbErr> {
-        let sql = "SELECT step, part_count FROM consumer_effects
-                   WHERE consumer_name = $1 AND event_id = $2 AND state <> 'succeeded'";
-        let rows = tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?;
-        rows.iter().map(|row| Ok((row.try_get("", "step")?, row.try_get("", "part_count")?))).collect()
-    }
-
     /// Returns whether every step that has started has succeeded.
     pub(crate) async fn is_complete(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
         let sql = "SELECT 1 FROM consumer_effects WHERE consumer_name = $1 AND event_id = $2 AND state <> 'succeeded'";
         Ok(autocommit::query_one(db, &self.scope.event_statement(sql, self.event_id, [])).await?.is_none())
     }
 
-    /// Returns the part, name and response of each successful step.
-    pub(crate) async fn responses(
-        &self,
-        tx: &impl ConnectionTrait,
-    ) -> Result<Vec<(i32, String, StoredResponse)>, DbErr> {
-        let sql = "SELECT part, step, response, last_error FROM consumer_effects
+    /// Returns the name and response of each successful step.
+    pub(crate) async fn responses(&self, tx: &impl ConnectionTrait) -> Result<Vec<(String, StoredResponse)>, DbErr> {
+        let sql = "SELECT step, response, last_error FROM consumer_effects
                    WHERE consumer_name = $1 AND event_id = $2 AND state = 'succeeded'";
         let rows = tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?;
-        rows.iter().map(|row| Ok((row.try_get("", "part")?, row.try_get("", "step")?, decode_response(row)?))).collect()
+        rows.iter().map(|row| Ok((row.try_get("", "step")?, decode_response(row)?))).collect()
     }
 
-    /// Binds the step's primary key to `$1` to `$4`, and `values` from `$5` onwards.
-    fn step_statement(
-        &self,
-        sql: String,
-        (part, name): StepKey<'_>,
-        values: impl IntoIterator<Item = Value>,
-    ) -> Statement {
-        self.scope.event_statement(sql, self.event_id, [Value::from(part), Value::from(name)].into_iter().chain(values))
+    /// Binds the step's primary key to `$1` to `$3`, and `values` from `$4` onwards.
+    fn step_statement(&self, sql: String, name: &str, values: impl IntoIterator<Item = Value>) -> Statement {
+        self.scope.event_statement(sql, self.event_id, [Value::from(name)].into_iter().chain(values))
     }
 }
 

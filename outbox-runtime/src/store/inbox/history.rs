@@ -3,11 +3,6 @@
 //! A row is a [`Mark`]. A processed event without one has had its live delivery. The aggregate's position lock guards
 //! the rows of its events.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, PoisonError},
-};
-
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DbBackend, DbErr};
 use serde::{Deserialize, Serialize};
@@ -17,7 +12,10 @@ use super::scope::ConsumerScope;
 use crate::{
     db::{Dialect, HistoryScope, StoreError},
     event::Headers,
-    store::outbox::append::NewEvent,
+    store::outbox::{
+        append::{NewEvent, intern},
+        timers::{Owner, TimerChange},
+    },
 };
 
 /// Whether an event has had its live delivery, where `processed_events` does not tell.
@@ -42,10 +40,12 @@ pub(crate) struct Standing {
 pub(crate) enum Withheld {
     /// Store this event.
     Event(Box<WithheldEvent>),
-    /// Read the response of the effect with this part and step name.
-    Response(i32, String),
-    /// Read or change scheduled events, of which the withheld ones are not yet part.
-    Schedule,
+    /// Read the response of the effect with this step name.
+    Response(String),
+    /// Schedule or cancel a timer.
+    Timer(Owner, TimerChange),
+    /// List timers, which would omit the withheld ones.
+    TimerList,
     /// Erase an aggregate.
     Erasure,
 }
@@ -62,7 +62,6 @@ pub(crate) struct WithheldEvent {
     payload: serde_json::Value,
     headers: Headers,
     occurred_at: DateTime<Utc>,
-    available_at: Option<DateTime<Utc>>,
 }
 
 impl From<&NewEvent> for Withheld {
@@ -77,7 +76,6 @@ impl From<&NewEvent> for Withheld {
             payload: event.payload.clone(),
             headers: event.headers.clone(),
             occurred_at: event.occurred_at,
-            available_at: event.available_at,
         }))
     }
 }
@@ -94,21 +92,8 @@ impl From<WithheldEvent> for NewEvent {
             payload: event.payload,
             headers: event.headers,
             occurred_at: event.occurred_at,
-            available_at: event.available_at,
         }
     }
-}
-
-/// Allocates each name once. The names are constants of some version of the application, so there are few.
-pub(crate) fn intern(name: String) -> &'static str {
-    static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(known) = names.get(name.as_str()).copied() {
-        return known;
-    }
-    let name: &'static str = name.leak();
-    names.insert(name);
-    name
 }
 
 /// Keeps `items` for the live delivery of the event in `scope`. Discards them unless that delivery is owed.

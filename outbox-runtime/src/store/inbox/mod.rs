@@ -77,11 +77,6 @@ impl Inbox {
         })
     }
 
-    /// Makes deliveries fail on a connection whose tables belong to another inbox.
-    pub(crate) fn set_id(&self, inbox_id: &str) {
-        self.scope.set_inbox_id(inbox_id);
-    }
-
     /// Returns the journal of the external calls made for an event.
     pub(crate) fn effects(&self, event_id: Uuid) -> EffectJournal {
         EffectJournal::new(self.scope.clone(), event_id)

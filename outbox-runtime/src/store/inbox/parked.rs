@@ -196,13 +196,12 @@ impl ParkedEvents {
         Ok(tx.execute_raw(self.scope.event_statement(sql, context.event_id, values)).await?.rows_affected() == 1)
     }
 
-    /// Returns `true` if it has changed a row.
     pub(crate) async fn update(
         &self,
         tx: &impl ConnectionTrait,
         event_id: Uuid,
         state: &ParkState,
-    ) -> Result<bool, DbErr> {
+    ) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let (now, delay) = (dialect.now(), dialect.interval("$5"));
         let sql = format!(
@@ -211,7 +210,7 @@ impl ParkedEvents {
              WHERE consumer_name = $1 AND event_id = $2"
         );
         let values = state.values().into_iter().chain([state.error_group()]);
-        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, values)).await?.rows_affected() == 1)
+        tx.execute_raw(self.scope.event_statement(sql, event_id, values)).await.map(drop)
     }
 
     /// Replaces the envelope of a parked event and keeps its retry state.
@@ -221,10 +220,9 @@ impl ParkedEvents {
         tx.execute_raw(statement).await.map(drop)
     }
 
-    /// Returns `false` if the event was not parked.
-    pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {
+    pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
         let sql = "DELETE FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
-        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await?.rows_affected() == 1)
+        tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
     }
 
     pub(crate) async fn get(

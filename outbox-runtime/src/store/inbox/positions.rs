@@ -76,11 +76,11 @@ impl Positions {
         Ok(if is_contended { PositionLock::Contended } else { PositionLock::Uncontended })
     }
 
-    /// Sets a position that this transaction has [locked](Self::lock). Returns `true` if it has changed a row.
-    pub(crate) async fn advance(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<bool, DbErr> {
+    /// Sets a position that this transaction has [locked](Self::lock).
+    pub(crate) async fn advance(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
         let sql = "UPDATE consumer_positions SET last_sequence = $3
                    WHERE consumer_name = $1 AND ordering_key = $2";
-        Ok(tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await?.rows_affected() == 1)
+        tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
     }
 
     /// Returns whether the committed position is at least `sequence`. Takes no lock.

@@ -49,9 +49,4 @@ impl ProcessedEvents {
         };
         Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, [is_skipped.into()])).await?.rows_affected() == 1)
     }
-
-    pub(crate) async fn contains(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {
-        let sql = "SELECT event_id FROM processed_events WHERE consumer_name = $1 AND event_id = $2";
-        Ok(tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?.is_some())
-    }
 }

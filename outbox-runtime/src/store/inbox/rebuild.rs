@@ -122,8 +122,7 @@ impl RebuildLock {
                     .try_get::<Option<String>>("", "locked_by")?
                     .map_or(SharedLock::Held, SharedLock::Rebuild));
             }
-            let sql = format!("{SELECT_REQUEST} AND {}", self.scope.own_inbox());
-            if let Some(row) = tx.query_one_raw(self.scope.statement(sql, [])).await? {
+            if let Some(row) = tx.query_one_raw(self.scope.statement(SELECT_REQUEST, [])).await? {
                 return row.try_get("", "replay_id").map(SharedLock::Rebuild);
             }
         }
@@ -367,7 +366,6 @@ impl RebuildLock {
     /// Returns a query that takes a shared lock on the matching lock row.
     fn select_shared(&self, columns: &str, filter: &str) -> String {
         let (from, timeouts) = ("FROM consumer_rebuild_locks l", self.scope.timeouts());
-        let filter = format!("{filter} AND {}", self.scope.own_inbox());
         match self.scope.dialect() {
             Dialect::Postgres => format!("SELECT {columns}, {timeouts} {from} WHERE {filter} FOR SHARE OF l"),
             Dialect::MySql => format!("SELECT {columns} {from} WHERE {filter} LOCK IN SHARE MODE"),

@@ -1,9 +1,6 @@
 //! Parameter binding shared by all inbox queries.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use sea_orm::{DatabaseConnection, Statement, Value};
 use uuid::Uuid;
@@ -24,13 +21,12 @@ pub(super) struct ConsumerScope {
     dialect: Dialect,
     consumer: Arc<str>,
     timeouts: Arc<str>,
-    own_inbox: Arc<OnceLock<String>>,
 }
 
 impl ConsumerScope {
     pub(super) fn new(db: &DatabaseConnection, consumer: &str) -> Result<Self, StoreError> {
         let (dialect, timeouts) = (Dialect::of(db)?, timeouts_sql(None).into());
-        Ok(Self { dialect, consumer: consumer.into(), timeouts, own_inbox: Arc::default() })
+        Ok(Self { dialect, consumer: consumer.into(), timeouts })
     }
 
     pub(super) fn with_handler_timeout(self, timeout: Duration) -> Self {
@@ -44,20 +40,6 @@ impl ConsumerScope {
     /// the rebuild lock is the first statement of every delivery, so setting the limits there saves a round trip.
     pub(super) fn timeouts(&self) -> &str {
         &self.timeouts
-    }
-
-    /// Makes [`own_inbox`](Self::own_inbox) require this ID, in all clones.
-    pub(super) fn set_inbox_id(&self, id: &str) {
-        // The migration generates the ID. Any other text is not safe in a literal.
-        if id.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
-            let _ = self.own_inbox.set(format!("EXISTS (SELECT 1 FROM consumer_meta m WHERE m.inbox_id = '{id}')"));
-        }
-    }
-
-    /// Returns the condition that the session uses the inbox with which the consumer started. A handler can leave
-    /// another schema selected, which may have a consumer of the same name.
-    pub(super) fn own_inbox(&self) -> &str {
-        self.own_inbox.get().map_or("1 = 1", String::as_str)
     }
 
     pub(super) fn dialect(&self) -> Dialect {
@@ -150,12 +132,12 @@ fn timeouts_sql(limit: Option<Duration>) -> String {
 /// Returns PostgreSQL CTEs that set the transaction's timeouts and then share the rebuild lock without waiting.
 /// `rebuild_lock` has one row if events may be applied.
 pub(super) fn share_rebuild_lock(scope: &ConsumerScope) -> String {
-    let (timeouts, own_inbox) = (scope.timeouts(), scope.own_inbox());
+    let timeouts = scope.timeouts();
     format!(
         "timeouts AS MATERIALIZED (SELECT {timeouts}),
          rebuild_lock AS MATERIALIZED (
            SELECT l.consumer_name FROM timeouts CROSS JOIN consumer_rebuild_locks l
-           WHERE l.consumer_name = $1 AND l.locked_by IS NULL AND {own_inbox}
+           WHERE l.consumer_name = $1 AND l.locked_by IS NULL
              AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)
            FOR SHARE OF l SKIP LOCKED
          )"

@@ -66,10 +66,8 @@ pub enum MigrateError {
     /// The outbox appears to belong to another service, whose relay would send this program's events to its own broker.
     /// See [`MigrateOptions::outbox_name`](crate::MigrateOptions::outbox_name).
     #[error(
-        "cannot use this outbox: the relay recorded in `outbox_owner` {0}; give each service its own database or \
-         schema, or use `MigrateOptions::inbox_only` if this program saves no events. If that relay should publish \
-         them, restart it with an `outbox_name` and set the same one in `MigrateOptions`. If this program replaces \
-         that relay, run `outbox reset-owner`"
+        "cannot use this outbox: {0}; give each service its own database or schema, or use \
+         `MigrateOptions::inbox_only` if this program saves no events. To change the name, run `outbox reset-owner`"
     )]
     OtherService(String),
     /// The number of lanes is out of range.
@@ -241,7 +239,7 @@ impl Session {
                  SELECT CAST(typname AS text), 0 FROM pg_type WHERE typrelid = 0 AND pg_type_is_visible(oid)
                  UNION ALL
                  SELECT format('%s(%s)', proname, oidvectortypes(proargtypes)),
-                        CAST(prosrc ~ 'outbox_aggregates|outbox_deliveries|OB001' AS integer)
+                        CAST(prosrc ~ 'outbox_aggregates|outbox_deliveries|outbox_pending' AS integer)
                  FROM pg_proc WHERE proname LIKE 'outbox%' AND pg_function_is_visible(oid)"
             }
             // A view cannot have a comment, so it is recognized by its definition, which outlives its tables.

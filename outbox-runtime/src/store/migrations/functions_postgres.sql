@@ -160,9 +160,7 @@ END $$;
 -- Keeps events out of the queue. A trigger calls this function only while Debezium publishes the log.
 CREATE OR REPLACE FUNCTION outbox_skip_queue() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-  IF NEW.available_at IS NOT NULL THEN
-    RAISE EXCEPTION USING ERRCODE = 'OB001', MESSAGE = 'cannot schedule an event: Debezium would publish it immediately';
-  END IF;
+  -- Discards the row of outbox_pending. The migration recognizes this function by that name.
   RETURN NULL;
 END $$;
 
@@ -183,4 +181,5 @@ DO $$ BEGIN
 EXECUTE format('ALTER FUNCTION outbox_declare_aggregate(text, text) SET search_path = %I, pg_temp', current_schema());
 EXECUTE format('ALTER FUNCTION outbox_append(text, text, text, integer, jsonb, jsonb) SET search_path = %I, pg_temp',
                current_schema());
+EXECUTE format('ALTER FUNCTION outbox_scan_deliveries SET search_path = %I, pg_temp', current_schema());
 END $$;

@@ -204,10 +204,6 @@ CREATE TABLE consumer_effects (
   -- The event's aggregate and number, by which an erasure finds the row.
   aggregate_key varchar(640),
   aggregate_sequence bigint,
-  -- Distinguishes events that were decoded from the same envelope.
-  part integer NOT NULL,
-  -- The number of those events. If it changes, `part` may refer to another one.
-  part_count integer NOT NULL DEFAULT 1,
   step varchar(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   state varchar(16) NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
   -- The latest attempt and its deadline.
@@ -219,7 +215,7 @@ CREATE TABLE consumer_effects (
   last_error longtext,
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   ended_at datetime(6),
-  PRIMARY KEY (consumer_name, event_id, part, step),
+  PRIMARY KEY (consumer_name, event_id, step),
   KEY consumer_effects_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

@@ -186,10 +186,6 @@ CREATE TABLE consumer_effects (
   -- The event's aggregate and number, by which an erasure finds the row.
   aggregate_key text,
   aggregate_sequence bigint,
-  -- Distinguishes events that were decoded from the same envelope.
-  part integer NOT NULL,
-  -- The number of those events. If it changes, `part` may refer to another one.
-  part_count integer NOT NULL DEFAULT 1,
   step text NOT NULL,
   state text NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
   -- The latest attempt and its deadline.
@@ -201,7 +197,7 @@ CREATE TABLE consumer_effects (
   last_error text,
   started_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   ended_at timestamptz,
-  PRIMARY KEY (consumer_name, event_id, part, step)
+  PRIMARY KEY (consumer_name, event_id, step)
 );
 CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
 
@@ -250,8 +246,8 @@ INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequenc
 SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
 INSERT INTO consumer_history (consumer_name, event_id, withheld)
 SELECT '', gen_random_uuid(), repeat(' ', 1850) FROM generate_series(1, 100);
-INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until, last_error)
-SELECT '', gen_random_uuid(), 0, '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
+INSERT INTO consumer_effects (consumer_name, event_id, step, state, call_id, busy_until, last_error)
+SELECT '', gen_random_uuid(), '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
 FROM generate_series(1, 100);
 INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
 SELECT '', n, 'running', '', repeat(' ', 1850), 0, clock_timestamp() FROM generate_series(1, 100) n;

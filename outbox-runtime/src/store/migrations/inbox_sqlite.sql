@@ -183,10 +183,6 @@ CREATE TABLE consumer_effects (
   -- The event's aggregate and number, by which an erasure finds the row.
   aggregate_key TEXT,
   aggregate_sequence INTEGER,
-  -- Distinguishes events that were decoded from the same envelope.
-  part INTEGER NOT NULL,
-  -- The number of those events. If it changes, `part` may refer to another one.
-  part_count INTEGER NOT NULL DEFAULT 1,
   step TEXT NOT NULL,
   state TEXT NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
   -- The latest attempt and its deadline.
@@ -198,7 +194,7 @@ CREATE TABLE consumer_effects (
   last_error TEXT,
   started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   ended_at INTEGER,
-  PRIMARY KEY (consumer_name, event_id, part, step)
+  PRIMARY KEY (consumer_name, event_id, step)
 );
 CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
 

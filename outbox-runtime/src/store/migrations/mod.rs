@@ -6,10 +6,12 @@
 pub(crate) mod apply;
 pub(crate) mod script;
 
+use std::sync::Arc;
+
 use sea_orm::{DatabaseConnection, DbErr, QueryResult};
 
 use super::stats::doctor;
-use crate::db::{Dialect, StoreError, autocommit, may_be_missing_table};
+use crate::db::{Dialect, Schemas, StoreError, autocommit, may_be_missing_table};
 
 /// The number of lanes that [`migrate`](crate::migrate) creates.
 pub const DEFAULT_LANES: u16 = 64;
@@ -26,6 +28,7 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_events",
     "outbox_pending",
     "outbox_sequences",
+    "outbox_timers",
     "outbox_aggregates",
     "outbox_lanes",
     "outbox_relays",
@@ -202,4 +205,28 @@ pub(crate) async fn check_outbox(db: &DatabaseConnection) -> Result<u16, StoreEr
 /// Checks the inbox schema revision and returns the inbox ID.
 pub(crate) async fn check_inbox(db: &DatabaseConnection) -> Result<String, StoreError> {
     Ok(Schema::Inbox.read_meta(db).await?.try_get("", "inbox_id")?)
+}
+
+/// Finds the schemas of the tables. Background work on `db` uses those until the result is dropped.
+///
+/// If only the outbox or the inbox exists, the other is expected in the same schema.
+pub(crate) async fn pin_schemas(db: &DatabaseConnection) -> Result<Option<Arc<Schemas>>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = match dialect {
+        Dialect::Postgres => {
+            "SELECT (SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('outbox_meta')),
+               (SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('consumer_meta')),
+               current_setting('search_path')"
+        }
+        Dialect::MySql => "SELECT CONCAT('`', REPLACE(DATABASE(), '`', '``'), '`'), NULL, ''",
+        Dialect::Sqlite => return Ok(None),
+    };
+    let row = Box::pin(autocommit::query_one(db, &dialect.statement(sql, []))).await?.ok_or(StoreError::NotMigrated)?;
+    let (outbox, inbox, search_path): (Option<String>, Option<String>, String) = row.try_get_many_by_index()?;
+    let outbox = outbox.or_else(|| inbox.clone()).ok_or(StoreError::NotMigrated)?;
+    let inbox = inbox.as_ref().unwrap_or(&outbox);
+    let tables = OUTBOX_TABLES.iter().chain(&["outbox_status", "outbox_scan_deliveries"]);
+    let tables =
+        tables.map(|name| (*name, outbox.clone())).chain(INBOX_TABLES.iter().map(|name| (*name, inbox.clone())));
+    Ok(Some(Schemas::pin(db, tables.collect(), search_path)))
 }

@@ -46,7 +46,6 @@ CREATE TABLE outbox_pending (
   lane smallint NOT NULL,
   position bigint NOT NULL AUTO_INCREMENT,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
-  available_at datetime(6),
   held tinyint(1) NOT NULL DEFAULT 0,
   UNIQUE KEY outbox_pending_position (position),
   KEY outbox_pending_reading (lane, held, position)
@@ -64,6 +63,34 @@ CREATE TABLE outbox_sequences (
   moved_after bigint,
   PRIMARY KEY (sequence_name, sequence_id),
   CONSTRAINT outbox_sequences_moved CHECK (last_sequence <= moved_after)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Events that are appended when they are due. Each timer's sequence has a row in outbox_sequences.
+CREATE TABLE outbox_timers (
+  -- The aggregate's original name. In a shared sequence, its name when the timer was scheduled.
+  owner varchar(64) NOT NULL,
+  -- The aggregate's ID, with the prefix of its tenant.
+  aggregate_key varchar(255) NOT NULL,
+  name varchar(128) NOT NULL,
+  -- Changes whenever the timer is scheduled again.
+  timer_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  due_at datetime(6) NOT NULL,
+  -- The time of the next attempt. Later than due_at only after a failure.
+  fire_at datetime(6) NOT NULL,
+  sequence_name varchar(64) NOT NULL,
+  sequence_id varchar(255) NOT NULL,
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  event_type varchar(128) NOT NULL,
+  schema_version integer NOT NULL,
+  size_bytes bigint GENERATED ALWAYS AS (length(payload) + length(headers)) STORED,
+  last_error longtext,
+  headers longtext NOT NULL,
+  payload longtext NOT NULL,
+  PRIMARY KEY (owner, aggregate_key, name),
+  KEY outbox_timers_id (timer_id),
+  KEY outbox_timers_due (fire_at, timer_id)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -94,8 +121,6 @@ CREATE TABLE outbox_relays (
   unavailable_routes bigint NOT NULL DEFAULT 0,
   -- Where the relay publishes: `database`, `broker` or `both`.
   transport varchar(64) NOT NULL DEFAULT 'broker',
-  -- JSON with the relay's outbox name, brokers and aggregates, which reveal a relay of another service.
-  profile text,
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
@@ -103,21 +128,21 @@ CREATE TABLE outbox_relays (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- At most one row: the profile of the service whose relay started first. Delete it to switch brokers.
+-- At most one row: JSON with the outbox's name and the identity of each destination.
 CREATE TABLE outbox_owner (
   only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   profile text NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
+-- Aggregates whose next event is failing or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
   sequence_name varchar(64) NOT NULL,
   sequence_id varchar(255) NOT NULL,
   lane smallint NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   aggregate_sequence bigint NOT NULL,
-  state varchar(32) NOT NULL CHECK (state IN ('retrying', 'scheduled', 'quarantined', 'releasing')),
+  state varchar(32) NOT NULL CHECK (state IN ('retrying', 'quarantined', 'releasing')),
   released_through bigint,
   attempt_count integer NOT NULL DEFAULT 0,
   retry_at datetime(6),

@@ -43,7 +43,6 @@ CREATE INDEX outbox_events_age ON outbox_events (recorded_at, event_id) WHERE re
 CREATE TABLE outbox_pending (
   event_id uuid PRIMARY KEY,
   position bigint GENERATED ALWAYS AS IDENTITY,
-  available_at timestamptz,
   lane smallint NOT NULL,
   held boolean NOT NULL DEFAULT false
 );
@@ -61,6 +60,33 @@ CREATE TABLE outbox_sequences (
   PRIMARY KEY (sequence_name, sequence_id),
   CONSTRAINT outbox_sequences_moved CHECK (last_sequence <= moved_after)
 );
+
+-- Events that are appended when they are due. Each timer's sequence has a row in outbox_sequences.
+CREATE TABLE outbox_timers (
+  -- The aggregate's original name. In a shared sequence, its name when the timer was scheduled.
+  owner text NOT NULL,
+  -- The aggregate's ID, with the prefix of its tenant.
+  aggregate_key text NOT NULL,
+  name text NOT NULL,
+  -- Changes whenever the timer is scheduled again.
+  timer_id uuid NOT NULL,
+  due_at timestamptz NOT NULL,
+  -- The time of the next attempt. Later than due_at only after a failure.
+  fire_at timestamptz NOT NULL,
+  sequence_name text NOT NULL,
+  sequence_id text NOT NULL,
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  event_type text NOT NULL,
+  schema_version integer NOT NULL,
+  size_bytes bigint GENERATED ALWAYS AS (octet_length(payload::text) + octet_length(headers::text)) STORED,
+  last_error text,
+  headers jsonb NOT NULL,
+  payload jsonb NOT NULL,
+  PRIMARY KEY (owner, aggregate_key, name)
+);
+CREATE INDEX outbox_timers_id ON outbox_timers (timer_id);
+CREATE INDEX outbox_timers_due ON outbox_timers (fire_at, timer_id);
 
 -- The original name of each declared aggregate type.
 CREATE TABLE outbox_aggregates (
@@ -87,28 +113,26 @@ CREATE TABLE outbox_relays (
   unavailable_routes bigint NOT NULL DEFAULT 0,
   -- Where the relay publishes: `database`, `broker` or `both`.
   transport text NOT NULL DEFAULT 'broker',
-  -- JSON with the relay's outbox name, brokers and aggregates, which reveal a relay of another service.
-  profile text,
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
   retention_ms bigint
 );
 
--- At most one row: the profile of the service whose relay started first. Delete it to switch brokers.
+-- At most one row: JSON with the outbox's name and the identity of each destination.
 CREATE TABLE outbox_owner (
   only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
   profile text NOT NULL
 );
 
--- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
+-- Aggregates whose next event is failing or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
   sequence_name text NOT NULL,
   sequence_id text NOT NULL,
   lane smallint NOT NULL,
   event_id uuid NOT NULL,
   aggregate_sequence bigint NOT NULL,
-  state text NOT NULL CHECK (state IN ('retrying', 'scheduled', 'quarantined', 'releasing')),
+  state text NOT NULL CHECK (state IN ('retrying', 'quarantined', 'releasing')),
   released_through bigint,
   attempt_count integer NOT NULL DEFAULT 0,
   retry_at timestamptz,
@@ -276,6 +300,7 @@ LEFT JOIN outbox_lanes l ON l.lane = p.lane;
 
 ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
 ALTER TABLE outbox_deliveries SET (vacuum_truncate = false);
+ALTER TABLE outbox_timers SET (vacuum_truncate = false);
 ALTER TABLE outbox_holds SET (vacuum_truncate = false);
 ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
 ALTER TABLE outbox_events SET (vacuum_truncate = false);
@@ -294,6 +319,10 @@ INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint)
 SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
 INSERT INTO outbox_deliveries (subscription_id, key_hash, size_bytes, envelope)
 SELECT 0, 0, 0, repeat(' ', 1850) FROM generate_series(1, 400);
+INSERT INTO outbox_timers (owner, aggregate_key, name, timer_id, due_at, fire_at, sequence_name, sequence_id,
+                           aggregate_type, aggregate_id, event_type, schema_version, headers, payload)
+SELECT '', '', n::text, gen_random_uuid(), now(), now(), '', '', '', '', repeat(' ', 1850), 1, '{}', '{}'
+FROM generate_series(1, 100) n;
 RAISE EXCEPTION 'roll back the padding';
 EXCEPTION WHEN raise_exception THEN NULL;
 END $$;

@@ -41,7 +41,6 @@ CREATE TABLE outbox_pending (
   lane INTEGER NOT NULL,
   position INTEGER PRIMARY KEY AUTOINCREMENT,
   event_id TEXT NOT NULL UNIQUE,
-  available_at INTEGER,
   held INTEGER NOT NULL DEFAULT 0
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
@@ -58,6 +57,33 @@ CREATE TABLE outbox_sequences (
   PRIMARY KEY (sequence_name, sequence_id),
   CONSTRAINT outbox_sequences_moved CHECK (last_sequence <= moved_after)
 );
+
+-- Events that are appended when they are due. Each timer's sequence has a row in outbox_sequences.
+CREATE TABLE outbox_timers (
+  -- The aggregate's original name. In a shared sequence, its name when the timer was scheduled.
+  owner TEXT NOT NULL,
+  -- The aggregate's ID, with the prefix of its tenant.
+  aggregate_key TEXT NOT NULL,
+  name TEXT NOT NULL,
+  -- Changes whenever the timer is scheduled again.
+  timer_id TEXT NOT NULL,
+  due_at INTEGER NOT NULL,
+  -- The time of the next attempt. Later than due_at only after a failure.
+  fire_at INTEGER NOT NULL,
+  sequence_name TEXT NOT NULL,
+  sequence_id TEXT NOT NULL,
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  event_type TEXT NOT NULL,
+  schema_version INTEGER NOT NULL,
+  size_bytes INTEGER GENERATED ALWAYS AS (length(CAST(payload AS BLOB)) + length(CAST(headers AS BLOB))) STORED,
+  last_error TEXT,
+  headers TEXT NOT NULL,
+  payload TEXT NOT NULL,
+  PRIMARY KEY (owner, aggregate_key, name)
+);
+CREATE INDEX outbox_timers_id ON outbox_timers (timer_id);
+CREATE INDEX outbox_timers_due ON outbox_timers (fire_at, timer_id);
 
 -- The original name of each declared aggregate type.
 CREATE TABLE outbox_aggregates (
@@ -84,28 +110,26 @@ CREATE TABLE outbox_relays (
   unavailable_routes INTEGER NOT NULL DEFAULT 0,
   -- Where the relay publishes: `database`, `broker` or `both`.
   transport TEXT NOT NULL DEFAULT 'broker',
-  -- JSON with the relay's outbox name, brokers and aggregates, which reveal a relay of another service.
-  profile TEXT,
   -- Why the relay cannot publish. NULL while it can.
   error TEXT,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
   retention_ms INTEGER
 );
 
--- At most one row: the profile of the service whose relay started first. Delete it to switch brokers.
+-- At most one row: JSON with the outbox's name and the identity of each destination.
 CREATE TABLE outbox_owner (
   only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   profile TEXT NOT NULL
 );
 
--- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
+-- Aggregates whose next event is failing or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
   sequence_name TEXT NOT NULL,
   sequence_id TEXT NOT NULL,
   lane INTEGER NOT NULL,
   event_id TEXT NOT NULL,
   aggregate_sequence INTEGER NOT NULL,
-  state TEXT NOT NULL CHECK (state IN ('retrying', 'scheduled', 'quarantined', 'releasing')),
+  state TEXT NOT NULL CHECK (state IN ('retrying', 'quarantined', 'releasing')),
   released_through INTEGER,
   attempt_count INTEGER NOT NULL DEFAULT 0,
   retry_at INTEGER,

@@ -1,8 +1,12 @@
 //! Assigns sequence numbers to events and inserts them into the log and the pending queue.
 
-use std::{borrow::Cow, collections::HashMap};
+use std::{
+    borrow::Cow,
+    collections::{BTreeSet, HashMap},
+    sync::{Mutex, PoisonError},
+};
 
-use chrono::{DateTime, Datelike as _, Utc};
+use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DbBackend, DbErr, QueryResult, Statement, Value};
 use serde_json::json;
 use uuid::Uuid;
@@ -20,9 +24,10 @@ use crate::{
     event::{Headers, SHARED_SEQUENCE_ID, is_shared_sequence, with_tenant_prefix},
 };
 
-const INSERT_SEQUENCE: &str = "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence, producer_id)";
+pub(super) const INSERT_SEQUENCE: &str =
+    "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence, producer_id)";
 /// The producer ID of a new sequence. An event takes its sequence's ID, which may be that of another outbox.
-const OWN_ID: &str = "(SELECT producer_id FROM outbox_meta)";
+pub(super) const OWN_ID: &str = "(SELECT producer_id FROM outbox_meta)";
 
 /// An event that is ready to be stored.
 #[derive(Clone, Debug)]
@@ -37,8 +42,6 @@ pub(crate) struct NewEvent {
     pub(crate) payload: serde_json::Value,
     pub(crate) headers: Headers,
     pub(crate) occurred_at: DateTime<Utc>,
-    /// The earliest time of publication, by the database clock.
-    pub(crate) available_at: Option<DateTime<Utc>>,
 }
 
 impl NewEvent {
@@ -61,6 +64,18 @@ impl NewEvent {
     fn missing_sequence(&self) -> DbErr {
         unexpected_result(format!("no sequence number for event {}", self.event_id))
     }
+}
+
+/// Allocates each name once. The names are constants of some version of the application, so there are few.
+pub(crate) fn intern(name: String) -> &'static str {
+    static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(known) = names.get(name.as_str()).copied() {
+        return known;
+    }
+    let name: &'static str = name.leak();
+    names.insert(name);
+    name
 }
 
 /// Reports a result that no real database returns.
@@ -110,7 +125,7 @@ pub(crate) async fn lock_shared_sequence(tx: &impl ConnectionTrait, sequence_nam
 }
 
 /// Like [`Dialect::of`], for callers that return [`DbErr`].
-fn dialect_of(db: &impl ConnectionTrait) -> Result<Dialect, DbErr> {
+pub(super) fn dialect_of(db: &impl ConnectionTrait) -> Result<Dialect, DbErr> {
     Dialect::of(db).map_err(|_: StoreError| DbErr::BackendNotSupported {
         db: db.get_database_backend().as_str(),
         ctx: "this build of outbox-runtime; enable the database's Cargo feature",
@@ -144,23 +159,23 @@ fn append_one_sql(condition: &str) -> String {
         "\
 seq AS (
   INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence, producer_id)
-  SELECT $1, $12, 1, {OWN_ID} {condition}
+  SELECT $1, $11, 1, {OWN_ID} {condition}
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1
   RETURNING s.last_sequence, s.producer_id
 ), log AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
                              payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
   SELECT $3::uuid, $4, $2, seq.last_sequence, $5, $6::integer, $7::jsonb, $8::jsonb, $9::timestamptz,
-         seq.producer_id, $1, $12 FROM seq
+         seq.producer_id, $1, $11 FROM seq
   RETURNING event_id
 ), queue AS (
-  INSERT INTO outbox_pending (lane, event_id, available_at)
-  SELECT ($10::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id, $11::timestamptz FROM log
+  INSERT INTO outbox_pending (lane, event_id)
+  SELECT ($10::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id FROM log
 )"
     )
 }
 
-fn append_one_values(event: &NewEvent) -> [Value; 12] {
+fn append_one_values(event: &NewEvent) -> [Value; 11] {
     [
         event.sequence_name.into(),
         (&event.aggregate_id).into(),
@@ -172,7 +187,6 @@ fn append_one_values(event: &NewEvent) -> [Value; 12] {
         json!(event.headers).into(),
         event.occurred_at.into(),
         event.lane_hash().into(),
-        event.available_at.into(),
         event.sequence_id().into_owned().into(),
     ]
 }
@@ -189,9 +203,9 @@ fn append_sql(condition: &str) -> String {
         "\
 input AS (
   SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::integer[],
-                       $8::jsonb[], $9::jsonb[], $10::timestamptz[], $11::bigint[], $12::text[])
+                       $8::jsonb[], $9::jsonb[], $10::timestamptz[], $11::text[])
   WITH ORDINALITY AS t (event_id, sequence_name, aggregate_type, aggregate_id, lane_hash, event_type, schema_version,
-                        payload, headers, occurred_at, available_at, sequence_id, ord) {condition}
+                        payload, headers, occurred_at, sequence_id, ord) {condition}
 ), numbered AS (
   SELECT input.*, row_number() OVER (PARTITION BY sequence_name, sequence_id ORDER BY ord) AS nth,
          count(*) OVER (PARTITION BY sequence_name, sequence_id) AS of
@@ -210,15 +224,14 @@ input AS (
   FROM numbered n JOIN seq ON seq.sequence_name = n.sequence_name AND seq.sequence_id = n.sequence_id ORDER BY n.ord
   RETURNING event_id, aggregate_sequence
 ), queue AS (
-  INSERT INTO outbox_pending (lane, event_id, available_at)
-  SELECT (i.lane_hash % (SELECT lanes FROM outbox_meta))::smallint, i.event_id,
-         timestamptz 'epoch' + NULLIF(i.available_at, 0) * interval '1 microsecond'
+  INSERT INTO outbox_pending (lane, event_id)
+  SELECT (i.lane_hash % (SELECT lanes FROM outbox_meta))::smallint, i.event_id
   FROM log JOIN input i USING (event_id) ORDER BY i.ord
 )"
     )
 }
 
-fn append_values(events: &[NewEvent]) -> [Value; 12] {
+fn append_values(events: &[NewEvent]) -> [Value; 11] {
     let dialect = Dialect::Postgres;
     [
         dialect.list(events.iter().map(|event| event.event_id)),
@@ -231,8 +244,6 @@ fn append_values(events: &[NewEvent]) -> [Value; 12] {
         dialect.list(events.iter().map(|event| event.payload.clone())),
         dialect.list(events.iter().map(|event| json!(event.headers))),
         dialect.list(events.iter().map(|event| event.occurred_at)),
-        // Arrays of optional timestamps cannot be bound, so 0 stands for null.
-        dialect.list(events.iter().map(|event| event.available_at.map_or(0, |at| at.timestamp_micros()))),
         dialect.list(events.iter().map(|event| event.sequence_id().into_owned())),
     ]
 }
@@ -268,7 +279,7 @@ pub(crate) async fn append_after(
     );
     values.extend(append_values);
     // Read all results, because outside a transaction an error from the commit follows the row.
-    let rows = db.query_all_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, values)).await?;
+    let rows = db.query_all_raw(Dialect::Postgres.statement(sql, values)).await?;
     let Some(row) = rows.into_iter().next() else { return Ok(None) };
     let last: i64 = row.try_get("", "outbox_sequence")?;
     Ok(Some((row, last + 1 - i64::try_from(events.len()).unwrap_or(0)..=last)))
@@ -404,24 +415,21 @@ async fn insert_log(
 }
 
 async fn insert_pending(tx: &impl ConnectionTrait, dialect: Dialect, events: &[NewEvent]) -> Result<(), DbErr> {
-    const INSERT: &str = "INSERT INTO outbox_pending (lane, event_id, available_at)";
+    const INSERT: &str = "INSERT INTO outbox_pending (lane, event_id)";
     let sql = if dialect == Dialect::MySql {
         format!(
-            "{INSERT} SELECT j.lane_hash % m.lanes, j.event_id, j.available_at
+            "{INSERT} SELECT j.lane_hash % m.lanes, j.event_id
              FROM JSON_TABLE($1, '$[*]' COLUMNS (
-               ord FOR ORDINALITY, event_id {UUID} PATH '$[0]', lane_hash bigint PATH '$[1]',
-               available_at datetime(6) PATH '$[2]')) j
+               ord FOR ORDINALITY, event_id {UUID} PATH '$[0]', lane_hash bigint PATH '$[1]')) j
              CROSS JOIN outbox_meta m ORDER BY j.ord"
         )
     } else {
         format!(
-            "{INSERT} SELECT (value ->> 1) % (SELECT lanes FROM outbox_meta), value ->> 0, value ->> 2
+            "{INSERT} SELECT (value ->> 1) % (SELECT lanes FROM outbox_meta), value ->> 0
              FROM json_each($1) ORDER BY key"
         )
     };
-    let rows = json_list(events.iter().map(|event| {
-        json!([event.event_id, event.lane_hash(), event.available_at.map(|at| json_timestamp(dialect, at))])
-    }));
+    let rows = json_list(events.iter().map(|event| json!([event.event_id, event.lane_hash()])));
     let inserted = tx.execute_raw(dialect.statement(sql, [rows])).await?.rows_affected();
     if dialect == Dialect::MySql && inserted != events.len() as u64 {
         return Err(DbErr::Custom("table `outbox_meta` is empty; call `outbox_runtime::migrate`".into()));
@@ -429,10 +437,9 @@ async fn insert_pending(tx: &impl ConnectionTrait, dialect: Dialect, events: &[N
     Ok(())
 }
 
-/// Encodes a timestamp inside a JSON parameter. MySQL's range ends with the year 9999.
+/// Encodes a timestamp inside a JSON parameter.
 fn json_timestamp(dialect: Dialect, at: DateTime<Utc>) -> serde_json::Value {
     match dialect {
-        Dialect::MySql if at.year() > 9999 => "9999-12-31 23:59:59".into(),
         Dialect::MySql => at.format("%Y-%m-%d %H:%M:%S%.6f").to_string().into(),
         _ => at.timestamp_micros().into(),
     }

@@ -66,7 +66,7 @@ pub(crate) async fn complete(
             let mut statement = postgres_statement(relay, &leases, events, options);
             if has_large_backlog {
                 // Do not share a prepared statement, and its plan, with completions on a short queue.
-                statement.sql.push_str(" AS large_backlog");
+                statement.sql.insert_str(0, "/* large_backlog */ ");
             }
             statement
         };

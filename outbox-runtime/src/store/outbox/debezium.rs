@@ -3,14 +3,9 @@
 //! A trigger keeps events out of the queue, so appends are the same in both modes and cost nothing extra without
 //! Debezium. Unlike a flag in a table, a trigger also applies to transactions with an older snapshot.
 
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, FromQueryResult};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, FromQueryResult};
 
-use crate::db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, database_error, read_committed};
-
-/// Returns whether an append failed because it scheduled an event.
-pub(crate) fn is_scheduling_error(error: &DbErr) -> bool {
-    database_error(error).is_some_and(|details| details.code().is_some_and(|code| code == "OB001"))
-}
+use crate::db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed};
 
 /// Returns the connector's slot, or `None` if relays publish the outbox.
 pub(crate) async fn slot(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
@@ -53,7 +48,6 @@ pub(crate) enum Obstacle {
 /// Stops queueing events and creates a publication named `slot`, which must be a valid slot name.
 pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option<Obstacle>, StoreError> {
     let (tx, current) = lock(db).await?;
-    let held = "SELECT FROM outbox_holds UNION ALL SELECT FROM outbox_pending WHERE available_at IS NOT NULL LIMIT 1";
     let exists = async |sql: &str| {
         let statement = Dialect::Postgres.statement(format!("SELECT $1::text WHERE EXISTS ({sql})"), [slot.into()]);
         tx.query_one_raw(statement).await.map(|row| row.is_some())
@@ -65,7 +59,7 @@ pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option
             Some(Obstacle::SlotExists)
         }
         _ if exists("SELECT FROM outbox_subscriptions").await? => Some(Obstacle::Subscriptions),
-        _ if exists(held).await? => Some(Obstacle::HeldEvents),
+        _ if exists("SELECT FROM outbox_holds").await? => Some(Obstacle::HeldEvents),
         _ => exists("SELECT FROM outbox_repairs").await?.then_some(Obstacle::RepairedEvents),
     };
     if obstacle.is_some() {

@@ -7,12 +7,12 @@ use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, FromQueryResult as _, 
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{deliveries::key_hash, producer::SequenceRow};
+use super::{deliveries::key_hash, producer::SequenceRow, timers::Owner};
 use crate::{
     db::{ConnectionRef, Dialect, StoreError, autocommit},
     event::{
         ERASED_TEXT, Envelope, Erased, Headers, OrderingKey, Payload as _, SKIPPED_EVENT, TENANT_HEADER, erase_copy,
-        erase_headers, erase_original, is_shared_sequence,
+        erase_headers, erase_original, is_shared_sequence, with_tenant_prefix,
     },
     store::{preview::as_text, quarantine::error_group},
 };
@@ -98,6 +98,7 @@ impl AggregateErasure<'_> {
         }
         self.erase_audit_reasons(&names).await?;
         let Some(sequence) = sequence else { return Ok(Cleared { marker: None, events, last_without_tenant }) };
+        Box::pin(self.erase_timers(&mut marker)).await?;
         self.erase_deliveries(&sequence.producer_id, &marker).await?;
         let marker = (sequence.moved_after != Some(sequence.last_sequence)).then_some(marker);
         Ok(Cleared { marker, events, last_without_tenant })
@@ -246,6 +247,36 @@ impl AggregateErasure<'_> {
             .transpose()?;
         let sql = "UPDATE outbox_repairs SET payload = $2, reason = $3 WHERE event_id = $1";
         Ok(self.execute(sql, vec![id, repaired.into(), ERASED_TEXT.into()]).await?)
+    }
+
+    /// Gives each timer a new ID, so that an attempt that has just failed cannot store its error.
+    async fn erase_timers(&self, marker: &mut Erased) -> Result<(), EraseFailure> {
+        const FILTER: &str = "owner = $1 AND aggregate_key = $2";
+        let tenant: Headers = self.tenant.iter().map(|tenant| (TENANT_HEADER.to_owned(), tenant.clone())).collect();
+        let key = with_tenant_prefix(&self.aggregate_id, &tenant).into_owned();
+        let [payload, headers] = ["payload", "headers"].map(|column| as_text(self.dialect, column));
+        let select = format!(
+            "SELECT timer_id, name, event_type, schema_version, {payload} AS payload, {headers} AS headers
+             FROM outbox_timers WHERE {FILTER} {}",
+            self.dialect.for_update()
+        );
+        let update = format!(
+            "UPDATE outbox_timers SET timer_id = $4, payload = $5, headers = $6, last_error = NULL
+             WHERE {FILTER} AND name = $3"
+        );
+        for key in Owner::new(self.aggregate_type, self.sequence_name, key).keys() {
+            for row in self.query(&select, key.to_vec()).await? {
+                let text = |column| row.try_get::<String>("", column);
+                let (id, version) = (self.dialect.get_uuid(&row, "timer_id")?, row.try_get("", "schema_version")?);
+                let payload = erased_payload(id, &text("event_type")?, version, parse(text("payload")?), marker)?;
+                let mut headers = serde_json::from_str(&text("headers")?).unwrap_or_else(|_| tenant.clone());
+                erase_headers(&mut headers);
+                let values =
+                    [text("name")?.into(), self.dialect.uuid(Uuid::now_v7()), payload.into(), json!(headers).into()];
+                self.execute(&update, key.iter().cloned().chain(values).collect()).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Does not query the hold first. On MySQL, a plain read could miss it, and a locking read would also lock a hold

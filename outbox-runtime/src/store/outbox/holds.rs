@@ -24,7 +24,6 @@ use super::{
     payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::{BLOCKS, PendingRow, SAME_SEQUENCE, pending_row},
     repair::{self, Repair, SKIP_MARKER_VERSION},
-    schedule::{claim, try_lock},
 };
 use crate::{
     db::{
@@ -69,8 +68,6 @@ impl SequenceKey {
 pub(crate) enum HoldState {
     /// Publishing the head failed and will be retried.
     Retrying,
-    /// The head was emitted with a publication time.
-    Scheduled,
     /// The head needs a repair.
     Quarantined,
     /// The head was published, and the blocked events are being unflagged in sequence order.
@@ -81,7 +78,6 @@ impl HoldState {
     fn as_str(self) -> &'static str {
         match self {
             Self::Retrying => "retrying",
-            Self::Scheduled => "scheduled",
             Self::Quarantined => "quarantined",
             Self::Releasing => "releasing",
         }
@@ -89,7 +85,7 @@ impl HoldState {
 
     fn from_row(row: &QueryResult) -> Result<Self, StoreError> {
         let text: String = row.try_get("", "state")?;
-        [Self::Retrying, Self::Scheduled, Self::Quarantined, Self::Releasing]
+        [Self::Retrying, Self::Quarantined, Self::Releasing]
             .into_iter()
             .find(|state| state.as_str() == text)
             .ok_or_else(|| StoreError::Corrupt { table: "outbox_holds", found: format!("state = {text}") })
@@ -113,7 +109,7 @@ pub(crate) struct NewHold {
     pub(crate) sequence: i64,
     pub(crate) state: HoldState,
     pub(crate) attempts: u32,
-    /// The time until the hold is due. A scheduled hold stores its event's `available_at` instead.
+    /// The time until the hold is due.
     pub(crate) retry_after: Option<Duration>,
     pub(crate) error: Option<String>,
     /// The [`content_hash`] of the copy that `error` may quote.
@@ -156,7 +152,6 @@ pub(crate) struct WriteResult {
 pub(crate) struct DueHold {
     pub(crate) key: SequenceKey,
     pub(crate) event_id: Uuid,
-    pub(crate) state: HoldState,
     pub(crate) attempts: u32,
     pub(crate) retry_at: DateTime<Utc>,
     /// The head's row, or `None` if it was completed and the hold can be released.
@@ -201,15 +196,13 @@ pub(crate) async fn write(
     let owned = lock_owned(&tx, relay, &Vec::from_iter(leases)).await?;
     let mut flagged: Vec<_> =
         blocked.iter().filter(|event| owned.contains(&event.lease.lane)).map(|event| event.event_id).collect();
-    let (mut scheduled, mut repaired) = (Vec::new(), Vec::new());
+    let mut repaired = Vec::new();
     for hold in holds {
         if !owned.contains(&hold.head.lease.lane) {
             continue;
         }
         flagged.extend(&hold.events);
-        if hold.state == HoldState::Scheduled {
-            scheduled.push(hold.head.event_id);
-        } else if let Some(stored) = state_if_changed(&tx, dialect, &hold.head).await? {
+        if let Some(stored) = state_if_changed(&tx, dialect, &hold.head).await? {
             if !hold.matches_earlier_write(stored) {
                 repaired.push(hold.head.event_id);
             }
@@ -221,16 +214,6 @@ pub(crate) async fn write(
     if dialect == Dialect::MySql && !flagged.is_empty() {
         // There, flagging also locks the log.
         flagged = Box::pin(try_share_mysql(&tx, &flagged)).await?;
-    }
-    if !flagged.is_empty() {
-        flagged = try_lock(&tx, dialect, &flagged).await?;
-    }
-    let locked: BTreeSet<Uuid> = flagged.iter().copied().collect();
-    let (settled, changing): (Vec<Uuid>, Vec<Uuid>) = scheduled.into_iter().partition(|head| locked.contains(head));
-    for (heads, time) in [(settled, "p.available_at"), (changing, "NULL")] {
-        if !heads.is_empty() {
-            tx.execute_raw(schedule(dialect, &heads, time)).await?;
-        }
     }
     if !flagged.is_empty() {
         tx.execute_raw(flag(dialect, &flagged)).await?;
@@ -249,7 +232,7 @@ async fn state_if_changed(
 ) -> Result<Option<HoldState>, StoreError> {
     let sql = format!(
         "SELECT COALESCE(retry_at, since) AS version, state FROM outbox_holds
-         WHERE sequence_name = $1 AND sequence_id = $2 AND event_id = $3 AND state <> 'scheduled' {}",
+         WHERE sequence_name = $1 AND sequence_id = $2 AND event_id = $3 {}",
         dialect.for_update()
     );
     match tx.query_one_raw(dialect.statement(sql, head.key.values().chain([dialect.uuid(head.event_id)]))).await? {
@@ -312,21 +295,6 @@ async fn write_failure(tx: &TransactionGuard, dialect: Dialect, relay: &str, hol
     tx.execute_raw(dialect.statement(upsert(dialect, &select), values)).await.map(drop)
 }
 
-/// Holds any number of scheduled events in one statement, so that a burst of them does not delay their lanes.
-///
-/// A hold is due at the SQL expression `time`, or immediately if that is null: the event's schedule has ended since the
-/// relay read it, or is being changed.
-fn schedule(dialect: Dialect, heads: &[Uuid], time: &str) -> Statement {
-    let (input, join, now) = (dialect.uuid_table("$1"), dialect.ordered_join(), dialect.now());
-    let select = format!(
-        "SELECT e.sequence_name, e.sequence_id, p.lane, p.event_id, e.aggregate_sequence,
-                'scheduled', 0, COALESCE({time}, {now}), NULL, NULL
-         FROM {input} j {join} outbox_pending p ON p.event_id = j.event_id
-         {join} outbox_events e ON e.event_id = p.event_id WHERE true"
-    );
-    dialect.statement(upsert(dialect, &select), [dialect.uuids(heads)])
-}
-
 /// Inserts or replaces the holds that `select` yields.
 fn upsert(dialect: Dialect, select: &str) -> String {
     const COLUMNS: [&str; 8] =
@@ -334,14 +302,11 @@ fn upsert(dialect: Dialect, select: &str) -> String {
     let columns = COLUMNS.join(", ");
     let assignments = COLUMNS.map(|column| format!("{column} = {}", dialect.excluded(column))).join(", ");
     let on_conflict = dialect.upsert("sequence_name, sequence_id", &[]);
-    let (now, new_head, new_state) = (dialect.now(), dialect.excluded("event_id"), dialect.excluded("state"));
-    // A scheduled event that fails has been stuck since it became due. `since` comes first because on MySQL an
-    // assignment sees the preceding ones.
+    let (now, new_head) = (dialect.now(), dialect.excluded("event_id"));
+    // `since` comes first because on MySQL an assignment sees the preceding ones.
     format!(
         "INSERT INTO outbox_holds (sequence_name, sequence_id, {columns}) {select} {on_conflict}
-         since = CASE WHEN outbox_holds.event_id <> {new_head} THEN {now}
-                      WHEN outbox_holds.state = 'scheduled' AND {new_state} <> 'scheduled' THEN outbox_holds.retry_at
-                      ELSE outbox_holds.since END,
+         since = CASE WHEN outbox_holds.event_id <> {new_head} THEN {now} ELSE outbox_holds.since END,
          released_through = NULL, changed_at = {now}, {assignments}"
     )
 }
@@ -389,9 +354,6 @@ pub(crate) async fn confirm(db: &DatabaseConnection, head: &Head) -> Result<bool
 
 /// Returns up to `limit` due holds in the lanes of `leases`, ordered by `(retry_at, event_id)` and following `after`.
 /// The result is truncated once its heads take `max_bytes` of memory.
-///
-/// Claims the scheduled heads that are due, and omits those that it could not claim. A head that is not due yet keeps
-/// its [`delay`](PendingRow::delay), and must be held again.
 pub(crate) async fn due(
     db: &DatabaseConnection,
     leases: &[Lease],
@@ -417,7 +379,7 @@ pub(crate) async fn due(
         ("outbox_holds h", dialect.in_list("h.lane", "$1") + " AND (h.retry_at, h.event_id) > ($3, $4)")
     };
     let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit, max_bytes);
-    let (now, delay) = (dialect.now(), dialect.millis_until("p.available_at"));
+    let now = dialect.now();
     // The leading columns are those of a scan. They fall back to the hold's, so that an event that is missing from
     // the log can still be skipped.
     let select = format!(
@@ -429,8 +391,8 @@ pub(crate) async fn due(
            COALESCE(e.producer_id, (SELECT s.producer_id FROM outbox_sequences s
                                     WHERE s.sequence_name = h.sequence_name AND s.sequence_id = h.sequence_id),
                     (SELECT producer_id FROM outbox_meta)),
-           h.sequence_name AS hold_name, h.sequence_id AS hold_id, false, {delay}, {omitted},
-           e.schema_version AS stored_version, h.state, h.attempt_count, h.retry_at,
+           h.sequence_name AS hold_name, h.sequence_id AS hold_id, false, {omitted},
+           e.schema_version AS stored_version, h.attempt_count, h.retry_at,
            p.event_id IS NOT NULL AS is_pending
          FROM {holds} LEFT JOIN outbox_pending p ON p.event_id = h.event_id
          LEFT JOIN outbox_events e ON e.event_id = h.event_id
@@ -447,30 +409,14 @@ pub(crate) async fn due(
         Ok(DueHold {
             key: SequenceKey::new(row.try_get_by_index(0)?, &name, &id),
             event_id: dialect.get_uuid(row, 2)?,
-            state: HoldState::from_row(row)?,
             attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
             retry_at: dialect.get_timestamp(row, "retry_at")?,
             head: row.try_get::<bool>("", "is_pending")?.then(|| pending_row(dialect, row)).transpose()?,
         })
     };
-    let all = dialect.statement(format!("{select} {order}"), values.clone());
+    let all = dialect.statement(format!("{select} {order}"), values);
     let rows = autocommit::query_map(Plan::Custom(db), || all.clone(), decode).await?;
-    // A corrupt event is not claimed, so that it can still be cancelled.
-    let is_claimable = |head: &PendingRow| head.delay.is_some() && head.event.is_ok();
-    let scheduled: Vec<Uuid> =
-        rows.iter().filter(|hold| hold.head.as_ref().is_some_and(is_claimable)).map(|hold| hold.event_id).collect();
-    if scheduled.is_empty() {
-        return payloads::load(db, rows, max_bytes).await;
-    }
-    let has_more = rows.len() >= limit;
-    drop(rows);
-    Box::pin(claim(db, &scheduled)).await?;
-    // An event may have been cancelled between the read and the claim.
-    let is_settled = format!("(p.available_at IS NULL OR p.available_at > {now})");
-    let claimed = dialect.statement(format!("{select} AND {is_settled} {order}"), values);
-    let rows = autocommit::query_map(Plan::Custom(db), || claimed.clone(), decode).await?;
-    let page = payloads::load(db, rows, max_bytes).await?;
-    Ok(Page { rows: page.rows, is_truncated: page.is_truncated || has_more })
+    payloads::load(db, rows, max_bytes).await
 }
 
 /// The number of events that one call to [`release`] unflags. Bounds how long the lane stays locked.
@@ -508,7 +454,7 @@ pub(crate) async fn release(
     }
     let start = format!(
         "UPDATE outbox_holds SET state = 'releasing', released_through = aggregate_sequence, retry_at = {}
-         WHERE sequence_name = $1 AND sequence_id = $2 AND state IN ('retrying', 'scheduled')
+         WHERE sequence_name = $1 AND sequence_id = $2 AND state = 'retrying'
            AND NOT EXISTS (SELECT 1 FROM outbox_pending p WHERE p.event_id = outbox_holds.event_id)",
         dialect.now()
     );
@@ -606,10 +552,6 @@ async fn unflag(tx: &TransactionGuard, dialect: Dialect, mut statement: Statemen
         let ids = rows.iter().map(|row| dialect.get_uuid(row, 0)).collect::<Result<Vec<_>, _>>()?;
         if ids.is_empty() {
             return Ok(0);
-        }
-        // Waiting would keep the lane locked, and so prevent the renewal of its lease.
-        if try_lock(tx, dialect, &ids).await?.len() < ids.len() {
-            return Err(DbErr::Custom("an open transaction is changing a scheduled event".into()));
         }
         let sql = format!(
             "UPDATE {} j STRAIGHT_JOIN outbox_pending p FORCE INDEX (PRIMARY) ON p.event_id = j.event_id

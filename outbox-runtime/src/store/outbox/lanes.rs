@@ -12,10 +12,9 @@ use sea_orm::{ConnectionTrait, DatabaseConnection, FromQueryResult, QueryResult,
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use super::profile::RelayProfile;
 use crate::{
     db::{
-        ConnectionRef, Dialect, StoreError, TxError, autocommit, begin,
+        Dialect, StoreError, TxError, autocommit, begin,
         dialect::{json_list, millis},
         read_committed,
     },
@@ -83,8 +82,6 @@ pub(crate) struct Lanes {
     retention_ms: Option<i64>,
     /// Where this relay publishes: `database`, `broker` or `both`.
     transport: &'static str,
-    /// A [`RelayProfile`] as JSON.
-    profile: String,
     /// Whether the last attempt to claim lanes may have committed without returning them.
     has_unconfirmed_claim: Arc<AtomicBool>,
 }
@@ -96,7 +93,6 @@ impl Lanes {
         ttl: Duration,
         retention_ms: Option<i64>,
         transport: &'static str,
-        profile: &RelayProfile,
     ) -> Result<Self, StoreError> {
         Ok(Self {
             dialect: Dialect::of(&db)?,
@@ -105,7 +101,6 @@ impl Lanes {
             ttl,
             retention_ms,
             transport,
-            profile: json!(profile).to_string(),
             has_unconfirmed_claim: Arc::default(),
         })
     }
@@ -121,11 +116,11 @@ impl Lanes {
         let (now, ttl) = (dialect.now(), dialect.interval("$2"));
         let heartbeat = format!(
             "INSERT INTO outbox_relays
-               (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error, transport, profile)
-             VALUES ($1, {now} + {ttl}, $3, $4, $5, $6, $7, $8) {}",
+               (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error, transport)
+             VALUES ($1, {now} + {ttl}, $3, $4, $5, $6, $7) {}",
             dialect.upsert(
                 "relay_id",
-                &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error", "transport", "profile"]
+                &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error", "transport"]
             )
         );
         let count = format!(
@@ -141,7 +136,6 @@ impl Lanes {
             report.unavailable_routes.into(),
             report.error.into(),
             self.transport.into(),
-            self.profile.as_str().into(),
         ];
         let query = if *dialect == Dialect::Postgres {
             dialect.statement(format!("WITH beat AS ({heartbeat}) {count}"), values)
@@ -232,10 +226,9 @@ impl Lanes {
         let update = update_owned(*dialect, &format!("claim_until = {} + {}", dialect.now(), dialect.interval("$4")));
         let values = || lease_values(*dialect, relay_id, leases).chain([millis(self.ttl).into()]);
         let rows = if *dialect == Dialect::MySql {
-            let db = ConnectionRef::pool(db);
             // Fences only increase, so a lane that is owned after the update was also owned during it.
-            db.execute_raw(dialect.statement(update, values())).await?;
-            db.query_all_raw(dialect.statement(select_owned(*dialect), values())).await?
+            autocommit::execute(db, &dialect.statement(update, values())).await?;
+            autocommit::query_all(db, || dialect.statement(select_owned(*dialect), values())).await?
         } else {
             autocommit::query_all(db, || dialect.statement(format!("{update} RETURNING lane"), values())).await?
         };
@@ -254,23 +247,15 @@ impl Lanes {
     }
 }
 
-/// Why a relay must not publish: some consumers would miss its events.
-#[derive(Debug)]
-pub(crate) enum Conflict {
-    Transport(String),
-    Service(String),
-}
-
 /// Compares a relay with the other live relays and the subscriptions.
 pub(crate) async fn find_conflict(
     db: &DatabaseConnection,
     relay_id: &str,
     transport: &str,
-    profile: &RelayProfile,
-) -> Result<Option<Conflict>, StoreError> {
+) -> Result<Option<String>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
-        "SELECT r.relay_id, r.transport, r.profile, s.consumer
+        "SELECT r.relay_id, r.transport, s.consumer
          FROM (SELECT min(consumer_name) AS consumer FROM outbox_subscriptions) s
          LEFT JOIN outbox_relays r ON r.heartbeat_until > {} AND r.relay_id <> $1 ORDER BY r.relay_id",
         dialect.now()
@@ -283,16 +268,10 @@ pub(crate) async fn find_conflict(
         let Some(relay) = text("relay_id")? else { continue };
         if text("transport")?.as_deref() != Some(transport) {
             let problem = format!("relay `{relay}` publishes this outbox through another transport");
-            return Ok(Some(Conflict::Transport(problem)));
-        }
-        let other: Option<RelayProfile> = text("profile")?.and_then(|json| serde_json::from_str(&json).ok());
-        if let Some(problem) = other.and_then(|other| profile.conflict(&other)) {
-            return Ok(Some(Conflict::Service(format!("relay `{relay}` {problem}"))));
+            return Ok(Some(problem));
         }
     }
-    Ok(consumer.map(|name| {
-        Conflict::Transport(format!("consumer `{name}` subscribes to the database transport, which this relay omits"))
-    }))
+    Ok(consumer.map(|name| format!("consumer `{name}` subscribes to the database transport, which this relay omits")))
 }
 
 /// Ends the leases of the lanes that have pending events. Each event that is still pending afterwards is published

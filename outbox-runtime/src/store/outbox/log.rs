@@ -66,8 +66,6 @@ pub enum EventState {
     Waiting,
     /// Publishing failed and will be retried.
     Retrying,
-    /// The event is held until its scheduled time.
-    Scheduled,
     /// The event needs a [repair](crate::admin::repair).
     Quarantined,
     /// The broker has acknowledged the event.
@@ -85,7 +83,6 @@ impl EventState {
             Self::Pending => "pending",
             Self::Waiting => "waiting",
             Self::Retrying => "retrying",
-            Self::Scheduled => "scheduled",
             Self::Quarantined => "quarantined",
             Self::Published => "published",
             Self::Delegated => "delegated",
@@ -94,15 +91,7 @@ impl EventState {
     }
 
     fn parse(text: String) -> Self {
-        let known = [
-            Self::Pending,
-            Self::Waiting,
-            Self::Retrying,
-            Self::Scheduled,
-            Self::Quarantined,
-            Self::Published,
-            Self::Delegated,
-        ];
+        let known = [Self::Pending, Self::Waiting, Self::Retrying, Self::Quarantined, Self::Published, Self::Delegated];
         let state = known.into_iter().find(|state| state.as_str() == text);
         state.unwrap_or(Self::Other(text))
     }
@@ -235,7 +224,7 @@ pub(crate) async fn list(
     query.and_where_option(filter.caused_by.map(|id| header(dialect, CAUSATION_HEADER).eq(id.to_string())));
     // Drive the query from the smallest table that has all matching events.
     let table = match filter.state {
-        Some(EventState::Retrying | EventState::Scheduled | EventState::Quarantined) => "outbox_holds",
+        Some(EventState::Retrying | EventState::Quarantined) => "outbox_holds",
         Some(EventState::Published | EventState::Delegated) | None if !filter.only_unpublished => "outbox_events",
         _ => "outbox_pending",
     };

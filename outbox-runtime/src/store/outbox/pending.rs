@@ -1,7 +1,5 @@
 //! Reads the queue of unpublished events.
 
-use std::time::Duration;
-
 use sea_orm::{DatabaseConnection, DbErr, QueryResult, Statement};
 use serde_json::json;
 use uuid::Uuid;
@@ -28,9 +26,6 @@ pub(crate) struct PendingRow {
     pub(crate) event: Result<Envelope, CorruptEvent>,
     /// Whether a hold blocks the event. If so, its payload and headers may be empty.
     pub(crate) is_held: bool,
-    /// The time until a scheduled event is due, which may be zero. Such an event must not be published from this row,
-    /// because it can still be cancelled.
-    pub(crate) delay: Option<Duration>,
     /// The stored size of an event that was too large to be selected with its row.
     pub(crate) omitted_bytes: Option<usize>,
 }
@@ -114,7 +109,7 @@ pub(super) const SAME_SEQUENCE: &str = "h.sequence_name = e.sequence_name AND h.
 pub(super) const BLOCKS: &str = "e.aggregate_sequence >= h.aggregate_sequence
     AND NOT (h.state = 'releasing' AND e.aggregate_sequence <= h.released_through)";
 
-const QUEUE_COLUMNS: &str = "q.lane, q.position, q.event_id, q.available_at";
+const QUEUE_COLUMNS: &str = "q.lane, q.position, q.event_id";
 
 /// Returns the select list that [`pending_row`] decodes, over pending row `p` and log row `e`.
 fn columns(dialect: Dialect, repair: &str, is_held: &str, rows: usize, max_bytes: usize) -> String {
@@ -124,8 +119,7 @@ fn columns(dialect: Dialect, repair: &str, is_held: &str, rows: usize, max_bytes
          CASE {repair}.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
          COALESCE({repair}.schema_version, e.schema_version), {content},
          e.occurred_at, e.producer_id, e.sequence_name, e.sequence_id,
-         {is_held}, {}, {omitted}, e.schema_version AS stored_version",
-        dialect.millis_until("p.available_at")
+         {is_held}, {omitted}, e.schema_version AS stored_version"
     )
 }
 
@@ -271,7 +265,7 @@ pub(crate) async fn prefetch(db: &DatabaseConnection, query: &PrefetchQuery) -> 
     payloads::load(db, rows, query.max_bytes).await
 }
 
-/// Returns the oldest pending event that is due, is not held and has no pending predecessor. Scans the whole queue.
+/// Returns the oldest pending event that is not held and has no pending predecessor. Scans the whole queue.
 #[cfg(feature = "testing")]
 pub(crate) async fn first_ready(db: &DatabaseConnection) -> Result<Option<Envelope>, StoreError> {
     const MAX_BYTES: usize = 1 << 20;
@@ -281,13 +275,12 @@ pub(crate) async fn first_ready(db: &DatabaseConnection) -> Result<Option<Envelo
          LEFT JOIN outbox_events e ON e.event_id = p.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = p.event_id
          LEFT JOIN outbox_holds h ON {SAME_SEQUENCE} AND {BLOCKS}
-         WHERE h.event_id IS NULL AND (p.available_at IS NULL OR p.available_at <= {}) AND NOT EXISTS (
+         WHERE h.event_id IS NULL AND NOT EXISTS (
            SELECT 1 FROM outbox_events b JOIN outbox_pending q ON q.event_id = b.event_id
            WHERE b.sequence_name = e.sequence_name AND b.sequence_id = e.sequence_id
              AND b.aggregate_sequence = e.aggregate_sequence - 1)
          ORDER BY p.position LIMIT 1",
-        columns(dialect, "r", "h.event_id IS NOT NULL", 1, MAX_BYTES),
-        dialect.now()
+        columns(dialect, "r", "h.event_id IS NOT NULL", 1, MAX_BYTES)
     );
     let rows = autocommit::query_map(db, || dialect.statement(&sql, []), |row| pending_row(dialect, row)).await?;
     let first = payloads::load(db, rows, MAX_BYTES).await?.rows.pop();
@@ -295,13 +288,13 @@ pub(crate) async fn first_ready(db: &DatabaseConnection) -> Result<Option<Envelo
     first.map(|row| row.event.map_err(corrupt)).transpose()
 }
 
-/// Returns why a pending event cannot be decoded. Returns `None` if it can, is scheduled, or is missing from the log.
+/// Returns why a pending event cannot be decoded. Returns `None` if it can, or is missing from the log.
 pub(super) async fn corruption(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<String>, StoreError> {
     const MAX_BYTES: usize = 1 << 20;
     let dialect = Dialect::of(db)?;
     let sql = format!(
         "SELECT {} FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id
-         LEFT JOIN outbox_repairs r ON r.event_id = p.event_id WHERE p.event_id = $1 AND p.available_at IS NULL",
+         LEFT JOIN outbox_repairs r ON r.event_id = p.event_id WHERE p.event_id = $1",
         columns(dialect, "r", "false", 1, MAX_BYTES)
     );
     let Some(row) = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await? else {
@@ -374,15 +367,13 @@ pub(super) fn pending_row(dialect: Dialect, row: &QueryResult) -> Result<Pending
         let is_missing = matches!(row.try_get_by_index::<Option<String>>(6), Ok(None));
         CorruptEvent { problem: if is_missing { payloads::MISSING.into() } else { error.to_string() } }
     });
-    let delay_ms: Option<i64> = row.try_get_by_index(15)?;
     Ok(PendingRow {
         lane: row.try_get_by_index(0)?,
         position: row.try_get_by_index(1)?,
         event_id,
         event,
         is_held: row.try_get_by_index(14)?,
-        delay: delay_ms.map(|millis| Duration::from_millis(u64::try_from(millis).unwrap_or(0))),
-        omitted_bytes: payloads::omitted_bytes(row, 16)?,
+        omitted_bytes: payloads::omitted_bytes(row, 15)?,
     })
 }
 

@@ -366,7 +366,7 @@ pub(crate) struct LogRow {
     /// An error if the row cannot be decoded. The other fields still identify the event.
     pub(crate) event: Result<Envelope, DbErr>,
     pub(crate) is_pending: bool,
-    /// Whether this event or an earlier one of its sequence is quarantined, is scheduled, or has been failing for
+    /// Whether this event or an earlier one of its sequence is quarantined, or has been failing for
     /// [`STALLED_AFTER`]. A failing event does not count while its retry is due, as it is after a repair.
     pub(crate) is_held: bool,
     pub(crate) position: LogPosition,
@@ -459,7 +459,7 @@ pub(crate) async fn read(
            EXISTS (
              SELECT 1 FROM outbox_holds h
              WHERE {SAME_SEQUENCE} AND h.aggregate_sequence <= e.aggregate_sequence
-               AND (h.state IN ('quarantined', 'scheduled')
+               AND (h.state = 'quarantined'
                  OR h.state = 'retrying' AND h.since <= {now} - {stalled_after} AND h.retry_at > {now})
            ) AS is_held, e.schema_version AS stored_version
          FROM outbox_events e {index}

@@ -102,6 +102,12 @@ pub enum AuditSubject {
         /// The key of the instance.
         key: String,
     },
+    /// A timer. The entry's kind is `cancel_timer` or `fire_timer`.
+    #[non_exhaustive]
+    Timer {
+        /// The ID of the timer.
+        timer_id: Uuid,
+    },
     /// The record of the service that owns the outbox.
     Owner,
 }
@@ -134,6 +140,7 @@ pub(crate) async fn audit_log(
             None if kind == "unsubscribe" => {
                 (kind, AuditSubject::Subscription { consumer: consumer.unwrap_or_default() })
             }
+            None if kind.ends_with("_timer") => (kind, AuditSubject::Timer { timer_id: event_id }),
             None if kind == "reset_owner" => (kind, AuditSubject::Owner),
             None if kind == "retry_all" => (kind, AuditSubject::Quarantined { consumer }),
             None if matches!(kind.as_str(), "pause" | "resume" | "retire") => {

@@ -7,14 +7,17 @@ use std::{collections::BTreeMap, time::Duration};
 use sea_orm::{DatabaseConnection, QueryResult};
 
 use super::query::{fetch, fetch_one, get_age, get_unsigned, millis_since};
-use crate::db::{
-    Dialect, StoreError,
-    autocommit::{Plan, query_all},
+use crate::{
+    db::{
+        Dialect, StoreError,
+        autocommit::{Plan, query_all},
+    },
+    store::outbox::firing::RETRY_DELAY,
 };
 
 /// The largest backlog that is counted per lane.
 const COUNT_LIMIT: u32 = 20_000;
-/// Rows sampled at the front of each lane to find its oldest ready event. Scheduled events may precede that event.
+/// Rows sampled at the front of each lane to find its oldest ready event.
 const LANE_SAMPLE: i64 = 8;
 
 /// The size and age of the backlog of unpublished events.
@@ -29,8 +32,8 @@ pub struct Backlog {
     pub is_estimated: bool,
     /// Pending events per non-empty lane, or `None` above 20,000 events.
     pub lanes: Option<BTreeMap<u16, u64>>,
-    /// The age of the oldest due event, including failing and quarantined events. It is measured by the database clock
-    /// from the time the event was recorded or scheduled for.
+    /// The age of the oldest event, including failing and quarantined events. It is measured by the database clock
+    /// from the time the event was recorded.
     ///
     /// Only the front of each lane and the oldest holds are sampled, so an event that committed late may be missed.
     pub oldest: Option<Duration>,
@@ -38,18 +41,18 @@ pub struct Backlog {
     pub oldest_ready: Option<Duration>,
     /// `oldest` per aggregate type. Types without a sampled event are omitted.
     pub oldest_by_type: BTreeMap<String, Duration>,
-    /// The number of held aggregates, including scheduled and quarantined ones.
+    /// The number of held aggregates, including quarantined ones.
     pub held: u64,
-    /// The number of aggregates held by a scheduled event.
-    pub scheduled: u64,
     /// The number of aggregates held by an event that needs a [repair](crate::admin::repair).
     pub quarantined: u64,
+    /// The number of timers that have failed to fire or are more than a minute overdue, up to 20,000.
+    pub overdue_timers: u64,
 }
 
 impl Backlog {
     /// Returns the number of held aggregates that are being retried or released.
     pub fn retrying(&self) -> u64 {
-        self.held.saturating_sub(self.scheduled + self.quarantined)
+        self.held.saturating_sub(self.quarantined)
     }
 }
 
@@ -68,7 +71,7 @@ pub(crate) async fn measure(db: &DatabaseConnection) -> Result<Backlog, StoreErr
     let mut oldest_ready = None;
     for (row, is_ready) in ready.iter().map(|row| (row, true)).chain(held.iter().map(|row| (row, false))) {
         let age = get_age(row)?;
-        if is_ready || row.try_get::<bool>("", "is_due")? {
+        if is_ready {
             oldest_ready = oldest_ready.max(Some(age));
         }
         let oldest = oldest_by_type.entry(row.try_get("", "aggregate_type")?).or_default();
@@ -84,8 +87,8 @@ pub(crate) async fn measure(db: &DatabaseConnection) -> Result<Backlog, StoreErr
         oldest_ready,
         oldest_by_type,
         held: get_unsigned(&hold_counts, "held")?,
-        scheduled: get_unsigned(&hold_counts, "scheduled")?,
         quarantined: get_unsigned(&hold_counts, "quarantined")?,
+        overdue_timers: count_overdue_timers(db, dialect).await?,
     })
 }
 
@@ -129,27 +132,17 @@ async fn estimate_pending(db: &DatabaseConnection, dialect: Dialect) -> Result<u
     Ok(get_unsigned(row, "rows").or_else(|_| row.try_get::<u64>("", "rows"))?)
 }
 
-/// Returns SQL for the time at which event `e` with pending row `p` became due.
-fn due_at(dialect: Dialect) -> &'static str {
-    match dialect {
-        Dialect::Postgres => "GREATEST(e.recorded_at, p.available_at)",
-        Dialect::MySql => "GREATEST(e.recorded_at, COALESCE(p.available_at, e.recorded_at))",
-        Dialect::Sqlite => "max(e.recorded_at, COALESCE(p.available_at, 0))",
-    }
-}
-
 /// Returns `aggregate_type` and `age_ms` of the oldest ready events at the front of the lanes. Types may repeat.
 async fn ready_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<QueryResult>, StoreError> {
-    let (now, due) = (dialect.now(), due_at(dialect));
-    let (age, max_age) = (millis_since(dialect, due), millis_since(dialect, &format!("min({due})")));
+    let (age, max_age) = (millis_since(dialect, "e.recorded_at"), millis_since(dialect, "min(e.recorded_at)"));
     let sql = match dialect {
         Dialect::Postgres => format!(
             "SELECT e.aggregate_type, {max_age} AS age_ms
              FROM outbox_lanes l CROSS JOIN LATERAL (
-               SELECT q.event_id, q.available_at FROM outbox_pending q WHERE q.lane = l.lane AND NOT q.held
+               SELECT q.event_id FROM outbox_pending q WHERE q.lane = l.lane AND NOT q.held
                ORDER BY q.position LIMIT $1) p
              JOIN outbox_events e ON e.event_id = p.event_id
-             WHERE p.available_at IS NULL OR p.available_at <= {now} GROUP BY e.aggregate_type"
+             GROUP BY e.aggregate_type"
         ),
         // MariaDB has no lateral joins, so take the first ready event of each lane. With a GROUP BY, MariaDB 10.11
         // returns no rows.
@@ -157,7 +150,7 @@ async fn ready_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<Que
             "SELECT e.aggregate_type, {age} AS age_ms
              FROM (SELECT (
                  SELECT q.position FROM outbox_pending q FORCE INDEX (outbox_pending_reading)
-                 WHERE q.lane = l.lane AND q.held = 0 AND (q.available_at IS NULL OR q.available_at <= {now})
+                 WHERE q.lane = l.lane AND q.held = 0
                  ORDER BY q.position LIMIT 1) AS lowest
                FROM outbox_lanes l) heads
              STRAIGHT_JOIN outbox_pending p ON p.position = heads.lowest
@@ -169,42 +162,36 @@ async fn ready_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<Que
                SELECT q.position FROM outbox_pending q WHERE q.lane = l.lane AND NOT q.held
                ORDER BY q.position LIMIT $1)
              JOIN outbox_events e ON e.event_id = p.event_id
-             WHERE p.available_at IS NULL OR p.available_at <= {now} GROUP BY e.aggregate_type"
+             GROUP BY e.aggregate_type"
         ),
     };
     query_all(Plan::Custom(db), || dialect.statement(&sql, [LANE_SAMPLE.into()])).await
 }
 
-/// Returns `aggregate_type`, `is_due` and `age_ms` of the event under the oldest hold of each aggregate type.
-///
-/// Scheduled events that are due form a separate group, marked by `is_due`, because they only wait for a relay.
+/// Returns `aggregate_type` and `age_ms` of the event under the oldest hold of each aggregate type.
 async fn held_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<QueryResult>, StoreError> {
-    let (now, age) = (dialect.now(), millis_since(dialect, due_at(dialect)));
-    let columns = "h.event_id, h.state = 'scheduled' AS is_due";
-    let holds =
-        format!("outbox_holds h WHERE h.state <> 'releasing' AND (h.state <> 'scheduled' OR h.retry_at <= {now})");
-    let group = "h.sequence_name, h.state = 'scheduled'";
-    let since = "CASE h.state WHEN 'scheduled' THEN h.retry_at ELSE h.since END";
+    let age = millis_since(dialect, "e.recorded_at");
+    let holds = "outbox_holds h WHERE h.state <> 'releasing'";
     let from = match dialect {
         Dialect::Postgres => format!(
-            "(SELECT DISTINCT ON ({group}) {columns} FROM {holds} ORDER BY {group}, {since}) head
+            "(SELECT DISTINCT ON (h.sequence_name) h.event_id FROM {holds} ORDER BY h.sequence_name, h.since) head
              JOIN outbox_pending p ON p.event_id = head.event_id
              JOIN outbox_events e ON e.event_id = head.event_id"
         ),
         Dialect::MySql => format!(
-            "(SELECT {columns}, ROW_NUMBER() OVER (PARTITION BY {group} ORDER BY {since}) AS nth FROM {holds}) head
+            "(SELECT h.event_id, ROW_NUMBER() OVER (PARTITION BY h.sequence_name ORDER BY h.since) AS nth FROM {holds}) head
              STRAIGHT_JOIN outbox_pending p ON p.event_id = head.event_id
              STRAIGHT_JOIN outbox_events e ON e.event_id = head.event_id
              WHERE head.nth = 1"
         ),
         // SQLite takes bare columns from the row that has the minimum.
         Dialect::Sqlite => format!(
-            "(SELECT {columns}, min({since}) FROM {holds} GROUP BY {group}) head
+            "(SELECT h.event_id, min(h.since) FROM {holds} GROUP BY h.sequence_name) head
              JOIN outbox_pending p ON p.event_id = head.event_id
              JOIN outbox_events e ON e.event_id = head.event_id"
         ),
     };
-    let sql = format!("SELECT e.aggregate_type, head.is_due, {age} AS age_ms FROM {from}");
+    let sql = format!("SELECT e.aggregate_type, {age} AS age_ms FROM {from}");
     // The unused parameter makes PostgreSQL plan the joins again.
     query_all(Plan::Custom(db), || dialect.statement(&sql, (dialect == Dialect::Postgres).then(|| 0.into()))).await
 }
@@ -213,20 +200,29 @@ async fn count_holds(db: &DatabaseConnection, dialect: Dialect) -> Result<QueryR
     let sql = match dialect {
         // The table never shrinks. EXISTS can use an index, which avoids scanning it while it is empty.
         Dialect::Postgres => {
-            "SELECT count(*) AS held, count(*) FILTER (WHERE state = 'scheduled') AS scheduled,
-               count(*) FILTER (WHERE state = 'quarantined') AS quarantined
+            "SELECT count(*) AS held, count(*) FILTER (WHERE state = 'quarantined') AS quarantined
              FROM outbox_holds WHERE (SELECT EXISTS (SELECT 1 FROM outbox_holds))"
         }
         Dialect::MySql => {
-            "SELECT count(*) AS held, CAST(COALESCE(sum(state = 'scheduled'), 0) AS SIGNED) AS scheduled,
-               CAST(COALESCE(sum(state = 'quarantined'), 0) AS SIGNED) AS quarantined
+            "SELECT count(*) AS held, CAST(COALESCE(sum(state = 'quarantined'), 0) AS SIGNED) AS quarantined
              FROM outbox_holds"
         }
         Dialect::Sqlite => {
-            "SELECT count(*) AS held, count(*) FILTER (WHERE state = 'scheduled') AS scheduled,
-               count(*) FILTER (WHERE state = 'quarantined') AS quarantined
+            "SELECT count(*) AS held, count(*) FILTER (WHERE state = 'quarantined') AS quarantined
              FROM outbox_holds"
         }
     };
     fetch_one(db, sql).await
+}
+
+async fn count_overdue_timers(db: &DatabaseConnection, dialect: Dialect) -> Result<u64, StoreError> {
+    let (now, minute) = (dialect.now(), dialect.interval("60000"));
+    let retry_delay = dialect.interval(&RETRY_DELAY.as_millis().to_string());
+    let sql = format!(
+        "SELECT count(*) AS total FROM (
+           SELECT 1 AS one FROM outbox_timers
+           WHERE fire_at <= (SELECT {now} + {retry_delay}) AND (due_at < {now} - {minute} OR last_error IS NOT NULL)
+           ORDER BY fire_at LIMIT {COUNT_LIMIT}) overdue"
+    );
+    Ok(get_unsigned(&fetch_one(db, &sql).await?, "total")?)
 }

@@ -114,6 +114,8 @@ pub(crate) async fn missing_indexes(
     let required = [
         ("outbox_pending", "outbox_pending_reading"),
         ("outbox_holds", "outbox_holds_due"),
+        ("outbox_timers", "outbox_timers_due"),
+        ("outbox_timers", "outbox_timers_id"),
         ("outbox_idempotency_keys", "outbox_idempotency_keys_recorded"),
         ("processed_events", "processed_events_age"),
         ("consumer_parked", "consumer_parked_order"),
@@ -246,10 +248,11 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
         insert("outbox_events", &format!("{event}, producer_id, {sequence}, {content}")),
         insert("outbox_pending", "lane, event_id"),
         "UPDATE outbox_sequences SET last_sequence = 0".into(),
+        "DELETE FROM outbox_timers".into(),
     ];
-    let relay = vec![
+    let mut relay = vec![
         "UPDATE outbox_lanes SET claim_until = NULL".into(),
-        "UPDATE outbox_pending SET held = held, available_at = available_at".into(),
+        "UPDATE outbox_pending SET held = held".into(),
         "DELETE FROM outbox_pending".into(),
         insert("outbox_holds", &format!("{sequence}, event_id, aggregate_sequence, lane, state")),
         "UPDATE outbox_holds SET retry_at = NULL".into(),
@@ -262,6 +265,8 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
         "UPDATE outbox_owner SET profile = profile".into(),
         "SELECT e.event_id FROM outbox_events e JOIN outbox_repairs r ON r.event_id = e.event_id".into(),
     ];
+    // Firing a timer appends an event.
+    relay.extend(writer.clone());
     let consumer = vec![
         insert("processed_events", "consumer_name, event_id"),
         insert("consumer_parked", &format!("consumer_name, ordering_key, {event}, envelope, reason")),

@@ -120,6 +120,8 @@ async fn run_pipeline<H: BrokerHarness>(
     database: &BenchDatabase,
     arguments: &BrokersArguments,
 ) -> Result<(Duration, Duration)> {
+    // Each run has a new broker or topic.
+    database.clear(&["outbox_owner"]).await?;
     database.clear(&["outbox_pending", "bench_effects", "processed_events", "consumer_positions"]).await?;
     let events = u64::from(arguments.events);
     let db = connect_with(&database.url, 18).await?;

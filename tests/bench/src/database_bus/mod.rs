@@ -232,7 +232,7 @@ async fn measure_idle(count: u32, duration: Duration) -> Result<[f64; 2]> {
     db.set_metric_callback(move |info| {
         let [all, without_inbox] = &*shared;
         all.fetch_add(1, Ordering::Relaxed);
-        without_inbox.fetch_add((!info.statement.sql.contains("FROM consumer_")).into(), Ordering::Relaxed);
+        without_inbox.fetch_add((!info.statement.sql.contains("FROM public.consumer_")).into(), Ordering::Relaxed);
     });
     let service = consumers.start(&db, Side::Ours).await?;
     sleep(duration).await;

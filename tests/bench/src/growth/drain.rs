@@ -40,7 +40,7 @@ impl Publisher for TimestampPublisher {
 }
 
 /// Drains the queue with one relay. Returns events per second from the first publish to the last completion.
-pub(super) async fn measure(db: &DatabaseConnection, events: u32) -> Result<Measurement> {
+pub(crate) async fn measure(db: &DatabaseConnection, events: u32) -> Result<Measurement> {
     measure_cost(db, async || {
         let publisher = TimestampPublisher::default();
         let relay = Relay::builder(db.clone(), publisher.clone()).start().await?;

@@ -1,6 +1,6 @@
 //! Measures how the relay scales by running the same workload at two sizes. PostgreSQL only.
 
-mod drain;
+pub(crate) mod drain;
 mod long_transaction;
 mod memory;
 mod relays;

@@ -87,7 +87,6 @@ impl Statements {
             events.payloads.into(),
             vec![json!({}); count].into(),
             events.timestamps.into(),
-            vec![0_i64; count].into(),
             events.aggregates.into(),
         ];
         tx.query_all_raw(Statement::from_sql_and_values(DbBackend::Postgres, &self.append_many, values)).await?;
@@ -123,7 +122,6 @@ impl Statements {
                 .bind(json!({}))
                 .bind(at)
                 .bind(lane)
-                .bind(None::<DateTime<Utc>>)
                 .bind(aggregate);
             append.fetch_one(tx).await.context(BIND_HINT)?;
             return Ok(());
@@ -141,7 +139,6 @@ impl Statements {
             .bind(events.payloads)
             .bind(vec![json!({}); count])
             .bind(events.timestamps)
-            .bind(vec![0_i64; count])
             .bind(&events.aggregates);
         append.fetch_all(tx).await.context(BIND_HINT)?;
         Ok(())

@@ -9,9 +9,9 @@ use outbox_runtime::{
         self, AdminError, Cleanup, CleanupError, Publication, Schema, Severity, SlotState, debezium,
         events::{self, EventFilter, EventState},
     },
-    aggregate::SaveError,
     event::SKIPPED_EVENT,
     relay::{QuarantinePolicy, lane_of},
+    testing::advance_clock,
     transport::PublishError,
 };
 use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
@@ -23,7 +23,7 @@ use crate::{
         self,
         tally::{Paid, Tally},
     },
-    relay::{fast_relay, long_lease_relay, pending, save_orders},
+    relay::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders},
     support::{
         Kind, TestDb,
         publisher::{Failing, Recorder},
@@ -34,12 +34,6 @@ async fn postgres() -> TestDb {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     db
-}
-
-fn scheduled(id: i64) -> Tally {
-    let mut tally = Tally::open(id, 0);
-    tally.emit_at(Utc::now() + Duration::from_hours(1), Paid { total: 0 });
-    tally
 }
 
 #[tokio::test]
@@ -62,14 +56,15 @@ async fn events_bypass_the_queue_and_are_not_reported_as_published() {
     save_orders(&db, 2, 2).await;
     db.run("SET LOCAL session_replication_role = replica; SELECT outbox_append('tally', '1', 'tally.paid', 1, '{}')")
         .await;
-    assert!(matches!(
-        scheduled(2).save(&db.conn).await,
-        Err(SaveError::ScheduledWithDebezium { aggregate: "tally", .. })
-    ));
-    assert_eq!((pending(&db).await, db.count("SELECT count(*) FROM tallies").await), (0, 1));
+    let mut tally = Tally::open(2, 0);
+    tally.schedule_timer("payment", Utc::now() + Duration::from_hours(1), Paid { total: 0 });
+    tally.save(&db.conn).await.unwrap();
+    assert_eq!(db.rows("outbox_events").await, 7);
+    advance_clock(&db.conn, Duration::from_hours(2)).await.unwrap();
+    assert_eq!((pending(&db).await, db.rows("outbox_timers").await), (0, 0));
 
     let listed = events::list(&db.conn, &EventFilter::default(), 10).await.unwrap();
-    assert_eq!(listed.into_iter().map(|event| event.state).collect::<Vec<_>>(), vec![EventState::Delegated; 6]);
+    assert_eq!(listed.into_iter().map(|event| event.state).collect::<Vec<_>>(), vec![EventState::Delegated; 8]);
     assert_eq!(admin::wait_for_publication(&db.conn, event_id, Duration::MAX).await.unwrap(), Publication::Delegated);
     assert_eq!(admin::status(&db.conn).await.unwrap().slots[0].state, SlotState::Missing);
     let status = outbox_ok(&db, &["status"]).await.stdout;
@@ -88,9 +83,10 @@ async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     let db = postgres().await;
     assert!(matches!(debezium::connector_config(&db.conn, "outbox").await, Err(AdminError::DebeziumNotEnabled)));
     assert!(matches!(debezium::enable(&db.conn, "a\"; --").await, Err(AdminError::InvalidSlot(_))));
-    scheduled(1).save(&db.conn).await.unwrap();
+    save_orders(&db, 1, 1).await;
+    hold_for_an_hour(&db, "true").await;
     assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(AdminError::HeldEvents)));
-    db.run("TRUNCATE outbox_pending, outbox_events, outbox_sequences").await;
+    db.run("TRUNCATE outbox_holds, outbox_pending, outbox_events, outbox_sequences").await;
     save_orders(&db, 1, 1).await;
     let decide =
         |event: &Envelope| if event.event_type == SKIPPED_EVENT { Ok(()) } else { Err(PublishError::rejected("no")) };

@@ -14,7 +14,7 @@ use outbox_runtime::{
         repair::{self, Audit, Change, Target},
         verify::Verify,
     },
-    aggregate::{NotCancelSafe, SaveError, ScheduleOutcome, with_tenant},
+    aggregate::{NotCancelSafe, SaveError, with_tenant},
     consumer::{GapAction, OrderPolicy, UnknownTypes, effects::CallError, permanent},
     event::{Erased, REPLAY_HEADER},
     prelude::*,
@@ -32,7 +32,6 @@ use crate::{
         concurrency::wait_until_blocked,
         fixture::{Broker, fast_retries, parked, within},
     },
-    fixtures::tally::{self, Paid, Tally},
     relay::long_lease_relay,
     support::{
         Failed, Kind, TestDb,
@@ -532,30 +531,26 @@ async fn rejection_that_is_newer_than_the_snapshot_of_an_erasure_is_not_missed(k
     }
 }
 
-#[databases(extended(sqlite, postgres, mariadb))]
-async fn scheduled_event_is_erased_and_keeps_its_schedule(db: TestDb) {
-    db.create_table(tally::Entity).await;
-    let mut root = Tally::open(1, 0);
-    root.emit_at(chrono::Utc::now() + Duration::from_hours(1), Paid { total: 0 });
-    let saved = outbox_runtime::with_headers([("user", SECRET)], Box::pin(root.save(&db.conn))).await;
-    let event_id = saved.unwrap().events[1].event_id;
-    let recorder = Recorder::new();
-    let relay = Box::pin(long_lease_relay(&db.conn, recorder.clone()).start()).await.unwrap();
-    within(recorder.wait_for(1)).await;
-    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
-
-    assert_eq!(erasure::erase(&db.conn, "tally", "1", AUDIT).await.unwrap().events, 2);
-    assert_eq!(leaks(&db).await, NOWHERE);
-    assert_eq!(recorder.sequences("1"), [1]);
-
-    let released = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-        Tally::reschedule(tx, event_id, chrono::DateTime::UNIX_EPOCH).await
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn timer_is_erased_and_keeps_its_due_time(db: TestDb) {
+    admit(&db, 1, &[1]).await;
+    let due_at = "2100-01-01T00:00:00Z".parse().unwrap();
+    let scheduled = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        Patient::schedule_timer_for(tx, 1_i64, "transfer", due_at, admitted(2)).await
     });
-    assert_eq!(Box::pin(released).await.unwrap(), ScheduleOutcome::Changed);
-    within(recorder.wait_for(3)).await;
-    relay.stop().await.unwrap();
-    assert_eq!(recorder.sequences("1"), [1, 2, 3]);
-    assert!(!json!(recorder.log()[1..]).to_string().contains(SECRET));
+    Box::pin(outbox_runtime::with_headers([("user", SECRET)], scheduled)).await.unwrap();
+    assert!(leaks(&db).await.contains(&"outbox_timers".to_owned()));
+
+    assert_eq!(erasure::erase(&db.conn, "patient", "1", AUDIT).await.unwrap().events, 1);
+    assert_eq!(leaks(&db).await, NOWHERE);
+    assert_eq!(publish(&db, 2).await[1].event_type, Erased::TYPE);
+
+    let timer = admin::timers::list(&db.conn, None, 1).await.unwrap().remove(0);
+    assert_eq!(timer.due_at, due_at);
+    admin::timers::fire(&db.conn, timer.timer_id, AUDIT).await.unwrap();
+    let fired = publish(&db, 1).await.remove(0);
+    assert!(!json!(fired).to_string().contains(SECRET));
+    assert_eq!((fired.context.aggregate_sequence, fired.payload), (3, erased_payload(2)));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -1238,74 +1233,6 @@ async fn debezium_receives_only_the_marker() {
     db.run(&format!("SELECT pg_drop_replication_slot('{slot}')")).await;
     assert_eq!(changes, ["I"]);
     assert_eq!(leaks(&db).await, NOWHERE);
-}
-
-/// Has a first part only until the email address is erased.
-#[derive(Debug)]
-enum Intake {
-    Contact,
-    Bill,
-}
-
-impl outbox_runtime::EventSet for Intake {
-    fn decode(raw: &Envelope) -> Result<Vec<Self>, outbox_runtime::event::DecodeError> {
-        let event = <Admitted as outbox_runtime::EventSet>::decode(raw)?.remove(0);
-        Ok(if event.email.is_empty() { vec![Self::Bill] } else { vec![Self::Contact, Self::Bill] })
-    }
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn erasure_that_removes_a_part_repeats_no_call(kind: Kind) {
-    let clinic = Box::pin(Clinic::new(kind)).await;
-    let events = Box::pin(original_and_marker(kind, 1)).await;
-    let keys = Arc::new(Mutex::new(Vec::new()));
-    let consumer = || {
-        let keys = Arc::clone(&keys);
-        Consumer::builder(clinic.db.conn.clone(), "clinic")
-            .retries(fast_retries().max_attempts(1))
-            .effects(async move |part: Intake, _: Delivery, effects: Effects| {
-                if matches!(part, Intake::Bill) {
-                    let bill = async move |key: uuid::Uuid| {
-                        keys.lock().unwrap().push(key);
-                        Ok::<(), CallError>(())
-                    };
-                    effects.idempotent("bill", bill).await?;
-                }
-                Ok(())
-            })
-            .on(async |_: Admitted, _: Delivery, _: &Tx| Err(permanent("no good")))
-    };
-    let blocked = ["1 quarantined 1", "2 behind_parked 0"];
-    Box::pin(clinic.run(consumer(), &events, &blocked)).await;
-    clinic.repair(&events[0], Change::Retry).await;
-    Box::pin(clinic.run(consumer(), &[], &blocked)).await;
-    assert_eq!(keys.lock().unwrap().len(), 1);
-    let explained = "SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%number of parts%'";
-    assert_eq!(clinic.db.count(explained).await, 1);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn erasure_that_removes_a_part_drops_no_unfinished_call(kind: Kind) {
-    let clinic = Box::pin(Clinic::new(kind)).await;
-    let events = Box::pin(original_and_marker(kind, 1)).await;
-    let consumer = || {
-        Consumer::builder(clinic.db.conn.clone(), "clinic").retries(fast_retries().max_attempts(1)).effects(
-            async |part: Intake, _: Delivery, effects: Effects| {
-                if matches!(part, Intake::Contact) {
-                    effects.at_least_once("contact", async || Err::<(), _>(CallError::rejected("busy"))).await?;
-                }
-                Ok(())
-            },
-        )
-    };
-    let blocked = ["1 quarantined 1", "2 behind_parked 0"];
-    Box::pin(clinic.run(consumer(), &events, &blocked)).await;
-    clinic.repair(&events[0], Change::Retry).await;
-    Box::pin(clinic.run(consumer(), &[], &blocked)).await;
-    let explained = "SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%`contact`%number of parts%'";
-    assert_eq!(clinic.db.count(explained).await, 1);
-    clinic.repair(&events[0], Change::Skip).await;
-    Box::pin(clinic.run(consumer(), &[], &[])).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -63,9 +63,8 @@ async fn gauges_reflect_table_contents(db: TestDb) {
     assert_eq!(size_gauges > 0, db.kind != Kind::Sqlite, "{values:?}");
     assert_eq!(values.contains_key("outbox_notify_queue_usage_ratio{}"), db.kind == Kind::Postgres);
 
-    // The age is unknown when all sampled rows are scheduled for later.
-    let later = db.by_kind("9000000000000000", "'2100-01-01T00:00:00Z'", "'2100-01-01 00:00:00'");
-    db.run(&format!("UPDATE outbox_pending SET available_at = {later}")).await;
+    // The age is unknown when events are pending, but none is sampled.
+    db.run("UPDATE outbox_pending SET held = true").await;
     sample(&sampler, &recorder).await;
     let values = gauges(&snapshotter);
     let unknown = ["outbox_oldest_pending_seconds{aggregate_type=order}", "outbox_oldest_ready_age_seconds{}"];

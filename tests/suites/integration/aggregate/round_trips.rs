@@ -41,7 +41,8 @@ async fn standalone_save_takes_four_statements() {
     assert_eq!(kinds(&tap.take()), ["BEGIN", "update orders", "append", "COMMIT"]);
     order.emit(OrderRaised { by_cents: 0 });
     order.delete(&pool).await.unwrap();
-    assert_eq!(kinds(&tap.take()), ["BEGIN", "delete orders", "append", "COMMIT"]);
+    let expected = ["BEGIN", "delete orders", "append", "update outbox_sequences", "delete outbox_timers", "COMMIT"];
+    assert_eq!(kinds(&tap.take()), expected);
 }
 
 #[tokio::test]
@@ -55,7 +56,8 @@ async fn save_without_events_skips_append() {
     order.save(&pool).await.unwrap();
     assert_eq!(kinds(&tap.take()), ["BEGIN", "insert orders", "COMMIT"]);
     order.delete(&pool).await.unwrap();
-    assert_eq!(kinds(&tap.take()), ["BEGIN", "delete orders", "COMMIT"]);
+    let expected = ["BEGIN", "delete orders", "update outbox_sequences", "delete outbox_timers", "COMMIT"];
+    assert_eq!(kinds(&tap.take()), expected);
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@ mod foreign_messages;
 mod groups;
 mod handover;
 mod http;
+mod identity;
 mod kafka;
 mod kafka_cluster;
 mod kafka_errors;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use chrono::Utc;
 use outbox_runtime::{
     Envelope,
     admin::{self, Cleanup, Severity},
@@ -18,8 +17,8 @@ use super::fixture::{
     until_empty, within,
 };
 use crate::{
-    fixtures::tally::{Paid, Tally},
-    relay::{age, fast_relay},
+    fixtures::tally::Tally,
+    relay::{age, fast_relay, hold_for_an_hour},
     support::{RETRY, TestDb, publisher::Recorder},
 };
 
@@ -56,9 +55,8 @@ async fn history_precedes_live_events_excludes_unpublished_ones_and_suspends_cle
     raise(&db, &mut tally).await;
     publish_all(&db, bus(&db)).await;
     raise(&db, &mut tally).await;
-    let mut scheduled = Tally::open(2, 0);
-    scheduled.emit_at(Utc::now() + Duration::from_hours(1), Paid { total: 0 });
-    scheduled.save(&db.conn).await.unwrap();
+    Tally::open(2, 0).save(&db.conn).await.unwrap();
+    hold_for_an_hour(&db, "aggregate_id = '2'").await;
     let logged = db.rows("outbox_events").await;
     Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
     assert_eq!(db.rows("outbox_events").await, logged);

@@ -5,3 +5,4 @@ mod delivery;
 pub mod fixture;
 mod operations;
 mod read_your_writes;
+mod schemas;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use chrono::Utc;
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
     admin::{
@@ -18,8 +17,9 @@ use super::fixture::{bus, consumer, create_tables, open, publish_all, raise, sta
 use crate::{
     fixtures::{
         order::OrderEvent,
-        tally::{Paid, Tally, TallyEvent},
+        tally::{Tally, TallyEvent},
     },
+    relay::hold_for_an_hour,
     support::{Kind, RETRY, TestDb},
 };
 
@@ -72,22 +72,23 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn cancelled_event_does_not_count_as_applied(db: TestDb) {
+async fn event_skipped_in_the_outbox_does_not_count_as_applied(db: TestDb) {
     create_tables(&db).await;
     let mut tally = Tally::open(1, 0);
-    tally.emit_at(Utc::now() + Duration::from_hours(1), Paid { total: 0 });
-    let saved = tally.save(&db.conn).await.unwrap();
-    let (opened, cancelled) = (saved.events[0].event_id, saved.events[1].event_id);
-    repair::apply(&db.conn, Target::Outbox, cancelled, None, Change::Cancel, RETRY).await.unwrap();
+    let opened = tally.save(&db.conn).await.unwrap().events[0].event_id;
     for name in ["single", "batched"] {
         bus(&db).subscribe(name, StartFrom::Beginning).await.unwrap();
     }
+    publish_all(&db, bus(&db)).await;
+    let skipped = raise(&db, &mut tally).await;
+    hold_for_an_hour(&db, "true").await;
+    repair::apply(&db.conn, Target::Outbox, skipped, None, Change::Skip, RETRY).await.unwrap();
     publish_all(&db, bus(&db)).await;
 
     for (name, batch_size) in [("single", 1), ("batched", 10), ("history", 1)] {
         let running = consumer(&db.conn, name).batch_size(batch_size).start(bus(&db).source()).await.unwrap();
         assert_eq!(wait_for_consumer(&db.conn, name, opened, LONG).await.unwrap(), Consumption::Applied);
-        assert_eq!(wait_for_consumer(&db.conn, name, cancelled, LONG).await.unwrap(), Consumption::Skipped);
+        assert_eq!(wait_for_consumer(&db.conn, name, skipped, LONG).await.unwrap(), Consumption::Skipped);
         running.stop().await.unwrap();
     }
 }

@@ -8,3 +8,4 @@ pub mod mistakes;
 pub mod outbox;
 pub mod shards;
 pub mod subscriptions;
+pub mod timers;

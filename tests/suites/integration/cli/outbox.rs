@@ -459,20 +459,3 @@ fn retry_requires_either_an_event_id_or_all() {
     assert!(!parses(&["--all", "--cause", "qaurantined"]));
     assert!(parses(&["--all", "--consumer", "billing", "--event-type", "order.placed", "--cause", "newer-version"]));
 }
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn scheduled_events_are_cancelled_and_released(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    for action in ["cancel", "release"] {
-        let at = chrono::Utc::now() + chrono::TimeDelta::days(365);
-        let id = crate::relay::cancelled::save_scheduled(&db, at).await.1.to_string();
-        assert!(outbox_ok(&db, &["events", "show", &id, "--json"]).await.json()["scheduled_for"].is_string());
-        let command = ["events", action, &id, "--actor", "ada", "--reason", "asked", "--yes"];
-        outbox_ok(&db, &[&command[..], &["--dry-run"]].concat()).await;
-        outbox_ok(&db, &command).await;
-        let repeated = outbox(&db, &command).await;
-        assert!(repeated.stderr.contains("is not scheduled"), "{repeated:?}");
-    }
-    assert_eq!(db.texts("SELECT kind FROM outbox_audit ORDER BY kind").await, ["cancel", "release"]);
-    assert_eq!(db.rows("outbox_repairs").await, 1);
-}

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Relay, Tx,
     aggregate::IdempotencyKey,
-    consumer::{GapAction, Handled, Next, OrderPolicy},
+    consumer::{GapAction, OrderPolicy},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
     retention::{CleanupConfig, Retention},
@@ -19,15 +19,13 @@ use tokio::{
 };
 
 use super::{
-    fixture::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger, parked, until},
-    shop::{book, publish, shop, unbook},
+    fixture::{Added, Broker, add, effects, event, fast_retries, make_ledger, parked, until},
+    procedures::call,
+    shop::{book, shop, unbook},
 };
 use crate::{
     fixtures,
-    fixtures::{
-        order::{Order, OrderRaised},
-        tally::Tally,
-    },
+    fixtures::tally::Tally,
     relay::save_orders,
     retention::{
         archive::{RecordingSink, SinkMode},
@@ -81,180 +79,6 @@ async fn implicit_commit_in_a_batch_loses_no_event() {
             "`{sql}` with batch_size({size}) lost {lost:?}; applied {applied:?}, parked {waiting:?}"
         );
     }
-}
-
-/// The rollback removes the quarantine that a commit would otherwise have stored.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires MariaDB"]
-async fn procedure_that_commits_after_a_rollback_is_not_repeated() {
-    for (commit, failing_attempts) in [("COMMIT", 0), ("COMMIT", 1), ("START TRANSACTION", 0), ("TRUNCATE other", 0)] {
-        let db = TestDb::new(Kind::MariaDb).await;
-        db.run("CREATE TABLE scratch (id integer)").await;
-        db.run("CREATE TABLE other (id integer)").await;
-        db.run(&format!("CREATE PROCEDURE note() BEGIN ROLLBACK; INSERT INTO scratch VALUES (1); {commit}; END")).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(4)).on(
-            async move |_: Added, delivery: Delivery, tx: &Tx| {
-                anyhow::ensure!(delivery.attempt() > failing_attempts, "not yet");
-                tx.execute_unprepared("CALL note()").await?;
-                Ok(())
-            },
-        );
-        let (broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        broker.deliver(&event("a", 1)).await;
-        db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
-        assert_eq!(db.rows("scratch").await, 1, "{commit}");
-        let errors = last_errors(&db.conn, "a").await;
-        assert!(errors[0].contains("a procedure committed"), "{commit}: {errors:?}");
-    }
-}
-
-#[stage(extended)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires MariaDB"]
-async fn procedure_that_commits_quarantines_its_event_until_a_retry() {
-    for (size, failing_attempts, is_ordered) in
-        [(1, 0, true), (64, 0, true), (1, 1, true), (1, 0, false), (1, 1, false)]
-    {
-        let db = TestDb::new(Kind::MariaDb).await;
-        create_note(&db).await;
-        make_ledger(&db.conn).await;
-        let order = if is_ordered { OrderPolicy::Ordered } else { OrderPolicy::Ignore };
-        let consumer =
-            Consumer::builder(db.conn.clone(), "billing").batch_size(size).order(order).retries(fast_retries()).on(
-                async move |event: Added, delivery: Delivery, tx: &Tx| {
-                    let sequence = delivery.aggregate_sequence();
-                    anyhow::ensure!(sequence != 2 || delivery.attempt() > failing_attempts, "not yet");
-                    tx.execute_unprepared(&format!("CALL note({sequence})")).await?;
-                    add(event, delivery, tx).await
-                },
-            );
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        let events = [1, 2, 3].map(|sequence| event("a", sequence));
-        // Each event is delivered twice.
-        for event in events.iter().chain(&events) {
-            broker.settle(event).await;
-        }
-        let quarantined = format!("2 quarantined {}", failing_attempts + 1);
-        soon(async {
-            while !parked(&db.conn, "a").await.contains(&quarantined) {
-                sleep(Duration::from_millis(20)).await;
-            }
-        })
-        .await;
-        let errors = last_errors(&db.conn, "a").await;
-        assert!(errors[0].starts_with("a procedure committed"), "{size} {failing_attempts} {is_ordered}: {errors:?}");
-        assert_eq!(effects(&db.conn, "a").await, if is_ordered { vec![1] } else { vec![1, 3] });
-        assert_eq!(db.count("SELECT count(*) FROM scratch WHERE id = 2").await, 1);
-
-        db.run("DELETE FROM scratch WHERE id = 2").await;
-        db.run("DROP PROCEDURE note").await;
-        db.run("CREATE PROCEDURE note(n integer) INSERT INTO scratch VALUES (n)").await;
-        db.run("UPDATE consumer_parked SET reason = 'failing', retry_at = '2000-01-01' WHERE aggregate_sequence = 2")
-            .await;
-        soon(async {
-            while !parked(&db.conn, "a").await.is_empty() {
-                sleep(Duration::from_millis(20)).await;
-            }
-        })
-        .await;
-        assert_eq!((db.rows("ledger").await, db.rows("scratch").await, db.rows("processed_events").await), (3, 3, 3));
-    }
-}
-
-/// Creates the procedure `note`, which inserts its argument into `scratch` and commits if the argument is 2.
-async fn create_note(db: &TestDb) {
-    db.run("CREATE TABLE scratch (id integer)").await;
-    db.run("CREATE PROCEDURE note(n integer) BEGIN INSERT INTO scratch VALUES (n); IF n = 2 THEN COMMIT; END IF; END")
-        .await;
-}
-
-async fn call_note(next: Next, delivery: Delivery, tx: &Tx) -> Result<Handled, HandlerError> {
-    tx.execute_unprepared(&format!("CALL note({})", delivery.aggregate_sequence())).await?;
-    next.run(tx).await
-}
-
-/// Waits until event 2 is quarantined and event 3 is parked, and checks that each call so far ran once.
-async fn assert_only_first_event_is_applied(db: &TestDb) {
-    let quarantined = "SELECT count(*) FROM consumer_parked WHERE aggregate_sequence = 2 AND reason = 'quarantined'";
-    db.until(quarantined, 1).await;
-    db.until("SELECT count(*) FROM consumer_parked", 2).await;
-    assert_eq!(db.count("SELECT count(*) FROM scratch WHERE id = 2").await, 1);
-    assert_eq!((db.rows("scratch").await, db.rows("ledger").await), (2, 1));
-}
-
-/// The procedure's commit releases the aggregate's lock while the other instance is waiting with the same event.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires MariaDB"]
-async fn procedure_that_commits_runs_once_with_two_instances() {
-    let db = TestDb::new(Kind::MariaDb).await;
-    create_note(&db).await;
-    make_ledger(&db.conn).await;
-    let [mut first, mut second] = [(); 2].map(|()| {
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries());
-        let (broker, source) = Broker::new();
-        tokio::spawn(consumer.on(add::<1>).middleware(call_note).run(source));
-        broker
-    });
-    for event in [1, 2, 3].map(|sequence| event("a", sequence)) {
-        tokio::join!(first.settle(&event), second.settle(&event));
-    }
-    assert_only_first_event_is_applied(&db).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires MariaDB"]
-async fn procedure_that_commits_runs_once_for_a_scheduled_event() {
-    let db = TestDb::new(Kind::MariaDb).await;
-    create_note(&db).await;
-    fixtures::create_tables(&db).await;
-    make_ledger(&db.conn).await;
-    let mut order = Order::place(0);
-    order.emit_at(chrono::Utc::now() + Duration::from_millis(300), OrderRaised { by_cents: 2 });
-    order.raise(3);
-    order.save(&db.conn).await.unwrap();
-    let events = publish(&db).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(book).middleware(call_note);
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
-    for event in events.iter().chain(&events) {
-        broker.settle(event).await;
-    }
-    assert_only_first_event_is_applied(&db).await;
-}
-
-async fn commit_early(next: Next, _: Delivery, tx: &Tx) -> Result<Handled, HandlerError> {
-    tx.execute_unprepared("CALL commits()").await?;
-    next.run(tx).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires MariaDB"]
-async fn procedure_that_commits_is_counted_as_a_quarantine() {
-    let db = TestDb::new(Kind::MariaDb).await;
-    db.run("CREATE PROCEDURE commits() COMMIT").await;
-    make_ledger(&db.conn).await;
-    let (mut broker, source) = Broker::new();
-    let builder = Consumer::builder(db.conn.clone(), "billing").on(add::<1>).middleware(commit_early);
-    let consumer = builder.start(source).await.unwrap();
-    broker.settle(&event("a", 1)).await;
-    assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
-    let status = *consumer.status().borrow();
-    assert_eq!((status.quarantined, status.parked, status.duplicates), (1, 1, 0));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires MariaDB"]
-async fn procedure_that_commits_stops_a_rebuild() {
-    let db = TestDb::new(Kind::MariaDb).await;
-    shop(&db, 1, 2).await;
-    db.run("CREATE PROCEDURE commits() COMMIT").await;
-    let billing = Consumer::builder(db.conn.clone(), "billing").on(book).middleware(commit_early);
-    let result = soon(Replay::rebuild(db.conn.clone(), Selection::all(), billing, unbook).run()).await;
-    let Err(ReplayError::Failed { event, .. }) = &result else { panic!("{result:?}") };
-    assert!(event.problem.starts_with("a procedure committed"), "{event:?}");
-    assert_eq!((db.rows("consumer_parked").await, db.rows("ledger").await), (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -340,7 +164,7 @@ async fn request_with_swallowed_deadlock(once: bool) -> (i64, i64) {
         tx.execute_unprepared("INSERT INTO debits VALUES (1)").await?;
         tx.execute_unprepared("UPDATE total SET count = count + 1 WHERE id = 0").await?;
         signal.notify_one();
-        tx.execute_unprepared("CALL bump()").await?;
+        call(tx, "CALL bump()").await?;
         tx.execute_unprepared("INSERT INTO credits VALUES (1)").await?;
         Ok(1)
     };

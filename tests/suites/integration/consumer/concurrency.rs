@@ -64,7 +64,7 @@ async fn concurrently_parked_event_counts_as_duplicate() {
     park(&other, &one).await;
     broker.deliver(&one).await;
     let blocked_inserts = "SELECT count(*) FROM information_schema.processlist \
-                 WHERE db = DATABASE() AND command <> 'Sleep' AND info LIKE 'INSERT INTO consumer_parked%'";
+                 WHERE db = DATABASE() AND command <> 'Sleep' AND info LIKE 'INSERT INTO `%`.consumer_parked%'";
     db.until(blocked_inserts, 1).await;
     other.commit().await.unwrap();
     assert_eq!(broker.acknowledged().await, one.context.event_id);

@@ -57,17 +57,19 @@ async fn events_emitted_by_handlers_are_delivered_too(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn scheduled_event_holds_only_its_aggregate_until_due(db: TestDb) {
+async fn timer_is_delivered_when_due_and_delays_no_event(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut tally = Tally::open(1, 5);
-    tally.emit_at(Utc::now() + TimeDelta::hours(1), Paid { total: 5 });
+    tally.schedule_timer("payment", Utc::now() + TimeDelta::hours(1), Paid { total: 5 });
     tally.raise(1);
     tally.save(&db.conn).await.unwrap();
-    Tally::open(2, 5).save(&db.conn).await.unwrap();
-    assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 2);
-    assert_eq!(db.rows("outbox_pending").await, 2);
+    let mut overdue = Tally::open(2, 5);
+    overdue.schedule_timer("payment", Utc::now() - TimeDelta::hours(1), Paid { total: 5 });
+    overdue.save(&db.conn).await.unwrap();
+    assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 4);
+    assert_eq!((db.rows("outbox_pending").await, db.rows("outbox_timers").await), (0, 1));
     advance_clock(&db.conn, Duration::from_hours(2)).await.unwrap();
-    assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 2);
+    assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 1);
     assert_eq!((db.rows("outbox_pending").await, db.rows("consumer_parked").await), (0, 0));
 }
 
@@ -121,7 +123,7 @@ async fn repeated_consumer_name_is_rejected() {
 async fn fill_cart(tx: &Tx, sku: &'static str) -> Result<(), HandlerError> {
     let mut cart = Cart::load(tx, CartId("c".into())).await?;
     cart.add("pen");
-    cart.emit_at(Utc::now() + TimeDelta::hours(1), LineAdded { sku: "reminder".into() });
+    cart.schedule_timer("reminder", Utc::now() + TimeDelta::hours(1), LineAdded { sku: "reminder".into() });
     // This payload is checked only after the child has been written.
     cart.emit_with(move |_| LineAdded { sku: sku.into() });
     cart.save(tx).await?;
@@ -129,7 +131,7 @@ async fn fill_cart(tx: &Tx, sku: &'static str) -> Result<(), HandlerError> {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn refused_payload_rolls_back_children_and_scheduled_events(db: TestDb) {
+async fn refused_payload_rolls_back_children_and_timers(db: TestDb) {
     fixtures::create_tables(&db).await;
     Cart::open("c", "ana").save(&db.conn).await.unwrap();
     Tally::open(1, 5).save(&db.conn).await.unwrap();
@@ -141,10 +143,11 @@ async fn refused_payload_rolls_back_children_and_scheduled_events(db: TestDb) {
     let DeliverError::Event { source, .. } = &error else { panic!("{error:?}") };
     assert!(source.to_string().contains("invalid payload"), "{source}");
     assert_eq!((db.rows("cart_lines").await, db.rows("outbox_pending").await), (0, 1));
+    assert_eq!(db.rows("outbox_timers").await, 0);
 
-    assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 2);
-    assert_eq!(db.rows("outbox_pending").await, 2);
+    assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 3);
+    assert_eq!(db.rows("outbox_timers").await, 1);
     advance_clock(&db.conn, Duration::from_hours(2)).await.unwrap();
-    assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 2);
+    assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 1);
     assert_eq!((db.rows("cart_lines").await, db.rows("outbox_pending").await), (1, 0));
 }

@@ -174,7 +174,7 @@ async fn replay_uses_stored_responses_and_makes_no_calls(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn step_names_must_be_unique_and_each_part_has_its_own_key(db: TestDb) {
+async fn step_names_must_be_unique_and_each_step_has_its_own_key(db: TestDb) {
     let keys = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&keys);
     let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).effects(
@@ -192,7 +192,7 @@ async fn step_names_must_be_unique_and_each_part_has_its_own_key(db: TestDb) {
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    broker.settle(&event_of("ledger.added_twice", 1, "a", 1)).await;
+    broker.settle(&event("a", 1)).await;
     broker.settle(&event("b", 1)).await;
     let status = until(&mut status, |status| status.quarantined == 1).await;
     assert_eq!(status.applied, 1);
@@ -200,7 +200,7 @@ async fn step_names_must_be_unique_and_each_part_has_its_own_key(db: TestDb) {
     let mut keys = keys.lock().unwrap().clone();
     keys.sort();
     keys.dedup();
-    assert_eq!(keys.len(), 5);
+    assert_eq!(keys.len(), 3);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -56,7 +56,7 @@ impl Breakpoint {
 
 /// Computes the idempotency key of the `charge` step independently of the library.
 fn key_of(event: &outbox_runtime::Envelope) -> Uuid {
-    Uuid::new_v5(&event.context.event_id, b"0/charge/billing")
+    Uuid::new_v5(&event.context.event_id, b"charge/billing")
 }
 
 /// Runs a consumer that charges each event, then books it in the ledger.
@@ -91,7 +91,7 @@ pub fn billing(
 }
 
 pub async fn states(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT state FROM consumer_effects ORDER BY event_id, part, step").await
+    db.texts("SELECT state FROM consumer_effects ORDER BY event_id, step").await
 }
 
 #[databases(sqlite, postgres, mariadb)]

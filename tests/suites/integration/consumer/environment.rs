@@ -10,9 +10,9 @@ use outbox_runtime::{
 use sea_orm::ConnectionTrait as _;
 use tokio::{sync::watch, time::sleep};
 
-use super::fixture::*;
+use super::{fixture::*, procedures::call};
 use crate::{
-    saga::fixture::{envelope, placed, saga},
+    saga::fixture::{envelope, placed, saga, sent},
     support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
@@ -65,10 +65,10 @@ async fn assert_no_error_is_swallowed(kind: Kind, rows: u32) {
         }
         let consumer = configure(Consumer::builder(db.connect_with(5).await, "billing")).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
-                let call = format!("CALL bump({})", delivery.aggregate_id());
+                let sql = format!("CALL bump({})", delivery.aggregate_id());
                 add(event, delivery, tx).await?;
                 if kind == Kind::MariaDb {
-                    tx.execute_unprepared(&call).await?;
+                    call(tx, &sql).await?;
                 }
                 Ok(())
             },
@@ -243,9 +243,8 @@ async fn saga_does_not_follow_a_handler_into_another_schema() {
     tokio::spawn(consumer.run(source));
     broker.settle(&envelope(&placed(1))).await;
     assert_eq!(tenant.stored("consumer_sagas").await, [0; 4]);
-    assert!(sagas::find(&db.conn, "checkout", "1").await.unwrap().is_none());
-    let errors = db.texts("SELECT last_error FROM consumer_parked").await;
-    assert!(errors[0].contains("search_path"), "{errors:?}");
+    assert!(sagas::find(&db.conn, "checkout", "1").await.unwrap().is_some());
+    assert_eq!((sent(&db, 1).await.len(), db.rows("consumer_parked").await), (1, 0));
 }
 
 #[tokio::test]
@@ -258,15 +257,14 @@ async fn event_is_not_recorded_in_the_schema_that_a_reconciler_selects() {
     });
     let consumer = Consumer::builder(db.conn.clone(), "billing").order(reconcile);
     let consumer = consumer.on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
-    let ((mut broker, source), mut status) = (Broker::new(), consumer.status());
+    let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    broker.deliver(&event("a", 2)).await;
-    assert_eq!(until(&mut status, |status| status.applied + status.write_errors > 0).await.applied, 0);
-    assert!(broker.no_more_acks());
+    broker.settle(&event("a", 2)).await;
+    assert_eq!((last_sequence(&db.conn, "a").await, db.rows("processed_events").await), (Some(2), 1));
     assert_eq!(tenant.rows("processed_events").await, 0);
 }
 
-/// Without `LOCAL`, the setting outlives the transaction.
+/// Without `LOCAL`, the setting would outlive the transaction.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn next_event_does_not_use_the_schema_that_a_handler_left_selected() {
@@ -303,7 +301,7 @@ async fn write_after_a_swallowed_batch_deadlock_is_not_repeated() {
     .await;
     let consumer = Consumer::builder(db.connect_with(8).await, "billing").batch_size(64).on(
         async |event: Added, delivery: Delivery, tx: &Tx| {
-            tx.execute_unprepared(&format!("CALL bump({})", delivery.aggregate_id())).await?;
+            call(tx, &format!("CALL bump({})", delivery.aggregate_id())).await?;
             add(event, delivery, tx).await
         },
     );
@@ -316,7 +314,6 @@ async fn write_after_a_swallowed_batch_deadlock_is_not_repeated() {
     assert_eq!(db.rows("ledger").await, 200);
 }
 
-/// The saga ignores this event, so no statement of the library has to follow the handler.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn handler_may_select_a_tenant_for_an_event_that_the_saga_ignores() {

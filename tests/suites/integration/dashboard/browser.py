@@ -125,6 +125,7 @@ def repair_quarantined_event(url):
     wait_for(f"{url}/overview?paused=true", "Parked by consumers\n0", "Processed by refunds\n3 events")
     for link, name, text in [
         ("Quarantine", "empty-state", "Nothing is quarantined"),
+        ("Timers", "timers", "No timers"),
         ("Sagas", "sagas", "No matching sagas"),
         ("Subscriptions", "subscriptions", "refunds"),
         ("Catalogue", "catalogue", "refund.requested"),

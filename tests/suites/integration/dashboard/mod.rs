@@ -8,6 +8,7 @@ mod repairs;
 mod security;
 mod shards;
 mod subscriptions;
+mod timers;
 
 use axum::{Router, http::request::Parts};
 use outbox_dashboard::{Access, Dashboard};
@@ -27,7 +28,7 @@ use crate::{
     support::{ConsumerBuilderExt as _, TestDb},
 };
 
-const PAGES: [&str; 7] = ["overview", "events", "quarantine", "sagas", "subscriptions", "catalogue", "audit"];
+const PAGES: [&str; 8] = ["overview", "events", "quarantine", "timers", "sagas", "subscriptions", "catalogue", "audit"];
 const SECRET: &str = "4111-secret";
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

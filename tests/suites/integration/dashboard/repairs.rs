@@ -220,19 +220,8 @@ async fn timeline_shows_the_event_that_blocks_a_consumer() {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn scheduled_event_is_cancelled_and_wild_sequence_is_discarded(db: TestDb) {
-    fixtures::create_tables(&db).await;
+async fn wild_sequence_is_discarded(db: TestDb) {
     let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
-    let at = chrono::Utc::now() + chrono::TimeDelta::days(365);
-    let id = crate::relay::cancelled::save_scheduled(&db, at).await.1.to_string();
-    site.get("operator", &format!("event?id={id}")).await.assert(200, "Cancel event");
-    let fields = [("id", id.as_str()), ("action", "cancel"), ("reason", "asked"), ("confirm", "true")];
-    Page::fetch(site.form("reader", "event", &fields)).await.assert(403, "");
-    Page::fetch(site.form("operator", "event", &fields[..3])).await.assert(422, "confirm this repair");
-    for (status, text) in [(303, ""), (409, "value=\"asked\"")] {
-        Page::fetch(site.form("operator", "event", &fields)).await.assert(status, text);
-    }
-
     let wild = charge("a", i64::MAX, 1);
     billing.broker.settle(&wild).await;
     let id = wild.context.event_id.to_string();
@@ -240,7 +229,7 @@ async fn scheduled_event_is_cancelled_and_wild_sequence_is_discarded(db: TestDb)
     page.assert(200, "Events given up: 9223372036854775806.");
     let fields = [("action", "discard"), ("reason", "corrupt"), ("confirm", "true")];
     Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
-    assert_eq!(audit_log(&db).await, ["operator cancel asked", "operator discard corrupt"]);
+    assert_eq!(audit_log(&db).await, ["operator discard corrupt"]);
 }
 
 #[tokio::test]

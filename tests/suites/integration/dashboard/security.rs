@@ -21,7 +21,7 @@ async fn unauthorized_requests_are_rejected_and_change_nothing() {
     let (site, id) = (Site::start(&db.conn).await, Billing::start(&db).poison("a").await);
     let before = quarantined_events(&db).await;
     for user in ["anonymous", "blank"] {
-        for path in PAGES.into_iter().chain(["event", "quarantined-event", "saga", "style.css"]) {
+        for path in PAGES.into_iter().chain(["event", "quarantined-event", "saga", "timer", "style.css"]) {
             site.get(user, path).await.assert(403, "");
         }
     }

@@ -7,7 +7,7 @@ use outbox_runtime::{Envelope, admin, transport::PublishError};
 use super::{FillSpec, fill, scale};
 use crate::{
     fixtures,
-    relay::{fast_relay, save_orders},
+    relay::{fast_relay, hold_for_an_hour, save_orders},
     support::{
         Kind, TestDb,
         publisher::{Failing, Recorder},
@@ -21,19 +21,20 @@ async fn backlog_reports_counts_and_ages_by_state(db: TestDb) {
     assert_eq!((empty.pending, empty.is_estimated, empty.oldest, empty.held), (0, false, None, 0));
     assert_eq!(empty.lanes, Some(std::collections::BTreeMap::new()));
 
-    // Nine orders and ten scheduled events. The oldest events belong to the order that is quarantined below.
+    // Nine orders and ten tallies. The oldest events belong to the order that is quarantined below.
     let ids = save_orders(&db, 9, 3).await;
-    fill(&db, FillSpec { is_scheduled: true, ..FillSpec::new(1, 10, 1) }).await;
+    fill(&db, FillSpec::new(1, 10, 1)).await;
     let hour_ago =
         db.by_kind("recorded_at - 3600000000", "recorded_at - interval '1 hour'", "recorded_at - INTERVAL 1 HOUR");
     let poison_id = ids[0].to_string();
     db.run(&format!("UPDATE outbox_events SET recorded_at = {hour_ago} WHERE aggregate_id = '{poison_id}'")).await;
     let is_hour_old = |age: Option<Duration>| age.is_some_and(|age| (3_600..3_700).contains(&age.as_secs()));
     let before = admin::backlog(&db.conn).await.unwrap();
-    assert_eq!((before.pending, before.held, before.quarantined, before.scheduled), (37, 0, 0, 0));
+    assert_eq!((before.pending, before.held, before.quarantined, before.retrying()), (37, 0, 0, 0));
     assert!(is_hour_old(before.oldest) && !before.is_estimated, "{before:?}");
     assert_eq!(before.lanes.unwrap().values().sum::<u64>(), 37);
 
+    hold_for_an_hour(&db, "aggregate_type = 'tally'").await;
     let decide = move |event: &Envelope| {
         if event.context.aggregate_id == poison_id { Err(PublishError::rejected("poison")) } else { Ok(()) }
     };
@@ -43,16 +44,11 @@ async fn backlog_reports_counts_and_ages_by_state(db: TestDb) {
     relay.status().wait_for(|status| status.quarantined == 1 && status.caught_up).await.unwrap();
     relay.stop().await.unwrap();
     let after = admin::backlog(&db.conn).await.unwrap();
-    assert_eq!((after.pending, after.held, after.quarantined, after.scheduled), (13, 11, 1, 10));
+    assert_eq!((after.pending, after.held, after.quarantined, after.retrying()), (13, 11, 1, 10));
     assert!(is_hour_old(after.oldest) && after.oldest_ready.is_none(), "{after:?}");
-    // Scheduled events do not count towards the age until they are due.
-    db.run("UPDATE outbox_holds SET state = 'releasing' WHERE state = 'quarantined'").await;
+    // Holds that are being released do not count towards the age.
+    db.run("UPDATE outbox_holds SET state = 'releasing'").await;
     assert_eq!(admin::backlog(&db.conn).await.unwrap().oldest, None);
-    // Once due, they count as ready even if no relay has released their holds.
-    let past = db.by_kind("0", "'2020-01-01T00:00:00Z'", "'2020-01-01 00:00:00'");
-    db.run(&format!("UPDATE outbox_holds SET retry_at = {past} WHERE state = 'scheduled'")).await;
-    db.run(&format!("UPDATE outbox_pending SET available_at = {past} WHERE available_at IS NOT NULL")).await;
-    assert!(admin::backlog(&db.conn).await.unwrap().oldest_ready.is_some());
 }
 
 /// The `sample` benchmark measures how long this takes.

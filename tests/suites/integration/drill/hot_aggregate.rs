@@ -1,19 +1,20 @@
-//! Fairness in a lane that contains one aggregate with a large backlog and many scheduled events.
+//! Fairness in a lane that contains one aggregate with a large backlog and many held aggregates.
 
 use std::time::{Duration, Instant};
 
 use super::{FillSpec, SlowPublisher, assert_once_and_in_order, fill, report, scale};
 use crate::{
-    relay::fast_relay,
+    relay::{fast_relay, hold_for_an_hour},
     support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
 
-/// Queues `backlog` events of one aggregate that take 100 ms each, then `backlog` aggregates with one scheduled event
+/// Queues `backlog` events of one aggregate that take 100 ms each, then `backlog` aggregates with one held event
 /// each, then 1,000 ordinary events.
 async fn assert_others_are_not_starved(kind: Kind, backlog: i64) {
     let db = TestDb::with_one_lane(kind).await;
     fill(&db, FillSpec::new(1, 1, backlog)).await;
-    fill(&db, FillSpec { is_scheduled: true, ..FillSpec::new(1_000_000, backlog, 1) }).await;
+    fill(&db, FillSpec::new(1_000_000, backlog, 1)).await;
+    hold_for_an_hour(&db, "aggregate_id <> '1'").await;
     fill(&db, FillSpec::new(2, 250, 4)).await;
     let slow =
         |event: &outbox_runtime::Envelope| (event.context.aggregate_id == "1").then_some(Duration::from_millis(100));
@@ -31,19 +32,18 @@ async fn assert_others_are_not_starved(kind: Kind, backlog: i64) {
     let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
     others.wait_for(1_000).await;
     let elapsed = started.elapsed();
-    let held = db.rows("outbox_holds").await;
-    // Add 1,000 more, during or after the creation of holds for the scheduled events.
     fill(&db, FillSpec::new(3_000, 250, 4)).await;
     let second_started = Instant::now();
     others.wait_for(2_000).await;
     report(&format!(
-        "{kind:?}: published 1,000 events behind {backlog} pending and {backlog} scheduled in {elapsed:?} \
-         ({held} holds), and 1,000 more in {:?}",
+        "{kind:?}: published 1,000 events behind {backlog} pending and {backlog} held in {elapsed:?}, \
+         and 1,000 more in {:?}",
         second_started.elapsed()
     ));
     // The `overhead` benchmark measures the delay.
     let sent = i64::try_from(publisher.recorder.sequences("1").len()).unwrap();
     assert!(sent < backlog / 10, "the others waited for {sent} events of the slow aggregate");
+    publisher.recorder.wait_for(2_002).await;
     assert_once_and_in_order(&others.log());
     assert_once_and_in_order(&publisher.recorder.log());
     assert!(publisher.recorder.sequences("1").len() > 1, "the slow aggregate made no progress");
@@ -53,20 +53,20 @@ async fn assert_others_are_not_starved(kind: Kind, backlog: i64) {
 #[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn hot_and_scheduled_aggregates_do_not_starve_others_on_postgres() {
+async fn hot_and_held_aggregates_do_not_starve_others_on_postgres() {
     assert_others_are_not_starved(Kind::Postgres, scale(20_000, 100_000)).await;
 }
 
 #[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn hot_and_scheduled_aggregates_do_not_starve_others_on_mariadb() {
+async fn hot_and_held_aggregates_do_not_starve_others_on_mariadb() {
     assert_others_are_not_starved(Kind::MariaDb, scale(3_000, 20_000)).await;
 }
 
 #[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hot_and_scheduled_aggregates_do_not_starve_others_on_sqlite() {
+async fn hot_and_held_aggregates_do_not_starve_others_on_sqlite() {
     assert_others_are_not_starved(Kind::Sqlite, scale(3_000, 20_000)).await;
 }
 

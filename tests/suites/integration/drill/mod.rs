@@ -53,19 +53,17 @@ pub struct FillSpec {
     pub events: i64,
     /// The lane of every event. `None` assigns aggregates to lanes round-robin.
     pub lane: Option<i16>,
-    /// Whether the events are scheduled an hour ahead.
-    pub is_scheduled: bool,
 }
 
 impl FillSpec {
     pub fn new(first_id: i64, aggregates: i64, events: i64) -> Self {
-        Self { first_id, aggregates, events, lane: None, is_scheduled: false }
+        Self { first_id, aggregates, events, lane: None }
     }
 }
 
 /// Bulk-inserts pending `tally` events with plain SQL, which is much faster than saving aggregates.
 pub async fn fill(db: &TestDb, spec: FillSpec) {
-    let FillSpec { first_id, aggregates, events, lane, is_scheduled } = spec;
+    let FillSpec { first_id, aggregates, events, lane } = spec;
     let rows = aggregates * events;
     let numbers = match db.kind {
         Kind::Postgres => format!("SELECT generate_series(0, {}) AS n", rows - 1),
@@ -91,12 +89,6 @@ pub async fn fill(db: &TestDb, spec: FillSpec) {
     let occurred_at = db.by_kind("1000000000000000", "clock_timestamp()", "UTC_TIMESTAMP(6)");
     let lane =
         lane.map_or_else(|| format!("(n % {aggregates}) % (SELECT lanes FROM outbox_meta)"), |lane| lane.to_string());
-    let later = match db.kind {
-        Kind::Postgres => "clock_timestamp() + interval '1 hour'",
-        Kind::Sqlite => "CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000 + 3600000000",
-        Kind::MariaDb => "UTC_TIMESTAMP(6) + INTERVAL 1 HOUR",
-    };
-    let available = if is_scheduled { later } else { "NULL" };
     db.run(&format!(
         "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
            event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
@@ -107,10 +99,8 @@ pub async fn fill(db: &TestDb, spec: FillSpec) {
          FROM ({numbers}) numbers ORDER BY n"
     ))
     .await;
-    let enqueue = format!(
-        "INSERT INTO outbox_pending (lane, event_id, available_at) \
-         SELECT {lane}, {id}, {available} FROM ({numbers}) numbers ORDER BY n"
-    );
+    let enqueue =
+        format!("INSERT INTO outbox_pending (lane, event_id) SELECT {lane}, {id} FROM ({numbers}) numbers ORDER BY n");
     if db.kind == Kind::Postgres {
         // PostgreSQL counts the rows twice if the session reports them after the `ANALYZE` below.
         db.run_and_flush(&enqueue).await;

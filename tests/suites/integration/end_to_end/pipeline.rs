@@ -17,7 +17,7 @@ use outbox_runtime::{
         self, Cleanup,
         repair::{self, Audit, Change, Reason, Target},
     },
-    aggregate::{Append as _, Schedule as _, ScheduleOutcome, TxPolicy},
+    aggregate::{Append as _, TxPolicy},
     consumer::{ConsumerBuilder, effects::Effects, permanent, unavailable},
     event::{Erased, RECIPIENT_HEADER, SKIPPED_EVENT},
     replay::{Gaps, Replay, Selection},
@@ -36,7 +36,7 @@ use uuid::Uuid;
 use super::{
     memory_broker::MemoryBroker,
     reference::{
-        Hold, Key, ORDERS, Origin, REPLACED_CENTS, Reference, Repair, Role, ScheduleChange, Step, Transport, TxOutcome,
+        Key, ORDERS, Origin, REPLACED_CENTS, Reference, Repair, Role, Step, TimerChange, Transport, TxOutcome,
     },
 };
 use crate::{
@@ -58,6 +58,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A custom header on the events of orders, which an erasure must remove.
 const PERSONAL: [(&str, &str); 1] = [("user", "s3cr3t")];
+/// The name of each order's only timer.
+const TIMER: &str = "raise";
 const AUDIT: Audit<'_> = Audit::new("ada", "test repair");
 
 fn order_id(order: usize) -> Uuid {
@@ -328,6 +330,9 @@ impl Pipeline {
     pub async fn run(&mut self, reference: &Reference, step: Step) {
         timeout(TIMEOUT, Box::pin(self.execute(reference, step))).await.expect("the step did not finish");
         self.converge(reference).await;
+        let with_timer = reference.streams.iter().filter(|(_, stream)| stream.timer.is_some());
+        let expected: Vec<_> = with_timer.map(|(key, _)| aggregate_id(*key)).collect();
+        assert_eq!(self.db.texts("SELECT aggregate_id FROM outbox_timers ORDER BY aggregate_id").await, expected);
         Box::pin(self.assert_erased(reference)).await;
     }
 
@@ -362,9 +367,7 @@ impl Pipeline {
                 with_headers(PERSONAL, Box::pin(self.change(order_id(order), events, outcome))).await;
             }
             Step::Schedule { order } => with_headers(PERSONAL, Box::pin(self.schedule(order_id(order)))).await,
-            Step::ChangeSchedule { order, sequence, change } => {
-                Box::pin(self.change_schedule(order, sequence, change)).await;
-            }
+            Step::ChangeTimer { order, change } => Box::pin(self.change_timer(order_id(order), change)).await,
             Step::SetRejecting { order, rejects } => self.publisher.rejects[order].store(rejects, Ordering::SeqCst),
             Step::Relay { lost_for } => {
                 self.lose_for(lost_for);
@@ -472,14 +475,8 @@ impl Pipeline {
     async fn schedule(&self, id: Uuid) {
         let due = Utc::now() + TimeDelta::days(365);
         let saved = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
-            let mut order = if let Some(mut order) = Order::find(tx, id).await? {
-                order.emit_at(due, OrderRaised { by_cents: 1 });
-                order
-            } else {
-                let mut order = Order::draft(id, 0);
-                order.emit_at(due, OrderPlaced { total_cents: 1 });
-                order
-            };
+            let mut order = Order::load(tx, id).await?;
+            order.schedule_timer(TIMER, due, OrderRaised { by_cents: 1 });
             order.save(tx).await?;
             Ok::<(), Failed>(())
         });
@@ -492,24 +489,25 @@ impl Pipeline {
             Ok::<(), Failed>(())
         });
         erased.await.unwrap();
+        let timers = format!("SELECT count(*) FROM outbox_timers WHERE aggregate_id = '{id}'");
+        assert_eq!(self.db.count(&format!("{timers} AND CAST(headers AS text) LIKE '%s3cr3t%'")).await, 0);
     }
 
-    async fn change_schedule(&self, order: usize, sequence: usize, change: ScheduleChange) {
-        let event_id = self.event_id(order, sequence).await;
+    async fn change_timer(&self, id: Uuid, change: TimerChange) {
+        let db = &self.db.conn;
+        let timer_id = admin::timers::list(db, Some(&id.to_string()), 1).await.unwrap()[0].timer_id;
         let due = match change {
-            ScheduleChange::OperatorCancel => return self.repair(Target::Outbox, event_id, Change::Cancel).await,
-            ScheduleChange::OperatorRelease => return self.repair(Target::Outbox, event_id, Change::Release).await,
-            ScheduleChange::Postpone => Some(Utc::now() + TimeDelta::days(730)),
-            ScheduleChange::Advance => Some(Utc::now() - TimeDelta::days(1)),
-            ScheduleChange::Cancel | ScheduleChange::CancelAndRollBack => None,
+            TimerChange::OperatorCancel => return admin::timers::cancel(db, timer_id, AUDIT).await.unwrap(),
+            TimerChange::OperatorFire => return admin::timers::fire(db, timer_id, AUDIT).await.unwrap(),
+            TimerChange::Advance => Some(Utc::now() - TimeDelta::days(1)),
+            TimerChange::Cancel | TimerChange::CancelAndRollBack => None,
         };
-        let commits = change != ScheduleChange::CancelAndRollBack;
-        let changed = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
-            let outcome = match due {
-                Some(due) => Order::reschedule(tx, event_id, due).await?,
-                None => Order::cancel_scheduled(tx, event_id).await?,
-            };
-            assert_eq!(outcome, ScheduleOutcome::Changed);
+        let commits = change != TimerChange::CancelAndRollBack;
+        let changed = transact(db, TxPolicy::default(), async |tx: &Tx| {
+            match due {
+                Some(due) => Order::schedule_timer_for(tx, id, TIMER, due, OrderRaised { by_cents: 1 }).await?,
+                None => assert!(Order::cancel_timer_for(tx, id, TIMER).await?),
+            }
             if commits { Ok(()) } else { Err(Failed::OnPurpose) }
         });
         let changed = changed.await;
@@ -539,16 +537,11 @@ impl Pipeline {
         let relay = Box::pin(long_lease_relay(&self.db.conn, self.publisher.clone()).start()).await.unwrap();
         self.converge(reference).await;
         let mut expected = Vec::new();
-        for (key, stream) in &reference.streams {
-            let state = match stream.hold {
-                None => continue,
-                Some(Hold::Scheduled) => "scheduled",
-                Some(Hold::Quarantined) => "quarantined",
-            };
-            expected.push(format!("{} {} {state}", aggregate_id(*key), stream.published + 1));
+        for (key, stream) in reference.streams.iter().filter(|(_, stream)| stream.is_quarantined) {
+            expected.push(format!("{} {}", aggregate_id(*key), stream.published + 1));
         }
-        let holds = "SELECT sequence_id || ' ' || CAST(aggregate_sequence AS text) || ' ' || state FROM outbox_holds \
-                     WHERE state IN ('scheduled', 'quarantined') ORDER BY sequence_id";
+        let holds = "SELECT sequence_id || ' ' || CAST(aggregate_sequence AS text) FROM outbox_holds \
+                     WHERE state = 'quarantined' ORDER BY sequence_id";
         while self.db.texts(holds).await != expected {
             sleep(POLL_INTERVAL).await;
         }

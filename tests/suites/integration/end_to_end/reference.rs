@@ -66,17 +66,15 @@ pub enum TxOutcome {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScheduleChange {
-    /// The application moves the event further into the future.
-    Postpone,
-    /// The application moves the event into the past.
+pub enum TimerChange {
+    /// The application moves the timer into the past.
     Advance,
-    /// The application cancels the event.
+    /// The application cancels the timer.
     Cancel,
-    /// The application cancels the event, but its transaction fails.
+    /// The application cancels the timer, but its transaction fails.
     CancelAndRollBack,
     OperatorCancel,
-    OperatorRelease,
+    OperatorFire,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,14 +100,13 @@ pub enum Step {
         events: usize,
         outcome: TxOutcome,
     },
-    /// Emits an event that is due in a year.
+    /// Schedules the order's timer for next year, or postpones it until then.
     Schedule {
         order: usize,
     },
-    ChangeSchedule {
+    ChangeTimer {
         order: usize,
-        sequence: usize,
-        change: ScheduleChange,
+        change: TimerChange,
     },
     /// Sets whether the transport rejects this order's events.
     SetRejecting {
@@ -172,17 +169,17 @@ pub enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
     Cents(i64),
-    /// Replaces a skipped or cancelled event.
+    /// Replaces a skipped event.
     SkipMarker,
     /// Announces an erasure.
     Erased,
 }
 
-/// Why a relay has stopped at an aggregate's next event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hold {
-    Scheduled,
-    Quarantined,
+pub enum TimerState {
+    Waiting,
+    /// The next relay fires the timer.
+    Due,
 }
 
 /// An aggregate in the outbox.
@@ -194,9 +191,9 @@ pub struct Stream {
     pub published: usize,
     /// The number of leading events that cleanup has deleted.
     pub cleaned: usize,
-    pub hold: Option<Hold>,
-    /// The sequences of the events that are not due.
-    scheduled: BTreeSet<usize>,
+    /// Whether the next event awaits a repair.
+    pub is_quarantined: bool,
+    pub timer: Option<TimerState>,
 }
 
 impl Stream {
@@ -206,38 +203,39 @@ impl Stream {
     }
 
     fn needs_relay(&self) -> bool {
-        self.hold.is_none() && self.published < self.events.len()
+        self.is_timer_due() || self.has_ready_event()
     }
 
-    fn is_next_scheduled(&self) -> bool {
-        self.scheduled.contains(&(self.published + 1))
+    fn has_ready_event(&self) -> bool {
+        !self.is_quarantined && self.published < self.events.len()
     }
 
-    /// Returns the sequence of the event that a relay publishes next, or holds the aggregate.
+    fn is_timer_due(&self) -> bool {
+        self.timer == Some(TimerState::Due)
+    }
+
+    /// Fires a due timer. Returns the sequence of the event that a relay publishes next, or quarantines that event.
     fn publish(&mut self, rejects: bool) -> Option<usize> {
-        if !self.needs_relay() {
+        if self.is_timer_due() {
+            self.timer = None;
+            self.events.push(Payload::Cents(1));
+        }
+        if !self.has_ready_event() {
             return None;
         }
-        if self.is_next_scheduled() {
-            self.hold = Some(Hold::Scheduled);
-        } else if rejects && matches!(self.events[self.published], Payload::Cents(_)) {
-            self.hold = Some(Hold::Quarantined);
-        } else {
-            self.published += 1;
-            return Some(self.published);
+        if rejects && matches!(self.events[self.published], Payload::Cents(_)) {
+            self.is_quarantined = true;
+            return None;
         }
-        None
+        self.published += 1;
+        Some(self.published)
     }
 
-    fn change_schedule(&mut self, sequence: usize, change: ScheduleChange) {
+    fn change_timer(&mut self, change: TimerChange) {
         match change {
-            ScheduleChange::Postpone | ScheduleChange::CancelAndRollBack => return,
-            ScheduleChange::Advance | ScheduleChange::OperatorRelease => {}
-            ScheduleChange::Cancel | ScheduleChange::OperatorCancel => self.events[sequence - 1] = Payload::SkipMarker,
-        }
-        self.scheduled.remove(&sequence);
-        if sequence == self.published + 1 {
-            self.hold = None;
+            TimerChange::CancelAndRollBack => {}
+            TimerChange::Advance | TimerChange::OperatorFire => self.timer = Some(TimerState::Due),
+            TimerChange::Cancel | TimerChange::OperatorCancel => self.timer = None,
         }
     }
 }
@@ -412,48 +410,42 @@ impl Reference {
     pub fn next_step(&self) -> BoxedStrategy<Step> {
         let (orders, roles, flags): (Vec<usize>, _, _) = ((0..ORDERS).collect(), Role::ALL, [false, true]);
         let changes = pairs(&orders, &[1, 2, 3]);
-        let scheduled: Vec<(usize, usize)> =
-            (0..ORDERS).flat_map(|order| self.order(order).scheduled.iter().map(move |nth| (order, *nth))).collect();
-        let schedule_changes = [
-            ScheduleChange::Postpone,
-            ScheduleChange::Advance,
-            ScheduleChange::Cancel,
-            ScheduleChange::CancelAndRollBack,
-            ScheduleChange::OperatorCancel,
-            ScheduleChange::OperatorRelease,
+        let timer_changes = [
+            TimerChange::Advance,
+            TimerChange::Cancel,
+            TimerChange::CancelAndRollBack,
+            TimerChange::OperatorCancel,
+            TimerChange::OperatorFire,
         ];
         let repairs = pairs(&orders, &[Repair::Retry, Repair::Replace, Repair::Skip]);
         let aborted = pairs(&changes, &[TxOutcome::Rollback, TxOutcome::Cancel]);
         let with_flag = pairs(&roles, &flags);
-        let operations =
-            [
-                operation(12, &changes, |(order, events)| Step::Change { order, events, outcome: TxOutcome::Commit }),
-                operation(2, &aborted, |((order, events), outcome)| Step::Change { order, events, outcome }),
-                operation(3, &orders, |order| Step::Schedule { order }),
-                operation(8, &pairs(&scheduled, &schedule_changes), |((order, sequence), change)| {
-                    Step::ChangeSchedule { order, sequence, change }
-                }),
-                operation(3, &pairs(&orders, &flags), |(order, rejects)| Step::SetRejecting { order, rejects }),
-                operation(30, &[None], |lost_for| Step::Relay { lost_for }),
-                operation(12, &roles, |role| Step::Relay { lost_for: Some(role) }),
-                operation(3, &[Step::Outage], |step| step),
-                operation(8, &repairs, |(order, repair)| Step::Repair { order, repair }),
-                operation(3, &orders, |order| Step::Erase { order }),
-                operation(1, &[Step::Cleanup], |step| step),
-                operation(6, &[Origin::Live, Origin::History], Step::Replay),
-                operation(10, &with_flag, |(role, batches)| Step::Join { role, from_now: false, batches }),
-                operation(2, &with_flag, |(role, batches)| Step::Join { role, from_now: true, batches }),
-                operation(4, &roles, Step::Stop),
-                operation(4, &with_flag, |(role, batches)| Step::Start { role, batches }),
-                operation(1, &roles, |role| Step::SetPaused { role, paused: true }),
-                operation(4, &roles, |role| Step::SetPaused { role, paused: false }),
-                operation(2, &roles, |role| Step::SetUnavailable { role, unavailable: true }),
-                operation(4, &roles, |role| Step::SetUnavailable { role, unavailable: false }),
-                operation(2, &roles, Step::Break),
-                operation(4, &with_flag, |(role, skips)| Step::Fix { role, skips }),
-                operation(3, &roles, Step::Redeliver),
-                operation(8, &roles, Step::Rebuild),
-            ];
+        let operations = [
+            operation(12, &changes, |(order, events)| Step::Change { order, events, outcome: TxOutcome::Commit }),
+            operation(2, &aborted, |((order, events), outcome)| Step::Change { order, events, outcome }),
+            operation(3, &orders, |order| Step::Schedule { order }),
+            operation(8, &pairs(&orders, &timer_changes), |(order, change)| Step::ChangeTimer { order, change }),
+            operation(3, &pairs(&orders, &flags), |(order, rejects)| Step::SetRejecting { order, rejects }),
+            operation(30, &[None], |lost_for| Step::Relay { lost_for }),
+            operation(12, &roles, |role| Step::Relay { lost_for: Some(role) }),
+            operation(3, &[Step::Outage], |step| step),
+            operation(8, &repairs, |(order, repair)| Step::Repair { order, repair }),
+            operation(3, &orders, |order| Step::Erase { order }),
+            operation(1, &[Step::Cleanup], |step| step),
+            operation(6, &[Origin::Live, Origin::History], Step::Replay),
+            operation(10, &with_flag, |(role, batches)| Step::Join { role, from_now: false, batches }),
+            operation(2, &with_flag, |(role, batches)| Step::Join { role, from_now: true, batches }),
+            operation(4, &roles, Step::Stop),
+            operation(4, &with_flag, |(role, batches)| Step::Start { role, batches }),
+            operation(1, &roles, |role| Step::SetPaused { role, paused: true }),
+            operation(4, &roles, |role| Step::SetPaused { role, paused: false }),
+            operation(2, &roles, |role| Step::SetUnavailable { role, unavailable: true }),
+            operation(4, &roles, |role| Step::SetUnavailable { role, unavailable: false }),
+            operation(2, &roles, Step::Break),
+            operation(4, &with_flag, |(role, skips)| Step::Fix { role, skips }),
+            operation(3, &roles, Step::Redeliver),
+            operation(8, &roles, Step::Rebuild),
+        ];
         let allowed = operations.into_iter().filter_map(|(weight, mut steps)| {
             steps.retain(|step| self.allows(*step));
             (!steps.is_empty()).then(|| (weight, select(steps)))
@@ -468,16 +460,17 @@ impl Reference {
         // A replay would wait for a relay to publish or hold the pending events.
         let can_replay = self.published() > 0 && !self.needs_relay();
         match step {
-            Step::Change { .. } | Step::Schedule { .. } | Step::SetRejecting { .. } => true,
-            Step::ChangeSchedule { order, sequence, .. } => self.order(order).scheduled.contains(&sequence),
+            Step::Change { .. } | Step::SetRejecting { .. } => true,
+            Step::ChangeTimer { order, .. } => self.order(order).timer.is_some(),
             Step::Relay { lost_for: None } => can_publish && self.needs_relay(),
             // A consumer that joins mid-stream cannot detect that an aggregate's first events were lost.
             Step::Relay { lost_for: Some(role) } => {
                 self.transport == Transport::Broker && self.needs_relay() && is(role, |one| !one.from_now)
             }
-            Step::Outage => self.streams.values().any(|stream| stream.needs_relay() && !stream.is_next_scheduled()),
-            Step::Repair { order, .. } => self.order(order).hold == Some(Hold::Quarantined),
-            Step::Erase { order } => !self.order(order).events.is_empty(),
+            // A relay that stops at the outage may or may not have fired a due timer.
+            Step::Outage => self.needs_relay() && !self.streams.values().any(Stream::is_timer_due),
+            Step::Repair { order, .. } => self.order(order).is_quarantined,
+            Step::Erase { order } | Step::Schedule { order } => !self.order(order).events.is_empty(),
             // Lost events could no longer be restored.
             Step::Cleanup => self.published() > 0 && self.subscribers.values().all(|one| !one.has_lost),
             Step::Replay(_) => can_replay,
@@ -509,12 +502,8 @@ impl Reference {
                 stream.total_cents += events;
             }
             Step::Change { .. } | Step::Outage => {}
-            Step::Schedule { order } => {
-                let stream = self.order_mut(order);
-                stream.events.push(Payload::Cents(1));
-                stream.scheduled.insert(stream.events.len());
-            }
-            Step::ChangeSchedule { order, sequence, change } => self.order_mut(order).change_schedule(sequence, change),
+            Step::Schedule { order } => self.order_mut(order).timer = Some(TimerState::Waiting),
+            Step::ChangeTimer { order, change } => self.order_mut(order).change_timer(change),
             Step::SetRejecting { order, rejects } => self.rejects[order] = rejects,
             Step::Relay { lost_for } => self.relay(lost_for),
             Step::Repair { order, repair } => {
@@ -524,7 +513,7 @@ impl Reference {
                     Repair::Replace => stream.events[stream.published] = Payload::Cents(REPLACED_CENTS),
                     Repair::Skip => stream.events[stream.published] = Payload::SkipMarker,
                 }
-                stream.hold = None;
+                stream.is_quarantined = false;
             }
             Step::Erase { order } => self.order_mut(order).events.push(Payload::Erased),
             Step::Cleanup => self.streams.values_mut().for_each(|stream| stream.cleaned = stream.published),
@@ -586,9 +575,8 @@ impl Reference {
         for order in 0..ORDERS {
             steps.extend(self.rejects[order].then_some(Step::SetRejecting { order, rejects: false }));
             steps.push(Step::Repair { order, repair: Repair::Retry });
-            let change = ScheduleChange::OperatorRelease;
-            let release = |sequence: &usize| Step::ChangeSchedule { order, sequence: *sequence, change };
-            steps.extend(self.order(order).scheduled.first().map(release));
+            let is_waiting = self.order(order).timer == Some(TimerState::Waiting);
+            steps.extend(is_waiting.then_some(Step::ChangeTimer { order, change: TimerChange::OperatorFire }));
         }
         if self.subscribers.is_empty() {
             steps.push(Step::Join { role: Role::Billing, from_now: true, batches: true });
@@ -614,7 +602,8 @@ impl Reference {
                 let position = subscriber.inboxes.get(key).map_or(0, |inbox| inbox.position);
                 subscriber.queue.is_empty() && (position == stream.published || position == 0 && subscriber.from_now)
             };
-            stream.published == stream.events.len() && self.subscribers.values().all(is_current)
+            let is_published = stream.timer.is_none() && stream.published == stream.events.len();
+            is_published && self.subscribers.values().all(is_current)
         })
     }
 
@@ -644,7 +633,7 @@ impl Reference {
     }
 
     fn quarantines(&self) -> usize {
-        self.streams.values().filter(|stream| stream.hold == Some(Hold::Quarantined)).count()
+        self.streams.values().filter(|stream| stream.is_quarantined).count()
     }
 
     fn needs_relay(&self) -> bool {

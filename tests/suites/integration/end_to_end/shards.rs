@@ -10,10 +10,7 @@ use outbox_runtime::{
         repair::Audit,
         verify::{EventState, Report, Verdict, Verify},
     },
-    aggregate::{
-        Append as _, IdempotencyKey, NotCancelSafe, SaveError, Schedule as _, ScheduleOutcome, TxPolicy, save_all,
-        with_tenant,
-    },
+    aggregate::{Append as _, IdempotencyKey, NotCancelSafe, SaveError, TxPolicy, save_all, with_tenant},
     event::TENANT_HEADER,
     relay::{RelayError, lane_of},
     replay::{Gaps, Replay, ReplayError, Selection},
@@ -203,21 +200,21 @@ async fn erasure_on_the_former_shard_takes_no_sequence_number(kind: Kind) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn aggregate_cannot_move_while_an_event_is_scheduled(kind: Kind) {
+async fn aggregate_cannot_move_while_it_has_a_timer(kind: Kind) {
     let (a, b) = (shard(kind, "a").await, shard(kind, "b").await);
     let mut tally = open(&a, 1, 1).await;
-    tally.emit_at(chrono::Utc::now() + chrono::TimeDelta::days(1), Raised { by: 1, total: 1 });
-    let event_id = tally.save(&a.conn).await.unwrap().events[0].event_id;
+    tally.schedule_timer("raise", chrono::Utc::now() + chrono::TimeDelta::days(1), Raised { by: 1, total: 1 });
+    tally.save(&a.conn).await.unwrap();
 
     let (from, to) = (a.begin().await, b.begin().await);
     let error = admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap_err();
-    assert!(error.to_string().contains("is scheduled"), "{error}");
+    assert!(error.to_string().contains("has the timer `raise`"), "{error}");
     from.rollback().await.unwrap();
 
-    let cancel = async |tx: &Tx| Tally::cancel_scheduled(tx, event_id).await;
-    assert_eq!(Box::pin(transact(&a.conn, TxPolicy::default(), cancel)).await.unwrap(), ScheduleOutcome::Changed);
+    let cancel = async |tx: &Tx| Tally::cancel_timer_for(tx, 1_i64, "raise").await;
+    assert!(Box::pin(transact(&a.conn, TxPolicy::default(), cancel)).await.unwrap());
     let from = a.begin().await;
-    assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap(), Some(2));
+    assert_eq!(admin::copy_sequence::<Tally>(&from, &to, 1).await.unwrap(), Some(1));
 }
 
 /// Copies the rows of tallies and their sequences, like a tool that knows nothing about the outbox.
@@ -373,18 +370,21 @@ async fn saga_applies_no_event_of_another_tenant_by_key(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn tenant_changes_only_its_own_scheduled_events(db: TestDb) {
+async fn tenant_changes_only_its_own_timers(db: TestDb) {
     db.create_table(tally::Entity).await;
     let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
     let mut tally = Tally::open(1, 0);
-    tally.emit_at(tomorrow, Raised { by: 1, total: 1 });
-    let event_id = with_tenant("acmé", Box::pin(tally.save(&db.conn))).await.unwrap().events[1].event_id;
-    for (tenant, expected) in [("acm", ScheduleOutcome::NotScheduled), ("acmé", ScheduleOutcome::Changed)] {
+    tally.schedule_timer("raise", tomorrow, Raised { by: 1, total: 1 });
+    with_tenant("acmé", Box::pin(tally.save(&db.conn))).await.unwrap();
+    for (tenant, is_owner) in [("acm", false), ("acmé", true)] {
         let change = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
-            let moved = Tally::reschedule(tx, event_id, tomorrow + chrono::TimeDelta::days(1)).await?;
-            Ok::<_, SaveError>([moved, Tally::cancel_scheduled(tx, event_id).await?])
+            let is_listed = !Tally::timers_for(tx, 1_i64).await?.is_empty();
+            let is_cancelled = Tally::cancel_timer_for(tx, 1_i64, "raise").await?;
+            Tally::schedule_timer_for(tx, 1_i64, "raise", tomorrow, Raised { by: 2, total: 2 }).await?;
+            Ok::<_, SaveError>([is_listed, is_cancelled])
         });
-        assert_eq!(with_tenant(tenant, Box::pin(change)).await.unwrap(), [expected; 2]);
+        assert_eq!(with_tenant(tenant, Box::pin(change)).await.unwrap(), [is_owner; 2]);
+        assert_eq!(db.rows("outbox_timers").await, 2);
     }
 }
 
@@ -428,23 +428,23 @@ async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn schedule_is_unavailable_without_a_required_tenant(kind: Kind) {
+async fn timers_are_unavailable_without_a_required_tenant(kind: Kind) {
     let db = shard(kind, "a").await;
     let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
     let mut root = TenantTally::new(tally::ActiveModel { id: Set(1), total: Set(1), paid: Set(false) });
-    root.emit_at(tomorrow, Raised { by: 1, total: 1 });
-    let event_id = with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap().events[0].event_id;
+    root.schedule_timer("raise", tomorrow, Raised { by: 1, total: 1 });
+    with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap();
 
-    let list = async |tx: &Tx| TenantTally::scheduled_events(tx, 1_i64).await;
+    let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
     let listed = Box::pin(transact(&db.conn, TxPolicy::default(), list)).await;
     assert!(matches!(listed, Err(SaveError::TenantRequired { .. })), "{listed:?}");
-    let cancel = async |tx: &Tx| TenantTally::cancel_scheduled(tx, event_id).await;
+    let cancel = async |tx: &Tx| TenantTally::cancel_timer_for(tx, 1_i64, "raise").await;
     let cancelled = Box::pin(transact(&db.conn, TxPolicy::default(), cancel)).await;
     assert!(matches!(cancelled, Err(SaveError::TenantRequired { .. })), "{cancelled:?}");
 
-    let list = async |tx: &Tx| TenantTally::scheduled_events(tx, 1_i64).await;
+    let list = async |tx: &Tx| TenantTally::timers_for(tx, 1_i64).await;
     let listed = with_tenant("acme", Box::pin(transact(&db.conn, TxPolicy::default(), list))).await.unwrap();
-    assert_eq!((listed.len(), listed[0].event_id), (1, event_id));
+    assert_eq!((listed.len(), listed[0].name.as_str(), listed[0].tenant.as_deref()), (1, "raise", Some("acme")));
 }
 
 #[tokio::test]
@@ -574,17 +574,27 @@ async fn refusal(db: &TestDb, publisher: impl Publisher, outbox_name: Option<&st
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn relay_of_another_service_is_refused(db: TestDb) {
     let shop = long_lease_relay(&db.conn, To("NATS", Some("shop"))).outbox_name("shop").start().await.unwrap();
-    let message = refusal(&db, To("Kafka", None), None).await.unwrap();
-    assert!(message.contains("to `shop` on NATS, not to Kafka") && message.contains("own database"), "{message}");
-    assert!(refusal(&db, To("NATS", Some("billing")), None).await.is_some());
-    assert!(refusal(&db, To("NATS", Some("shop")), Some("billing")).await.is_some());
+    let message = refusal(&db, To("Kafka", None), Some("shop")).await.unwrap();
+    assert!(message.contains("to `shop` on NATS, not to Kafka"), "{message}");
+    assert!(refusal(&db, To("NATS", Some("billing")), Some("shop")).await.is_some());
+    for (name, shown) in [(Some("billing"), "`billing`"), (None, "unset")] {
+        let message = refusal(&db, To("NATS", Some("shop")), name).await.unwrap();
+        assert!(message.contains(&format!("is `shop`, but this program's is {shown}")), "{message}");
+    }
+    assert_eq!(refusal(&db, To("NATS", Some("shop")), Some("shop")).await, None);
+    shop.stop().await.unwrap();
+}
 
-    // Another instance, a deployment that adds a route, and one that switches brokers.
-    assert_eq!(refusal(&db, To("NATS", None), None).await, None);
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn added_route_and_its_rollback_need_no_command(db: TestDb) {
+    let old = long_lease_relay(&db.conn, To("NATS", Some("shop"))).start().await.unwrap();
+    assert!(refusal(&db, To("Kafka", None), None).await.is_some());
     let router = Router::new(To("Kafka", None)).when(|key| key.name == "tally", To("NATS", Some("shop")));
     assert_eq!(refusal(&db, router, None).await, None);
-    assert_eq!(refusal(&db, To("Kafka", None), Some("shop")).await, None);
-    shop.stop().await.unwrap();
+    old.stop().await.unwrap();
+
+    // The next deployment may remove either route.
+    assert_eq!(refusal(&db, To("NATS", Some("shop")), None).await, None);
     assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
 }
 
@@ -594,9 +604,10 @@ async fn stopped_relay_keeps_its_outbox_until_the_owner_is_reset(db: TestDb) {
     assert_eq!(refusal(&db, Recorder::new(), None).await, None);
     assert_eq!(refusal(&db, To("NATS", Some("shop")), None).await, None);
     assert_eq!(refusal(&db, Recorder::new(), None).await, None);
-    assert_eq!(refusal(&db, To("NATS", None), None).await, None);
+    assert!(refusal(&db, To("NATS", None), None).await.is_some());
+    assert!(refusal(&db, To("NATS", Some("shop")), Some("shop")).await.unwrap().contains("is unset"));
     assert!(refusal(&db, To("NATS", Some("billing")), None).await.is_some());
-    let message = refusal(&db, To("Kafka", None), Some("billing")).await.unwrap();
+    let message = refusal(&db, To("Kafka", None), None).await.unwrap();
     assert!(message.contains("`shop` on NATS") && message.contains("`outbox reset-owner`"), "{message}");
 
     let reset = |flag: &'static str| ["reset-owner", "--actor", "ada", "--reason", "Kafka", flag];
@@ -620,49 +631,19 @@ async fn one_of_two_services_that_start_together_owns_the_outbox(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn relay_of_a_program_with_other_aggregates_is_refused(db: TestDb) {
-    let until = db.by_kind("4102444800000000", "'2100-01-01'", "'2100-01-01'");
-    let profile = r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["unrelated"]}"#;
-    let values = format!("'other', {until}, '{profile}'");
-    db.run(&format!("INSERT INTO outbox_relays (relay_id, heartbeat_until, profile) VALUES ({values})")).await;
-    assert!(refusal(&db, Recorder::new(), None).await.unwrap().contains("`unrelated`"));
-    assert!(refusal(&db, To("NATS", Some("outbox")), None).await.unwrap().contains("`unrelated`"));
-}
-
-async fn set_owner(db: &TestDb, profile: &str) {
-    db.run("DELETE FROM outbox_owner").await;
-    db.run(&format!("INSERT INTO outbox_owner (only_row, profile) VALUES (true, '{profile}')")).await;
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn service_without_a_relay_is_refused_by_migrate(db: TestDb) {
+async fn migrate_compares_only_a_name_that_it_was_given(db: TestDb) {
     let options = MigrateOptions::default();
+    // Only a relay records a name.
+    options.outbox_name("billing").run(&db.conn).await.unwrap();
+    assert_eq!(refusal(&db, To("NATS", None), Some("shop")).await, None);
+
     db.run("DELETE FROM outbox_aggregates").await;
-    set_owner(&db, r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["unrelated"]}"#).await;
-    let message = options.run(&db.conn).await.unwrap_err().to_string();
-    assert!(message.contains("`unrelated`") && message.contains("own database"), "{message}");
-    assert_eq!(db.rows("outbox_aggregates").await, 0);
-    options.inbox_only().run(&db.conn).await.unwrap();
-
-    // Another program of this service, a standalone relay, and a transport that reaches every consumer.
-    for profile in [
-        r#"{"brokers": [["NATS", "outbox"]], "aggregates": ["tally", "unrelated"]}"#,
-        r#"{"brokers": [["NATS", "outbox"]]}"#,
-        r#"{"is_database_only": true, "aggregates": ["unrelated"]}"#,
-    ] {
-        set_owner(&db, profile).await;
-        options.run(&db.conn).await.unwrap();
-    }
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn migrate_compares_only_the_names_if_both_have_one(db: TestDb) {
-    let options = MigrateOptions::default();
-    set_owner(&db, r#"{"outbox_name": "shop", "aggregates": ["unrelated"]}"#).await;
-    options.run(&db.conn).await.unwrap_err();
-    options.outbox_name("shop").run(&db.conn).await.unwrap();
-
-    set_owner(&db, r#"{"outbox_name": "shop"}"#).await;
     let message = options.outbox_name("billing").run(&db.conn).await.unwrap_err().to_string();
-    assert!(message.contains("`shop`, not `billing`"), "{message}");
+    assert!(message.contains("is `shop`, but this program's is `billing`"), "{message}");
+    assert!(message.contains("own database"), "{message}");
+    assert_eq!(db.rows("outbox_aggregates").await, 0);
+
+    options.outbox_name("billing").inbox_only().run(&db.conn).await.unwrap();
+    options.outbox_name("shop").run(&db.conn).await.unwrap();
+    options.run(&db.conn).await.unwrap();
 }

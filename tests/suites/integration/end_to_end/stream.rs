@@ -11,10 +11,10 @@ use outbox_runtime::{
         events::{self, EventFilter},
         repair::{self, Audit, Change, RepairFilter, Target},
     },
-    aggregate::{NotCancelSafe, SaveError},
+    aggregate::NotCancelSafe,
     prelude::*,
     replay::{Replay, ReplayError, Selection},
-    testing::{LocalBus, MockOutbox},
+    testing::{LocalBus, MockOutbox, advance_clock},
 };
 use rand::Rng as _;
 use sea_orm::{DbBackend, DbErr, MockDatabase, MockExecResult};
@@ -166,18 +166,17 @@ async fn poison_event_stops_only_the_stream_until_it_is_repaired(db: TestDb) {
     relay.stop().await.unwrap();
 }
 
-#[tokio::test]
-async fn scheduled_event_is_refused() {
-    let db = TestDb::new(Kind::Sqlite).await;
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn timer_takes_its_place_in_the_sequence_when_it_fires(db: TestDb) {
     db.create_table(ledger::Entity).await;
+    let hour = std::time::Duration::from_hours(1);
     let mut wallet = Wallet::open(1);
-    wallet.emit_at(chrono::Utc::now(), Booked { cents: 1 });
-    let Err(SaveError::ScheduledInSharedSequence { event_id, .. }) = wallet.save(&db.conn).await else {
-        panic!("it was saved")
-    };
-    assert_eq!(db.stored("wallets").await, [0; 4]);
-    wallet.retract(event_id);
+    wallet.schedule_timer("interest", chrono::Utc::now() + hour, Booked { cents: 1 });
     wallet.save(&db.conn).await.unwrap();
+    Wallet::open(2).book(5).save(&db.conn).await.unwrap();
+    advance_clock(&db.conn, 2 * hour).await.unwrap();
+    assert_eq!(db.texts("SELECT aggregate_id FROM outbox_events ORDER BY aggregate_sequence").await, ["2", "1"]);
+    assert_eq!(db.count("SELECT last_sequence FROM outbox_sequences").await, 2);
 }
 
 #[tokio::test]

@@ -5,18 +5,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use chrono::Utc;
 use outbox_runtime::{
     Envelope,
-    aggregate::save_all,
     testing::advance_clock,
     transport::{PublishError, Publisher, Router},
 };
 
-use super::{fast_relay, long_lease_relay, outage::Outage, pending, save_orders};
+use super::{fast_relay, hold_for_an_hour, long_lease_relay, outage::Outage, pending, save_orders};
 use crate::{
     fixtures,
-    fixtures::order::{Order, OrderRaised},
+    fixtures::order::Order,
     support::{
         Kind, TestDb,
         proxy::Wiretap,
@@ -24,32 +22,21 @@ use crate::{
     },
 };
 
-/// Saves `count` orders whose second event is scheduled for `at`.
-async fn save_scheduled_orders(db: &TestDb, count: usize, at: chrono::DateTime<Utc>) {
-    let mut roots: Vec<Order> = (0..count).map(|_| Order::place(0)).collect();
-    for order in &mut roots {
-        order.emit_at(at, OrderRaised { by_cents: 2 });
-    }
-    save_all(&mut roots, &db.conn).await.unwrap();
-}
-
 #[databases(extended(sqlite, postgres, mariadb))]
-async fn scheduled_burst_does_not_overfill_buffer(db: TestDb) {
+async fn burst_of_due_holds_does_not_overfill_buffer(db: TestDb) {
     fixtures::create_tables(&db).await;
     let (count, hour) = (1_500, Duration::from_hours(1));
-    save_scheduled_orders(&db, count, Utc::now() + hour).await;
+    save_orders(&db, count, 1).await;
+    hold_for_an_hour(&db, "true").await;
     let gated = Gated::new();
-    gated.let_through(count);
     let relay = long_lease_relay(&db.conn, gated.clone()).fetch_size(50).max_in_flight(10).start().await.unwrap();
-    gated.recorder.wait_for(count).await;
-    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1_500).await;
     advance_clock(&db.conn, hour).await.unwrap();
-    gated.wait_for_arrivals(count + 10).await;
+    gated.wait_for_arrivals(10).await;
     let mut status = relay.status();
     let is_full = status.wait_for(|status| status.in_memory > 400);
     assert!(tokio::time::timeout(Duration::from_secs(2), is_full).await.is_err(), "too many due events were buffered");
     gated.let_through(count);
-    status.wait_for(|status| status.published == 2 * count as u64).await.unwrap();
+    status.wait_for(|status| status.published == count as u64).await.unwrap();
     relay.stop().await.unwrap();
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
@@ -61,16 +48,17 @@ async fn scheduled_burst_does_not_overfill_buffer(db: TestDb) {
 async fn in_flight_holds_are_not_polled_in_busy_loop() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    save_scheduled_orders(&db, 300, Utc::now() + Duration::from_secs(1)).await;
+    save_orders(&db, 300, 1).await;
+    hold_for_an_hour(&db, "true").await;
+    advance_clock(&db.conn, Duration::from_hours(1)).await.unwrap();
     let (tap, pool) = Wiretap::on(&db).await;
     let gated = Gated::new();
-    gated.let_through(300);
     let relay = fast_relay(&pool, gated.clone())
         .lease(Duration::from_secs(30))
         .publish_timeout(Duration::from_secs(20))
         .start();
     let relay = relay.await.unwrap();
-    gated.wait_for_arrivals(300 + 256).await;
+    gated.wait_for_arrivals(256).await;
     tap.take();
     // Observe at least two seconds of heartbeats and polls.
     let started = Instant::now();
@@ -80,7 +68,7 @@ async fn in_flight_holds_are_not_polled_in_busy_loop() {
         assert!(polls <= 5, "due holds were polled too often");
     }
     gated.let_through(300);
-    gated.recorder.wait_for(600).await;
+    gated.recorder.wait_for(300).await;
     relay.stop().await.unwrap();
 }
 

@@ -2,18 +2,15 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use chrono::Utc;
 use outbox_runtime::{
     Envelope,
-    aggregate::save_all,
     testing::advance_clock,
     transport::{PublishError, Router},
 };
 
-use super::{long_lease_relay, outage::Outage, pending, save_orders};
+use super::{hold_for_an_hour, long_lease_relay, outage::Outage, pending, save_orders};
 use crate::{
     fixtures,
-    fixtures::order::{Order, OrderRaised},
     support::{
         TestDb,
         publisher::{Failing, Gated, Recorder},
@@ -67,17 +64,10 @@ async fn backlog_of_large_events_stays_within_budget(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn due_holds_stay_within_budget(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let hour = Duration::from_hours(1);
-    let mut orders: Vec<Order> = (0..30).map(|_| Order::place(0)).collect();
-    for order in &mut orders {
-        order.emit_at(Utc::now() + hour, OrderRaised { by_cents: 2 });
-    }
-    save_all(&mut orders, &db.conn).await.unwrap();
-    enlarge(&db, "order.raised").await;
-    let relay = long_lease_relay(&db.conn, Recorder::new()).max_buffer_bytes(BUDGET).start().await.unwrap();
-    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 30).await;
-    relay.stop().await.unwrap();
-    advance_clock(&db.conn, hour).await.unwrap();
+    save_orders(&db, 30, 1).await;
+    enlarge(&db, "order.placed").await;
+    hold_for_an_hour(&db, "true").await;
+    advance_clock(&db.conn, Duration::from_hours(1)).await.unwrap();
     assert_drains_within_budget(&db, 30).await;
 }
 

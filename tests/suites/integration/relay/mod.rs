@@ -2,7 +2,6 @@
 
 pub mod backpressure;
 pub mod byte_budget;
-pub mod cancelled;
 pub mod concurrent_repair;
 pub mod config;
 pub mod connections;
@@ -29,7 +28,6 @@ pub mod publish;
 pub mod regression;
 pub mod routing;
 pub mod scanner;
-pub mod scheduled;
 pub mod settings;
 
 use std::time::Duration;
@@ -67,6 +65,20 @@ pub async fn save_orders(db: &TestDb, count: usize, events: i64) -> Vec<Uuid> {
         })
         .collect();
     outbox_runtime::aggregate::save_all(&mut roots, &db.conn).await.unwrap().iter().map(|saved| saved.id).collect()
+}
+
+/// Gives each pending event that matches `filter` a hold, whose retry is due an hour after the event was recorded.
+///
+/// `filter` must match at most one event per aggregate.
+pub async fn hold_for_an_hour(db: &TestDb, filter: &str) {
+    let hour = db.by_kind("3600000000", "interval '1 hour'", "INTERVAL 1 HOUR");
+    db.run(&format!(
+        "INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state, retry_at) \
+         SELECT sequence_name, sequence_id, lane, e.event_id, aggregate_sequence, 'retrying', recorded_at + {hour} \
+         FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id WHERE {filter}"
+    ))
+    .await;
+    db.run("UPDATE outbox_pending SET held = true WHERE event_id IN (SELECT event_id FROM outbox_holds)").await;
 }
 
 /// Returns the lane of an aggregate's pending rows.

@@ -7,7 +7,6 @@ use std::{
 
 use outbox_runtime::{
     admin::repair::{self, Audit, Target},
-    aggregate::{Schedule as _, ScheduleOutcome},
     consumer::{GapAction, OrderPolicy},
     event::{REDELIVERY_HEADER, REPLAY_HEADER},
     prelude::*,
@@ -342,18 +341,40 @@ async fn unordered_consumer_runs_the_effects_of_an_overtaken_event(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn history_cancels_no_scheduled_event(db: TestDb) {
-    let (ids, live) = shop(&db, 1, 1).await;
-    let mut order = Order::draft(uuid::Uuid::now_v7(), 1);
-    order.emit_at(chrono::Utc::now() + chrono::TimeDelta::days(1), OrderPlaced { total_cents: 1 });
-    let scheduled = order.save(&db.conn).await.unwrap().events[0].event_id;
-    let cancel = async move |_: Change, _: Delivery, tx: &Tx| {
-        anyhow::ensure!(Order::cancel_scheduled(tx, scheduled).await? == ScheduleOutcome::NotScheduled);
+async fn timers_change_only_with_the_live_delivery(db: TestDb) {
+    const NAMES: &str = "SELECT name FROM outbox_timers";
+    let (_, live) = shop(&db, 1, 1).await;
+    let (id, tomorrow) = (uuid::Uuid::now_v7(), chrono::Utc::now() + chrono::TimeDelta::days(1));
+    let mut order = Order::draft(id, 1);
+    order.schedule_timer("old", tomorrow, OrderPlaced { total_cents: 1 });
+    order.save(&db.conn).await.unwrap();
+    let replace = async move |_: Change, _: Delivery, tx: &Tx| {
+        anyhow::ensure!(!Order::cancel_timer_for(tx, id, "old").await?);
+        Order::schedule_timer_for(tx, id, "new", tomorrow, OrderPlaced { total_cents: 2 }).await?;
         Ok(())
     };
-    let mut broker = start(Consumer::builder(db.conn.clone(), "billing").on(cancel));
+    let mut broker = start(Consumer::builder(db.conn.clone(), "billing").on(replace));
     broker.settle(&as_history(&live[0])).await;
-    assert_eq!((db.rows("processed_events").await, db.rows("outbox_repairs").await), (1, 0));
+    assert_eq!(db.rows("processed_events").await, 1);
+    assert_eq!(db.texts(NAMES).await, ["old"]);
+    broker.settle(&live[0]).await;
+    assert_eq!(db.rows("consumer_parked").await, 0);
+    assert_eq!(db.texts(NAMES).await, ["new"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn live_delivery_is_quarantined_after_history_has_listed_timers(db: TestDb) {
+    let ((ids, live), id) = (shop(&db, 1, 1).await, uuid::Uuid::now_v7());
+    let mut order = Order::draft(id, 1);
+    order.schedule_timer("start", chrono::Utc::now() + chrono::TimeDelta::days(1), OrderPlaced { total_cents: 1 });
+    order.save(&db.conn).await.unwrap();
+    let list = async move |_: Change, _: Delivery, tx: &Tx| {
+        anyhow::ensure!(Order::timers_for(tx, id).await?.is_empty());
+        Ok(())
+    };
+    let mut broker = start(Consumer::builder(db.conn.clone(), "billing").on(list));
+    broker.settle(&as_history(&live[0])).await;
+    assert_eq!(db.rows("processed_events").await, 1);
     broker.settle(&live[0]).await;
     assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["1 quarantined 1"]);
 }

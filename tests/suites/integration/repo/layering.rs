@@ -15,7 +15,7 @@ const LAYERS: [&[&str]; 12] = [
     &["db"],
     &["store"],
     &["notify"],
-    &["retention"],
+    &["retention", "timers"],
     &["transport"],
     &["aggregate", "relay", "consumer", "bus"],
     &["replay", "service"],

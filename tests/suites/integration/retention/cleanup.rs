@@ -150,12 +150,8 @@ async fn randomized_cleanup_deletes_only_expired_published_events(db: TestDb) {
                 hold("quarantined").await;
                 false
             }
-            2 => {
+            2 | 3 => {
                 hold("retrying").await;
-                false
-            }
-            3 => {
-                hold("scheduled").await;
                 false
             }
             4 => {

@@ -99,10 +99,10 @@ async fn start_event_that_was_delayed_beyond_the_retention_starts_one_instance(d
     shop.broker.settle(&delayed()).await;
     assert_eq!((db.rows("consumer_parked").await, sent(&db, 1).await.len()), (1, 2));
 
-    // An event that has just become due is not a duplicate, so it can reuse the key.
-    let mut scheduled = delayed();
-    scheduled.context.headers.insert("outbox-scheduled".into(), Utc::now().to_rfc3339());
-    shop.broker.settle(&scheduled).await;
+    // A recent event is not a duplicate, so it can reuse the key.
+    let mut recent = delayed();
+    recent.context.occurred_at = Utc::now();
+    shop.broker.settle(&recent).await;
     assert_eq!(sent(&db, 1).await[2..], [ReserveStock::TYPE]);
 }
 

@@ -144,12 +144,6 @@ async fn fixed_start_point_is_inclusive(db: TestDb) {
         shop.broker.settle(&event).await;
     }
     assert_eq!(db.texts("SELECT aggregate_id FROM outbox_events").await, ["2"]);
-    // An earlier event counts from the time for which it was scheduled.
-    let mut scheduled = envelope(&placed(3));
-    scheduled.context.occurred_at = at - TimeDelta::days(1);
-    scheduled.context.headers.insert("outbox-scheduled".into(), at.to_rfc3339());
-    shop.broker.settle(&scheduled).await;
-    assert_eq!(sent(&db, 3).await, [ReserveStock::TYPE]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -154,8 +154,9 @@ async fn up_to_date_schema_is_only_read(db: TestDb) {
     let (checks, sql): (Vec<_>, Vec<_>) = sql.partition(|sql| sql == "SHOW VARIABLES LIKE 'autocommit'");
     assert_eq!(checks.len(), if db.kind == Kind::MariaDb { 2 } else { 0 });
     assert!(sql.iter().all(|sql| sql.starts_with("SELECT")), "{sql:?}");
-    let tables: Vec<_> = sql.iter().filter_map(|sql| sql.rsplit(' ').next()).collect();
-    assert_eq!(tables, ["outbox_meta", "consumer_meta", "outbox_owner", "outbox_aggregates"]);
+    let tables: Vec<_> =
+        sql.iter().filter_map(|sql| sql.trim_end_matches(" /* outbox */").rsplit(' ').next()).collect();
+    assert_eq!(tables, ["outbox_meta", "consumer_meta", "outbox_aggregates"]);
 }
 
 async fn assert_conflict(db: &TestDb, expected: &str) {

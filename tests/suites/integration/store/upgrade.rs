@@ -22,14 +22,13 @@ use crate::{
 /// An event: ID suffix, aggregate, sequence, whether it is pending, and whether it is held.
 struct Row(u32, &'static str, i64, bool, bool);
 
-/// `plain` is pending, `late` is scheduled and due, `failing` is being retried, `poison` is quarantined, and `going` is
+/// `plain` is pending, `late` also has a due timer, `failing` is being retried, `poison` is quarantined, and `going` is
 /// partly released.
-const EVENTS: [Row; 14] = [
+const EVENTS: [Row; 13] = [
     Row(1, "plain", 1, false, false),
     Row(2, "plain", 2, true, false),
     Row(3, "plain", 3, true, false),
-    Row(4, "late", 1, true, true),
-    Row(5, "late", 2, true, true),
+    Row(4, "late", 1, true, false),
     Row(6, "failing", 1, true, true),
     Row(7, "failing", 2, true, true),
     Row(8, "failing", 3, true, false),
@@ -64,21 +63,23 @@ async fn write_outbox(db: &TestDb) {
         .await;
         if is_pending {
             let lane = lane_of("order", aggregate, 64).unwrap();
-            let available = if number == 4 { at } else { "NULL" };
-            db.run(&format!(
-                "INSERT INTO outbox_pending (lane, event_id, available_at, held) \
-                 VALUES ({lane}, '{id}', {available}, {})",
-                sql_bool(is_held)
-            ))
-            .await;
+            let held = sql_bool(is_held);
+            db.run(&format!("INSERT INTO outbox_pending (lane, event_id, held) VALUES ({lane}, '{id}', {held})")).await;
         }
     }
-    for (aggregate, last) in [("plain", 3), ("late", 2), ("failing", 3), ("poison", 2), ("going", 4)] {
+    for (aggregate, last) in [("plain", 3), ("late", 1), ("failing", 3), ("poison", 2), ("going", 4)] {
         let row = format!("'order', '{aggregate}', {last}, producer_id, NULL");
         db.run(&format!("INSERT INTO outbox_sequences SELECT {row} FROM outbox_meta")).await;
     }
+    db.run(&format!(
+        "INSERT INTO outbox_timers (owner, aggregate_key, name, timer_id, due_at, fire_at, sequence_name, sequence_id, \
+           aggregate_type, aggregate_id, event_type, schema_version, headers, payload) \
+         VALUES ('order', 'late', 'raise', '{}', {at}, {at}, 'order', 'late', \
+           'order', 'late', 'order.raised', 1, '{{}}', '{{\"by_cents\": 2}}')",
+        id(5)
+    ))
+    .await;
     for (aggregate, head, state, through, retry) in [
-        ("late", 4, "scheduled", "NULL", at),
         ("failing", 6, "retrying", "NULL", at),
         ("poison", 9, "quarantined", "NULL", "NULL"),
         ("going", 11, "releasing", "2", at),

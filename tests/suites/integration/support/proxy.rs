@@ -16,6 +16,9 @@ use tokio::{
 };
 
 /// Records the SQL of simple queries and executed prepared statements, in order.
+///
+/// Removes the qualifier `public.` and the library's trailing comment before recording a statement or matching a
+/// pattern, so that the text does not depend on whether a relay or a consumer is running.
 #[derive(Clone, Debug)]
 pub struct Wiretap {
     pub address: SocketAddr,
@@ -183,6 +186,10 @@ impl Wiretap {
     }
 }
 
+fn normalize(sql: &str) -> String {
+    sql.trim_end_matches(" /* outbox */").replace("public.", "")
+}
+
 /// Parses the frontend messages of the PostgreSQL protocol, version 3.
 #[derive(Default)]
 struct FrontendParser {
@@ -215,10 +222,10 @@ impl FrontendParser {
                 message[5..].split(|byte| *byte == 0).map(|text| String::from_utf8_lossy(text).into_owned());
             let mut text = || texts.next().unwrap_or_default();
             match message[0] {
-                b'Q' => executed.push(text()),
+                b'Q' => executed.push(normalize(&text())),
                 b'P' => {
                     let (name, sql) = (text(), text());
-                    self.prepared.insert(name, sql);
+                    self.prepared.insert(name, normalize(&sql));
                 }
                 b'B' => {
                     let (portal, statement) = (text(), text());

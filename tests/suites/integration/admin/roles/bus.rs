@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use chrono::Utc;
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
     admin::{self, Consumption},
@@ -12,7 +11,7 @@ use outbox_runtime::{
 use super::{grants, on_both_databases};
 use crate::{
     fixtures::order::{Order, OrderEvent},
-    relay::{cancelled::save_scheduled, fast_relay},
+    relay::fast_relay,
     support::RETRY,
 };
 
@@ -35,10 +34,22 @@ async fn database_transport_privileges_are_sufficient() {
         let operator = fixture.login_as(&["outbox_operator"]).await.db;
         let bus = DatabaseBus::new(consumer.clone());
         bus.subscribe("obsolete", StartFrom::Now).await.unwrap();
-        let relay = fast_relay(&relay, DatabaseBus::new(relay.clone())).start().await.unwrap();
-        // The first event becomes history. The others stay pending, so that subscribing revokes a lease.
-        let _ = save_scheduled(db, Utc::now() + Duration::from_hours(1)).await;
-        db.until("SELECT count(*) FROM outbox_pending", 2).await;
+        let builder = || fast_relay(&relay, DatabaseBus::new(relay.clone()));
+        // The first event becomes history. The second stays pending, so that subscribing revokes a lease.
+        Order::place(1).save(&db.conn).await.unwrap();
+        let first = builder().start().await.unwrap();
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        first.stop().await.unwrap();
+        Order::place(2).save(&db.conn).await.unwrap();
+        db.run("UPDATE outbox_pending SET held = true").await;
+        db.run(
+            "INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state) \
+             SELECT sequence_name, sequence_id, lane, event_id, 1, 'quarantined' \
+             FROM outbox_pending JOIN outbox_events USING (event_id)",
+        )
+        .await;
+        let relay = builder().start().await.unwrap();
+        db.until("SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NULL", 0).await;
 
         let billing = Consumer::builder(consumer, "billing").on(handle).start(bus.source()).await.unwrap();
         db.until("SELECT count(*) FROM processed_events", 1).await;

@@ -93,7 +93,6 @@ impl RoleFixture {
                 "outbox_relay",
                 "outbox_consumer",
                 "outbox_operator",
-                "outbox_schedule",
                 "outbox_eraser",
                 "shop",
                 "shop_rights",

@@ -18,8 +18,8 @@ use serde_json::json;
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     consumer::fixture::{Broker, event_of, until, within},
-    fixtures::order::{OrderEvent, OrderRaised},
-    relay::{age, cancelled::save_scheduled, fast_relay, save_orders},
+    fixtures::order::{Order, OrderEvent, OrderRaised},
+    relay::{age, fast_relay, save_orders},
     saga::fixture::{self as saga, Orchestrator},
     support::{
         ConsumerBuilderExt as _,
@@ -222,9 +222,13 @@ async fn repair_saga(fixture: &RoleFixture, db: &DatabaseConnection) {
     admin::sagas::repair(db, &saga::find(db, 1).await, Repair::Retry, AUDIT).await.unwrap();
 }
 
-async fn cancel_scheduled(fixture: &RoleFixture, db: &DatabaseConnection) {
-    let (_, event_id) = save_scheduled(&fixture.db, chrono::Utc::now() + HOUR).await;
-    repair::apply(db, Target::Outbox, event_id, None, Change::Cancel, AUDIT).await.unwrap();
+async fn change_timer(fixture: &RoleFixture, db: &DatabaseConnection) {
+    let mut order = Order::place(1);
+    order.schedule_timer("raise", chrono::Utc::now() + HOUR, OrderRaised { by_cents: 1 });
+    order.save(&fixture.db.conn).await.unwrap();
+    let timer_id = admin::timers::list(db, None, 1).await.unwrap()[0].timer_id;
+    admin::timers::fire(db, timer_id, AUDIT).await.unwrap();
+    admin::timers::cancel(db, timer_id, AUDIT).await.unwrap();
 }
 
 async fn run_cleanup(fixture: &RoleFixture, db: &DatabaseConnection) {
@@ -253,13 +257,14 @@ async fn operator_privileges_are_sufficient_and_minimal() {
         run_replays(fixture, operator).await;
         run_cleanup(fixture, &operator.db).await;
         repair_saga(fixture, &operator.db).await;
-        cancel_scheduled(fixture, &operator.db).await;
+        change_timer(fixture, &operator.db).await;
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",
         "INSERT INTO outbox_events (event_id) SELECT event_id FROM outbox_events",
         "INSERT INTO outbox_pending (lane, event_id) SELECT 1, event_id FROM outbox_events",
         "DELETE FROM outbox_pending",
+        "UPDATE outbox_timers SET payload = '{}'",
         "UPDATE outbox_sequences SET last_sequence = 0",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
         "DELETE FROM consumer_repairs",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     MigrateOptions, Tx,
     admin::{self, Publication},
-    aggregate::{IdempotencyKey, SaveError, Schedule as _, ScheduleOutcome, TxPolicy, save_all},
+    aggregate::{Append as _, IdempotencyKey, SaveError, TxPolicy, save_all},
     notify::Notifier,
     transact, transact_once,
     transport::{DatabaseBus, Publisher as _, StartFrom},
@@ -16,9 +16,11 @@ use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     admin::erasure::{admit, erase},
     consumer::fixture::event,
-    fixtures::{account::Account, order::Order},
-    relay::{cancelled::save_scheduled, fast_relay},
-    support::{Failed, Kind, publisher::Recorder},
+    fixtures::{
+        account::Account,
+        order::{Order, OrderRaised},
+    },
+    support::{Failed, Kind},
 };
 
 async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
@@ -42,6 +44,13 @@ async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
     .await
     .unwrap();
     save_all(&mut [Order::place(1), Order::place(2)], db).await.unwrap();
+    let cancelled = transact(db, TxPolicy::default(), async |tx: &Tx| {
+        for by_cents in [1, 2] {
+            Order::schedule_timer_for(tx, id, "raise", chrono::Utc::now(), OrderRaised { by_cents }).await?;
+        }
+        Ok::<_, Failed>(Order::cancel_timer_for(tx, id, "raise").await?)
+    });
+    assert!(cancelled.await.unwrap());
     let mut account = Account::open(7);
     account.credit(5);
     account.save(db).await.unwrap();
@@ -65,6 +74,15 @@ async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
     }
 }
 
+async fn list_timers(Client { db, .. }: &Client) {
+    let id = uuid::Uuid::now_v7();
+    let timers = transact(db, TxPolicy::default(), async |tx: &Tx| {
+        Order::schedule_timer_for(tx, id, "raise", chrono::Utc::now(), OrderRaised { by_cents: 1 }).await?;
+        Ok::<_, Failed>(Order::timers_for(tx, id).await?)
+    });
+    assert_eq!(timers.await.unwrap().len(), 1);
+}
+
 async fn use_idempotency_key(_: &RoleFixture, Client { db, .. }: &Client) {
     let place = async || {
         let key = IdempotencyKey::new("key", "5");
@@ -82,10 +100,13 @@ async fn use_idempotency_key(_: &RoleFixture, Client { db, .. }: &Client) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn writer_privileges_are_sufficient_and_minimal() {
-    assert_sufficient("outbox_writer", save_aggregates, &["SELECT response FROM outbox_idempotency_keys"]).await;
+    let denied = ["SELECT response FROM outbox_idempotency_keys", "SELECT last_error FROM outbox_timers"];
+    assert_sufficient("outbox_writer", save_aggregates, &denied).await;
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
         save_aggregates(fixture, client).await;
         use_idempotency_key(fixture, client).await;
+        list_timers(client).await;
+        MigrateOptions::default().outbox_only().outbox_name("shop").run(&client.db).await.unwrap();
         // Without the privileges, `status` must fail instead of reporting an empty backlog.
         admin::status(&client.db).await.unwrap_err();
     };
@@ -93,6 +114,8 @@ async fn writer_privileges_are_sufficient_and_minimal() {
         "SELECT payload FROM outbox_events",
         "SELECT aggregate_id FROM outbox_events",
         "SELECT headers FROM outbox_events",
+        "SELECT payload FROM outbox_timers",
+        "SELECT headers FROM outbox_timers",
         "UPDATE outbox_events SET event_type = 'forged'",
         "DELETE FROM outbox_events",
         "DELETE FROM outbox_pending",
@@ -111,26 +134,6 @@ async fn writer_privileges_are_sufficient_and_minimal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
-async fn schedule_privileges_are_sufficient_and_minimal() {
-    let workload = async |fixture: &RoleFixture, client: &Client| {
-        let at = chrono::Utc::now() + Duration::from_hours(1);
-        let (order, _) = save_scheduled(&fixture.db, at).await;
-        let relay = fast_relay(&fixture.db.conn, Recorder::new()).start().await.unwrap();
-        fixture.db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
-        relay.stop().await.unwrap();
-        let changed = transact(&client.db, TxPolicy::default(), async |tx: &Tx| {
-            let event_id = Order::scheduled_events(tx, order).await?[0].event_id;
-            let moved = Order::reschedule(tx, event_id, at).await?;
-            Ok::<_, Failed>([moved, Order::cancel_scheduled(tx, event_id).await?])
-        });
-        assert_eq!(changed.await.unwrap(), [ScheduleOutcome::Changed; 2]);
-    };
-    assert_minimal("outbox_schedule", workload, &["SELECT payload FROM outbox_events", "DELETE FROM outbox_pending"])
-        .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires PostgreSQL and MariaDB"]
 async fn erasing_needs_its_own_privileges() {
     let workload = async |fixture: &RoleFixture, client: &Client| {
         let db = &fixture.db;
@@ -142,6 +145,10 @@ async fn erasing_needs_its_own_privileges() {
              SELECT event_id, event_id, 'replace', 'ada', 'typo', aggregate_type, aggregate_id",
             "outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state, last_error) \
              SELECT sequence_name, sequence_id, 0, event_id, 1, 'quarantined', 'rejected'",
+            "outbox_timers (owner, aggregate_key, name, timer_id, due_at, fire_at, sequence_name, sequence_id, \
+               aggregate_type, aggregate_id, event_type, schema_version, headers, payload) \
+             SELECT sequence_name, sequence_id, 'readmit', event_id, occurred_at, occurred_at, sequence_name, \
+               sequence_id, aggregate_type, aggregate_id, event_type, schema_version, headers, payload",
         ];
         for row in rows {
             db.run(&format!("INSERT INTO {row} FROM outbox_events")).await;

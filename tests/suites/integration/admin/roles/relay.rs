@@ -15,7 +15,6 @@ use outbox_runtime::{
         Sampler,
         repair::{self, RepairFilter, Target},
     },
-    aggregate::save_all,
     notify::Notifications,
     relay::{QuarantinePolicy, RelayStatus},
     retention::{ArchiveSink, ArchivedEvent, CleanupConfig, Retention},
@@ -52,16 +51,20 @@ fn rejecting_publisher(
     Failing { recorder: Recorder::new(), decide }
 }
 
-/// Exercises publishing, holds for rejected and scheduled events, retries and lane rebalancing.
+/// Exercises publishing, a timer that fires and one that fails, holds, retries and lane rebalancing.
 async fn publish_events(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let owner = &fixture.db;
     save_orders(owner, 5, 15).await;
-    let mut scheduled = Order::place(0);
-    scheduled.emit_at(Utc::now() + Duration::from_millis(300), OrderRaised { by_cents: 1 });
-    save_all(&mut [scheduled], &owner.conn).await.unwrap();
+    let mut order = Order::place(0);
+    for name in ["valid", "corrupt"] {
+        order.schedule_timer(name, Utc::now(), OrderRaised { by_cents: 1 });
+    }
+    order.save(&owner.conn).await.unwrap();
+    owner.run("UPDATE outbox_timers SET headers = '[]' WHERE name = 'corrupt'").await;
     let rejecting = Arc::new(AtomicBool::new(true));
     let relay = fast_relay(db, rejecting_publisher(&rejecting)).start().await.unwrap();
     wait_for_relay(&relay, |status| status.quarantined == 5 && status.published == 67).await;
+    owner.until("SELECT count(*) FROM outbox_timers WHERE last_error IS NOT NULL", 1).await;
     rejecting.store(false, Ordering::SeqCst);
     repair::retry_all(&owner.conn, Target::Outbox, &RepairFilter::default(), crate::support::RETRY).await.unwrap();
     wait_for_relay(&relay, |status| status.published == 77).await;
@@ -151,10 +154,9 @@ async fn relay_privileges_are_sufficient_and_minimal() {
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",
-        "INSERT INTO outbox_events (event_id) SELECT event_id FROM outbox_events",
-        "INSERT INTO outbox_pending (lane, event_id) SELECT 1, event_id FROM outbox_events",
+        "UPDATE outbox_timers SET payload = '{}'",
         "UPDATE outbox_pending SET lane = 0",
-        "UPDATE outbox_sequences SET last_sequence = 0",
+        "DELETE FROM outbox_sequences",
         "SELECT response FROM outbox_idempotency_keys",
         "SELECT envelope FROM consumer_parked",
         "DELETE FROM processed_events",

@@ -1,0 +1,94 @@
+//! `outbox timers`.
+
+use outbox_runtime::{
+    ServiceBuilder,
+    admin::{AdminError, redacted_error, timers},
+    aggregate::Timer,
+};
+use sea_orm::DatabaseConnection;
+use serde_json::json;
+use uuid::Uuid;
+
+use super::{
+    args::{RepairArgs, TimersCommand},
+    error::CliError,
+    monitoring,
+    output::{Output, escape, format_time, table},
+    prompt::confirm,
+    relay::shutdown_signal,
+};
+
+pub(super) async fn run(db: &DatabaseConnection, command: &TimersCommand) -> Result<Output, CliError> {
+    match command {
+        TimersCommand::List { aggregate_id, limit, reveal } => {
+            let mut found = timers::list(db, aggregate_id.as_deref(), *limit).await?;
+            for timer in found.iter_mut().filter(|_| !reveal) {
+                timer.error = timer.error.as_deref().map(|error| redacted_error(Some(&timer.event_type), error));
+            }
+            Ok(list(&found, *limit))
+        }
+        TimersCommand::Cancel { timer_id, args } => {
+            change(db, *timer_id, ["cancel", "cancelled"], args, timers::cancel(db, *timer_id, args.audit())).await
+        }
+        TimersCommand::Fire { timer_id, args } => {
+            change(db, *timer_id, ["fire", "made due"], args, timers::fire(db, *timer_id, args.audit())).await
+        }
+        TimersCommand::Run => {
+            monitoring::log_to_stderr(tracing::Level::INFO);
+            let shutdown = shutdown_signal()?;
+            let service = ServiceBuilder::default().add_timers(db.clone()).start().await?;
+            tracing::info!("firing timers");
+            service.run_until(shutdown).await?;
+            Ok(Output::new("Stopped firing timers.", json!({})))
+        }
+    }
+}
+
+async fn change(
+    db: &DatabaseConnection,
+    timer_id: Uuid,
+    [action, outcome]: [&str; 2],
+    args: &RepairArgs,
+    apply: impl Future<Output = Result<(), AdminError>>,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let timer = timers::find(db, timer_id).await?.ok_or(AdminError::NoTimer(timer_id))?;
+    let (subject, dry_run) = (escape(&format!("Timer `{}` of {}", timer.name, aggregate(&timer))), args.mode.dry_run);
+    if !dry_run {
+        confirm(&format!("{subject} is due at {}. Do you want to {action} it?", format_time(timer.due_at)), args.yes)?;
+        apply.await?;
+    }
+    let text = format!("{subject} {} {outcome}.", if dry_run { "would be" } else { "was" });
+    Ok(Output::new(text, json!({ "timer_id": timer_id, "action": action, "dry_run": dry_run })))
+}
+
+fn aggregate(timer: &Timer) -> String {
+    let tenant = timer.tenant.as_ref().map(|tenant| format!(" ({tenant})")).unwrap_or_default();
+    format!("{} {}{tenant}", timer.aggregate_type, timer.aggregate_id)
+}
+
+fn list(timers: &[Timer], limit: u32) -> Output {
+    let rows = timers.iter().map(|timer| {
+        let Timer { timer_id, name, event_type, due_at, error, .. } = timer.clone();
+        vec![timer_id.to_string(), format_time(due_at), aggregate(timer), name, event_type, error.unwrap_or_default()]
+    });
+    let mut text = table(&["TIMER", "DUE", "AGGREGATE", "NAME", "TYPE", "ERROR"], rows);
+    if timers.is_empty() {
+        "No matching timers.".clone_into(&mut text);
+    } else if timers.len() == limit as usize {
+        text.push_str("\n\nThere may be more timers; use --limit or --aggregate-id.");
+    }
+    let to_json = |timer: &Timer| {
+        json!({
+            "timer_id": timer.timer_id,
+            "name": timer.name,
+            "aggregate_type": timer.aggregate_type,
+            "aggregate_id": timer.aggregate_id,
+            "tenant": timer.tenant,
+            "event_type": timer.event_type,
+            "due_at": format_time(timer.due_at),
+            "error": timer.error,
+        })
+    };
+    Output::new(text, timers.iter().map(to_json).collect())
+}

@@ -1,0 +1,116 @@
+//! Listing, cancelling and firing timers.
+
+use axum::{
+    Extension, Form,
+    extract::Query,
+    response::{IntoResponse as _, Redirect},
+};
+use maud::{Markup, html};
+use outbox_runtime::{
+    admin::{AdminError, Schema, redacted_error, repair::Target, timers},
+    aggregate::Timer,
+};
+use serde::Deserialize;
+use uuid::Uuid;
+
+use super::{
+    html::{PAGE_SIZE, empty, message, submit, table, time, url},
+    page::{Context, PageError, PageResult},
+};
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Search {
+    aggregate_id: Option<String>,
+}
+
+pub(super) async fn list(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
+    let aggregate_id = search.aggregate_id.as_deref().filter(|id| !id.is_empty());
+    let has_outbox = context.has(Schema::Outbox).await?;
+    let found = if has_outbox { timers::list(&context.db, aggregate_id, PAGE_SIZE).await? } else { Vec::new() };
+    let body = html! {
+        form.filters action="timers" {
+            label { "Aggregate ID" input name="aggregate_id" value=[aggregate_id]; }
+            button { "Search" }
+        }
+        @if found.is_empty() { (empty("No timers", "A timer appears here until it fires or is cancelled.")) }
+        @else { (timer_table(&found)) }
+        @if found.len() == PAGE_SIZE as usize { p.muted { "Only the next " (PAGE_SIZE) " timers are shown." } }
+    };
+    Ok(context.page("timers", "Timers", &body))
+}
+
+fn timer_table(timers: &[Timer]) -> Markup {
+    let rows = html! {
+        @for timer in timers {
+            tr {
+                td { a href=(url("timer", &[("id", &timer.timer_id.to_string())])) { (timer.name) } }
+                td { (timer.aggregate_type) " " (timer.aggregate_id) @if let Some(tenant) = &timer.tenant { " (" (tenant) ")" } }
+                td { (timer.event_type) }
+                td { (time(timer.due_at)) }
+                td { @if let Some(error) = &timer.error { (message(&redacted_error(Some(&timer.event_type), error))) } }
+            }
+        }
+    };
+    table(&["Name", "Aggregate", "Event type", "Due", "Error"], &rows)
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Selection {
+    id: Uuid,
+}
+
+pub(super) async fn show(
+    Extension(context): Extension<Context>,
+    Query(Selection { id }): Query<Selection>,
+) -> PageResult {
+    context.require(Target::Outbox).await?;
+    let timer =
+        timers::find(&context.db, id).await?.ok_or_else(|| PageError::NotFound(AdminError::NoTimer(id).to_string()))?;
+    let form = |action: &str, title: &str, confirmation: &str| {
+        html! {
+            form.card id=(action) method="post" action="timer" {
+                h2 { (title) }
+                input type="hidden" name="id" value=(id);
+                input type="hidden" name="action" value=(action);
+                (submit(title, "", Some(confirmation)))
+            }
+        }
+    };
+    let body = html! {
+        (timer_table(&[timer]))
+        @if context.access.may_repair() {
+            div.columns {
+                (form("fire", "Fire now", "Append this event before its time"))
+                (form("cancel", "Cancel timer", "This event will never be appended"))
+            }
+        }
+    };
+    Ok(context.page("timers", "Timer", &body))
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Action {
+    Cancel,
+    Fire,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ChangeForm {
+    id: Uuid,
+    action: Action,
+    #[serde(default)]
+    reason: String,
+    #[serde(default)]
+    confirm: bool,
+}
+
+pub(super) async fn change(Extension(context): Extension<Context>, Form(form): Form<ChangeForm>) -> PageResult {
+    let audit = context.audit(&form.reason, form.confirm).map_err(PageError::Invalid)?;
+    context.require(Target::Outbox).await?;
+    match form.action {
+        Action::Cancel => timers::cancel(&context.db, form.id, audit).await?,
+        Action::Fire => timers::fire(&context.db, form.id, audit).await?,
+    }
+    Ok(Redirect::to("audit").into_response())
+}

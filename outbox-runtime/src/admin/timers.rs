@@ -1,0 +1,56 @@
+//! Listing, cancelling and firing the timers of all aggregates.
+
+use sea_orm::DatabaseConnection;
+use uuid::Uuid;
+
+use super::{error::AdminError, repair::Audit};
+use crate::{
+    db::StoreError,
+    notify::signal,
+    store::outbox::timers::{self, Intervention, Timer},
+};
+
+/// Returns up to `limit` timers in the order of their next attempt to fire.
+///
+/// `aggregate_id` selects the timers with that ID, of any aggregate type and tenant. That search reads the whole table.
+///
+/// # Errors
+/// Returns [`StoreError`] if the query fails.
+pub async fn list(db: &DatabaseConnection, aggregate_id: Option<&str>, limit: u32) -> Result<Vec<Timer>, StoreError> {
+    timers::list(db, aggregate_id, limit).await
+}
+
+/// Returns a timer, or `None` if it has fired, was cancelled or was scheduled again.
+///
+/// # Errors
+/// Returns [`StoreError`] if the query fails.
+pub async fn find(db: &DatabaseConnection, timer_id: Uuid) -> Result<Option<Timer>, StoreError> {
+    timers::find(db, timer_id).await
+}
+
+/// Deletes a timer and adds an audit entry, atomically. Its event is never appended.
+///
+/// # Errors
+/// Returns [`AdminError::NoTimer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+pub async fn cancel(db: &DatabaseConnection, timer_id: Uuid, audit: Audit<'_>) -> Result<(), AdminError> {
+    intervene(db, timer_id, Intervention::Cancel, audit).await
+}
+
+/// Makes a timer due now and adds an audit entry, atomically. A running relay appends its event within a few seconds.
+///
+/// # Errors
+/// Fails like [`cancel`].
+pub async fn fire(db: &DatabaseConnection, timer_id: Uuid, audit: Audit<'_>) -> Result<(), AdminError> {
+    intervene(db, timer_id, Intervention::MakeDue, audit).await.inspect(|()| signal::repaired())
+}
+
+async fn intervene(
+    db: &DatabaseConnection,
+    timer_id: Uuid,
+    intervention: Intervention,
+    audit: Audit<'_>,
+) -> Result<(), AdminError> {
+    audit.validate()?;
+    let is_changed = Box::pin(timers::intervene(db, timer_id, intervention, audit.actor, audit.reason)).await?;
+    is_changed.then_some(()).ok_or(AdminError::NoTimer(timer_id))
+}

@@ -1,0 +1,201 @@
+//! Finds due timers and appends their events.
+
+use std::{collections::HashSet, time::Duration};
+
+use chrono::{DateTime, SubsecRound as _, Utc};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::append::{NewEvent, append, intern};
+use crate::db::{
+    Dialect, StoreError, TransactionGuard, TxError,
+    autocommit::{self, POSTGRES_SETTINGS, Plan},
+    begin,
+    dialect::{json_list, millis, mysql::BINARY},
+    is_transient, mysql_number, read_committed,
+};
+
+const PAGE_ROWS: usize = 256;
+const PAGE_BYTES: i64 = 2 << 20;
+/// The delay before the next attempt to fire a timer that has failed.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// MySQL's `ER_QUERY_TIMEOUT`.
+const QUERY_TIMEOUT: u16 = 3024;
+
+/// A sequence's name and ID.
+pub(crate) type Sequence = (String, String);
+
+#[derive(Clone, Debug)]
+pub(crate) struct DueTimer {
+    pub(crate) timer_id: Uuid,
+    pub(crate) sequence: Sequence,
+    pub(crate) event_type: String,
+    fire_at: DateTime<Utc>,
+}
+
+/// What [`fire`] does about a sequence that another transaction has locked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IfLocked {
+    Skip,
+    /// Waits for up to a second.
+    Wait,
+}
+
+/// Returns the time until the next timer is due, which may be zero.
+pub(crate) async fn next_due(db: &DatabaseConnection) -> Result<Option<Duration>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!("SELECT {} FROM outbox_timers ORDER BY fire_at LIMIT 1", dialect.millis_until("fire_at"));
+    let Some(row) = autocommit::query_one(db, &dialect.statement(sql, [])).await? else { return Ok(None) };
+    Ok(Some(Duration::from_millis(u64::try_from(row.try_get_by_index::<i64>(0)?).unwrap_or(0))))
+}
+
+/// Returns the page of due timers that follows `after`, and whether it is the last. Takes no locks.
+pub(crate) async fn due(
+    db: &DatabaseConnection,
+    sequence: Option<&Sequence>,
+    after: Option<&DueTimer>,
+) -> Result<(Vec<DueTimer>, bool), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (fire_at, timer_id) = after.map(|timer| (timer.fire_at, timer.timer_id)).unwrap_or_default();
+    let mut values = vec![dialect.timestamp(fire_at), dialect.uuid(timer_id)];
+    values.extend(sequence.into_iter().flat_map(|(name, id)| [name.into(), id.into()]));
+    let range = match (after, dialect) {
+        (None, _) => "true",
+        (_, Dialect::MySql) => "(fire_at > $1 OR fire_at = $1 AND timer_id > $2)",
+        _ => "(fire_at, timer_id) > ($1, $2)",
+    };
+    let filter = if sequence.is_some() { "AND sequence_name = $3 AND sequence_id = $4" } else { "" };
+    // The subquery lets PostgreSQL use the clock as a bound of the index.
+    let sql = format!(
+        "SELECT timer_id, fire_at, sequence_name, sequence_id, event_type, size_bytes FROM outbox_timers
+         WHERE fire_at <= (SELECT {}) AND {range} {filter} ORDER BY fire_at, timer_id LIMIT {PAGE_ROWS}",
+        dialect.now()
+    );
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for row in autocommit::query_all(Plan::Custom(db), || dialect.statement(&sql, values.clone())).await? {
+        page.push(DueTimer {
+            timer_id: dialect.get_uuid(&row, "timer_id")?,
+            sequence: (row.try_get("", "sequence_name")?, row.try_get("", "sequence_id")?),
+            event_type: row.try_get("", "event_type")?,
+            fire_at: dialect.get_timestamp(&row, "fire_at")?,
+        });
+        bytes += row.try_get::<i64>("", "size_bytes")?;
+        if bytes >= PAGE_BYTES || page.len() == PAGE_ROWS {
+            return Ok((page, false));
+        }
+    }
+    Ok((page, true))
+}
+
+/// Deletes those of `timers` that still exist and appends their events, in one transaction.
+///
+/// Returns the sequences that it could not lock, whose timers are unchanged.
+pub(crate) async fn fire(
+    db: &DatabaseConnection,
+    timers: &[DueTimer],
+    if_locked: IfLocked,
+) -> Result<HashSet<Sequence>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let tx = begin(db, read_committed(db)).await?;
+    let mut skipped: HashSet<_> = timers.iter().map(|timer| timer.sequence.clone()).collect();
+    match lock_sequences(&tx, dialect, &skipped, if_locked).await {
+        Ok(locked) if if_locked == IfLocked::Skip => skipped.retain(|sequence| !locked.contains(sequence)),
+        Ok(_) => skipped.clear(),
+        Err(error)
+            if is_transient(db.get_database_backend(), &error) || mysql_number(&error) == Some(QUERY_TIMEOUT) =>
+        {
+            tx.abort().await;
+            return Ok(skipped);
+        }
+        Err(error) => return Err(error.into()),
+    }
+    let ids: Vec<_> =
+        timers.iter().filter(|timer| !skipped.contains(&timer.sequence)).map(|timer| timer.timer_id).collect();
+    let mut rows = take(&tx, dialect, &ids).await?;
+    rows.sort_by_cached_key(|row| (dialect.get_timestamp(row, "fire_at").ok(), dialect.get_uuid(row, "timer_id").ok()));
+    let events = rows.iter().map(to_event).collect::<Result<Vec<_>, _>>()?;
+    append(&tx, &events).await?;
+    tx.commit().await.map_err(TxError::from_commit)?;
+    Ok(skipped)
+}
+
+async fn lock_sequences(
+    tx: &TransactionGuard,
+    dialect: Dialect,
+    sequences: &HashSet<Sequence>,
+    if_locked: IfLocked,
+) -> Result<HashSet<Sequence>, DbErr> {
+    let (skip, wait) = if if_locked == IfLocked::Skip { ("SKIP LOCKED", "") } else { ("", "WAIT 1") };
+    let select = match dialect {
+        Dialect::Postgres => {
+            tx.execute_unprepared(&format!("{POSTGRES_SETTINGS}; SET LOCAL lock_timeout = '1s'")).await?;
+            let (names, ids): (Vec<_>, Vec<_>) = sequences.iter().cloned().unzip();
+            let sql = format!(
+                "SELECT s.sequence_name, s.sequence_id FROM unnest($1::text[], $2::text[]) AS j (name, id)
+                 JOIN outbox_sequences s ON s.sequence_name = j.name AND s.sequence_id = j.id FOR UPDATE OF s {skip}"
+            );
+            dialect.statement(sql, [dialect.list(names), dialect.list(ids)])
+        }
+        Dialect::MySql => {
+            let sql = format!(
+                "SELECT /*+ MAX_EXECUTION_TIME(1000) */ s.sequence_name, s.sequence_id
+                 FROM JSON_TABLE($1, '$[*]' COLUMNS (
+                   name varchar(64) {BINARY} PATH '$[0]', id varchar(255) {BINARY} PATH '$[1]')) j
+                 STRAIGHT_JOIN outbox_sequences s FORCE INDEX (PRIMARY)
+                   ON s.sequence_name = j.name AND s.sequence_id = j.id
+                 /*M! FOR UPDATE {skip}{wait} */ /*!80001 FOR UPDATE OF s {skip} */"
+            );
+            dialect.statement(sql, [json_list(sequences.iter().map(|sequence| json!(sequence)))])
+        }
+        // SQLite allows one writer at a time.
+        Dialect::Sqlite => return Ok(sequences.clone()),
+    };
+    tx.query_all_raw(select).await?.iter().map(QueryResult::try_get_many_by_index).collect()
+}
+
+/// Deletes timers and returns their rows.
+async fn take(tx: &TransactionGuard, dialect: Dialect, ids: &[Uuid]) -> Result<Vec<QueryResult>, DbErr> {
+    const COLUMNS: &str =
+        "timer_id, fire_at, sequence_name, aggregate_type, aggregate_id, event_type, schema_version, payload, headers";
+    let statement = |sql: String| dialect.statement(sql, [dialect.uuids(ids)]);
+    if dialect != Dialect::MySql {
+        let filter = dialect.in_list("timer_id", "$1");
+        return tx
+            .query_all_raw(statement(format!("DELETE FROM outbox_timers WHERE {filter} RETURNING {COLUMNS}")))
+            .await;
+    }
+    let from = format!(
+        "FROM {} j STRAIGHT_JOIN outbox_timers t FORCE INDEX (outbox_timers_id) ON t.timer_id = j.event_id",
+        dialect.uuid_table("$1")
+    );
+    let select = format!("SELECT {COLUMNS} {from} /*M! FOR UPDATE */ /*!80001 FOR UPDATE OF t */");
+    let rows = tx.query_all_raw(statement(select)).await?;
+    tx.execute_raw(statement(format!("DELETE t {from}"))).await?;
+    Ok(rows)
+}
+
+fn to_event(row: &QueryResult) -> Result<NewEvent, DbErr> {
+    let name = |column| row.try_get("", column).map(intern);
+    Ok(NewEvent {
+        event_id: Uuid::now_v7(),
+        sequence_name: name("sequence_name")?,
+        aggregate_type: name("aggregate_type")?,
+        aggregate_id: row.try_get("", "aggregate_id")?,
+        event_type: name("event_type")?,
+        schema_version: u16::try_from(row.try_get::<i32>("", "schema_version")?).unwrap_or(0),
+        payload: row.try_get("", "payload")?,
+        headers: serde_json::from_value(row.try_get("", "headers")?)
+            .map_err(|_| DbErr::Json("the timer's headers are not a map of strings".into()))?,
+        occurred_at: Utc::now().trunc_subsecs(6),
+    })
+}
+
+/// Stores why a timer could not fire, and delays its next attempt.
+pub(crate) async fn record_failure(db: &DatabaseConnection, timer_id: Uuid, error: &str) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (now, delay) = (dialect.now(), dialect.interval("$3"));
+    let sql = format!("UPDATE outbox_timers SET last_error = $2, fire_at = {now} + {delay} WHERE timer_id = $1");
+    let values = [dialect.uuid(timer_id), error.into(), millis(RETRY_DELAY).into()];
+    autocommit::execute(db, &dialect.statement(sql, values)).await.map(drop)
+}

@@ -1,0 +1,127 @@
+//! The name and destinations that all relays of an outbox must agree on, because they divide its events.
+
+use std::collections::BTreeMap;
+
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use uuid::Uuid;
+
+use crate::db::{Dialect, StoreError, TxError, autocommit, begin, read_committed};
+
+/// How often a relay compares itself with an owner that other starting relays keep changing.
+const MAX_CLAIM_ATTEMPTS: usize = 5;
+
+/// Describes a relay. `outbox_owner` stores the combined profile of all relays.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Profile {
+    pub(crate) outbox_name: Option<String>,
+    /// The label of each destination, and its broker's identity if that is known.
+    pub(crate) destinations: BTreeMap<String, Option<String>>,
+    /// Whether a publisher does not describe its destination, which could therefore be any of the recorded ones.
+    #[serde(skip)]
+    pub(crate) has_unknown_route: bool,
+}
+
+impl Profile {
+    /// Adds this profile to the recorded one, or describes their conflict.
+    pub(crate) async fn claim_outbox(&self, db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
+        let dialect = Dialect::of(db)?;
+        let keep = dialect.upsert("only_row", &["only_row"]);
+        let insert = format!("INSERT INTO outbox_owner (only_row, profile) VALUES (true, $1) {keep}");
+        let insert = dialect.statement(insert, [json!(self).to_string().into()]);
+        for _ in 0..MAX_CLAIM_ATTEMPTS {
+            // Read first: a write would wait for a synchronous standby before the startup checks could report it.
+            let Some((owner, stored)) = read_owner(db).await? else {
+                autocommit::execute(db, &insert).await?;
+                continue;
+            };
+            if let Some(problem) = self.conflict(&owner) {
+                return Ok(Some(problem));
+            }
+            let merged = self.merged_into(owner.clone());
+            if merged == owner {
+                return Ok(None);
+            }
+            let values = [json!(merged).to_string().into(), stored.into()];
+            let update = dialect.statement("UPDATE outbox_owner SET profile = $1 WHERE profile = $2", values);
+            if autocommit::execute(db, &update).await? > 0 {
+                return Ok(None);
+            }
+        }
+        Err(DbErr::RecordNotUpdated.into())
+    }
+
+    /// Like [`claim_outbox`](Self::claim_outbox), but records nothing.
+    pub(crate) async fn compare(&self, db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
+        Ok(read_owner(db).await?.and_then(|(owner, _)| self.conflict(&owner)))
+    }
+
+    fn merged_into(&self, mut owner: Self) -> Self {
+        for (label, identity) in &self.destinations {
+            let recorded = owner.destinations.entry(label.clone()).or_default();
+            *recorded = recorded.take().or_else(|| identity.clone());
+        }
+        owner
+    }
+
+    /// A deployment may add or remove a route, so one recorded destination is enough.
+    fn conflict(&self, owner: &Self) -> Option<String> {
+        if self.outbox_name != owner.outbox_name {
+            return Some(other_name(owner.outbox_name.as_deref(), self.outbox_name.as_deref()));
+        }
+        let mut has_match = self.has_unknown_route;
+        for (label, identity) in &self.destinations {
+            let Some(recorded) = owner.destinations.get(label) else { continue };
+            if let Some((recorded, found)) = recorded.as_ref().zip(identity.as_ref()).filter(|(a, b)| a != b) {
+                return Some(format!(
+                    "{label} has the identity `{found}` instead of `{recorded}`, so it is another broker or has lost \
+                     its data"
+                ));
+            }
+            has_match = true;
+        }
+        let recorded = owner.destinations.keys().next().filter(|_| !has_match)?;
+        let ours = self.destinations.keys().next().map_or("the database transport", String::as_str);
+        Some(format!("this outbox is published to {recorded}, not to {ours}"))
+    }
+}
+
+fn other_name(recorded: Option<&str>, ours: Option<&str>) -> String {
+    let [recorded, ours] = [recorded, ours].map(|name| name.map_or_else(|| "unset".into(), |name| format!("`{name}`")));
+    format!("the recorded `outbox_name` is {recorded}, but this program's is {ours}")
+}
+
+/// Returns the outbox's owner, and the text from which it was parsed.
+async fn read_owner(db: &DatabaseConnection) -> Result<Option<(Profile, String)>, StoreError> {
+    let select = Dialect::of(db)?.statement("SELECT profile FROM outbox_owner", []);
+    let Some(row) = autocommit::query_one(db, &select).await? else { return Ok(None) };
+    let stored: String = row.try_get("", "profile")?;
+    let owner: Profile = serde_json::from_str(&stored)
+        .map_err(|error| StoreError::Corrupt { table: "outbox_owner", found: error.to_string() })?;
+    Ok(Some((owner, stored)))
+}
+
+/// Describes the conflict if another name than `outbox_name` is recorded.
+pub(crate) async fn compare_name(db: &DatabaseConnection, outbox_name: &str) -> Result<Option<String>, StoreError> {
+    let recorded = read_owner(db).await?.map(|(owner, _)| owner.outbox_name);
+    Ok(recorded
+        .filter(|name| name.as_deref() != Some(outbox_name))
+        .map(|name| other_name(name.as_deref(), Some(outbox_name))))
+}
+
+/// Deletes the outbox's owner and appends an audit entry. Does nothing if there is no owner.
+pub(crate) async fn delete_owner(db: &DatabaseConnection, actor: &str, reason: &str) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let tx = begin(db, read_committed(db)).await?;
+    let is_deleted = tx.execute_raw(dialect.statement("DELETE FROM outbox_owner", [])).await?.rows_affected() > 0;
+    if is_deleted {
+        let audit = "INSERT INTO outbox_audit (audit_id, event_id, kind, actor, reason)
+                     VALUES ($1, $2, 'reset_owner', $3, $4)";
+        let values = [dialect.uuid(Uuid::now_v7()), dialect.uuid(Uuid::nil()), actor.into(), reason.into()];
+        tx.execute_raw(dialect.statement(audit, values)).await?;
+    }
+    tx.commit().await.map_err(TxError::from_commit)?;
+    Ok(())
+}

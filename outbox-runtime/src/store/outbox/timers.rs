@@ -1,0 +1,252 @@
+//! Timers: events that have not been appended yet.
+//!
+//! A transaction that needs both locks takes the sequence's before the timer's. Every timer has a sequence row, so that
+//! lock also orders a timer against an erasure or a move of its aggregate.
+
+use chrono::{DateTime, Utc};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::append::{INSERT_SEQUENCE, OWN_ID, dialect_of};
+use crate::{
+    db::{Dialect, StoreError, TxError, autocommit, begin, read_committed},
+    event::{Headers, is_shared_sequence, names_of, sequence_id},
+};
+
+const SELECT: &str = "SELECT timer_id, name, aggregate_type, aggregate_id, aggregate_key, event_type, due_at";
+
+/// Locks a sequence, and violates its constraint if it has moved. Unlike a plain lock, an update makes PostgreSQL fail
+/// a transaction whose snapshot would hide the changed timers.
+const TOUCH_SEQUENCE: &str =
+    "last_sequence = outbox_sequences.last_sequence + CASE WHEN outbox_sequences.moved_after IS NULL THEN 0 ELSE 1 END";
+
+/// A saved timer that has not fired.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Timer {
+    /// Identifies the timer until it is scheduled again. Its event gets another ID.
+    pub timer_id: Uuid,
+    /// The name under which it was scheduled.
+    pub name: String,
+    /// The aggregate's name at that time.
+    pub aggregate_type: String,
+    /// The aggregate's ID.
+    pub aggregate_id: String,
+    /// The aggregate's [tenant](crate::aggregate::with_tenant).
+    pub tenant: Option<String>,
+    /// The type of the event that it will append.
+    pub event_type: String,
+    /// When it is due, by the database clock.
+    pub due_at: DateTime<Utc>,
+    /// Why the last attempt to append its event failed. This may quote the payload, so only
+    /// [`admin::timers`](crate::admin::timers) sets it.
+    pub error: Option<String>,
+}
+
+impl Timer {
+    fn from_row(dialect: Dialect, row: &QueryResult) -> Result<Self, DbErr> {
+        let (key, aggregate_id): (String, String) =
+            (row.try_get("", "aggregate_key")?, row.try_get("", "aggregate_id")?);
+        let prefix = key.strip_suffix(&format!("/{aggregate_id}"));
+        Ok(Self {
+            timer_id: dialect.get_uuid(row, "timer_id")?,
+            name: row.try_get("", "name")?,
+            aggregate_type: row.try_get("", "aggregate_type")?,
+            tenant: prefix.map(|tenant| tenant.replace("~1", "/").replace("~0", "~")),
+            aggregate_id,
+            event_type: row.try_get("", "event_type")?,
+            due_at: dialect.get_timestamp(row, "due_at")?,
+            error: row.try_get("", "last_error")?,
+        })
+    }
+}
+
+/// The aggregate that a timer belongs to.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    sequence_name: String,
+    /// The values of `owner` that its timers can have. New timers get the first.
+    names: Vec<String>,
+    /// The aggregate's ID, with the prefix of its tenant.
+    key: String,
+}
+
+impl Owner {
+    pub(crate) fn new(aggregate: &'static str, sequence_name: &'static str, key: String) -> Self {
+        let names =
+            if is_shared_sequence(sequence_name) { names_of(aggregate, sequence_name) } else { vec![sequence_name] };
+        Self { sequence_name: sequence_name.to_owned(), names: names.into_iter().map(str::to_owned).collect(), key }
+    }
+
+    fn sequence(&self) -> [Value; 2] {
+        [self.sequence_name.as_str(), sequence_id(&self.sequence_name, &self.key)].map(Value::from)
+    }
+
+    /// Returns each pair of `owner` and `aggregate_key`.
+    pub(super) fn keys(&self) -> Vec<[Value; 2]> {
+        self.names.iter().map(|name| [name.into(), (&self.key).into()]).collect()
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct NewTimer {
+    pub(crate) name: String,
+    pub(crate) due_at: DateTime<Utc>,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
+    pub(crate) event_type: String,
+    pub(crate) schema_version: u16,
+    pub(crate) payload: serde_json::Value,
+    pub(crate) headers: Headers,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TimerChange {
+    Schedule(Box<NewTimer>),
+    Cancel(String),
+    /// Also allowed after a move, so that the aggregate's old row can be deleted.
+    CancelAll,
+}
+
+/// Applies `change`, and returns whether it has cancelled a timer.
+pub(crate) async fn apply(tx: &impl ConnectionTrait, owner: &Owner, change: &TimerChange) -> Result<bool, DbErr> {
+    let dialect = dialect_of(tx)?;
+    let update = |set| format!("UPDATE outbox_sequences SET {set} WHERE sequence_name = $1 AND sequence_id = $2");
+    let (lock, name) = match change {
+        TimerChange::Schedule(timer) => {
+            let on_conflict = dialect.upsert("sequence_name, sequence_id", &[]);
+            (
+                format!("{INSERT_SEQUENCE} VALUES ($1, $2, 0, {OWN_ID}) {on_conflict} {TOUCH_SEQUENCE}"),
+                Some(&timer.name),
+            )
+        }
+        TimerChange::Cancel(name) => (update(TOUCH_SEQUENCE), Some(name)),
+        TimerChange::CancelAll => (update("last_sequence = last_sequence"), None),
+    };
+    tx.execute_raw(dialect.statement(lock, owner.sequence())).await?;
+    let mut keys = owner.keys().into_iter();
+    if let TimerChange::Schedule(timer) = change
+        && let Some(key) = keys.next()
+    {
+        upsert(tx, dialect, key, owner.sequence(), timer).await?;
+    }
+    let filter = if name.is_some() { "AND name = $3" } else { "" };
+    let (delete, mut deleted) =
+        (format!("DELETE FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 {filter}"), 0);
+    for key in keys {
+        let statement = dialect.statement(&delete, key.into_iter().chain(name.map(Value::from)));
+        deleted += tx.execute_raw(statement).await?.rows_affected();
+    }
+    Ok(deleted > 0)
+}
+
+async fn upsert(
+    tx: &impl ConnectionTrait,
+    dialect: Dialect,
+    key: [Value; 2],
+    sequence: [Value; 2],
+    timer: &NewTimer,
+) -> Result<(), DbErr> {
+    const INTO: &str = "INTO outbox_timers (owner, aggregate_key, sequence_name, sequence_id, name, timer_id, due_at,
+          fire_at, aggregate_type, aggregate_id, event_type, schema_version, payload, headers)
+        VALUES ($1, $2, $3, $4, $5, $6, $7, $7, $8, $9, $10, $11, $12, $13)";
+    // `Dialect::upsert` would require the privilege to read payloads.
+    let sql = if dialect == Dialect::Postgres {
+        format!(
+            "INSERT {INTO} ON CONFLICT (owner, aggregate_key, name) DO UPDATE SET
+               timer_id = $6, due_at = $7, fire_at = $7, aggregate_type = $8, aggregate_id = $9, event_type = $10,
+               schema_version = $11, payload = $12, headers = $13, last_error = NULL"
+        )
+    } else {
+        format!("REPLACE {INTO}")
+    };
+    let values = key.into_iter().chain(sequence).chain([
+        (&timer.name).into(),
+        dialect.uuid(Uuid::now_v7()),
+        dialect.timestamp(timer.due_at),
+        (&timer.aggregate_type).into(),
+        (&timer.aggregate_id).into(),
+        (&timer.event_type).into(),
+        i32::from(timer.schema_version).into(),
+        timer.payload.clone().into(),
+        json!(timer.headers).into(),
+    ]);
+    tx.execute_raw(dialect.statement(sql, values)).await.map(drop)
+}
+
+/// Returns an aggregate's timers, earliest first. `lock` is the query's locking clause, or empty.
+pub(crate) async fn of_owner(tx: &impl ConnectionTrait, owner: &Owner, lock: &str) -> Result<Vec<Timer>, DbErr> {
+    let (dialect, mut timers) = (dialect_of(tx)?, Vec::new());
+    // A writer may not read errors, which can quote payloads.
+    let sql = format!("{SELECT}, NULL AS last_error FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 {lock}");
+    for key in owner.keys() {
+        for row in tx.query_all_raw(dialect.statement(&sql, key)).await? {
+            timers.push(Timer::from_row(dialect, &row)?);
+        }
+    }
+    timers.sort_by_key(|timer| (timer.due_at, timer.timer_id));
+    Ok(timers)
+}
+
+/// Returns the next timers to fire.
+pub(crate) async fn list(
+    db: &DatabaseConnection,
+    aggregate_id: Option<&str>,
+    limit: u32,
+) -> Result<Vec<Timer>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let filter = if aggregate_id.is_some() { "WHERE aggregate_id = $2" } else { "" };
+    let values = [i64::from(limit).into()].into_iter().chain(aggregate_id.map(Value::from));
+    let select = dialect.statement(
+        format!("{SELECT}, last_error FROM outbox_timers {filter} ORDER BY fire_at, timer_id LIMIT $1"),
+        values,
+    );
+    autocommit::query_map(db, || select.clone(), |row| Ok(Timer::from_row(dialect, row)?)).await
+}
+
+pub(crate) async fn find(db: &DatabaseConnection, timer_id: Uuid) -> Result<Option<Timer>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let select = dialect
+        .statement(format!("{SELECT}, last_error FROM outbox_timers WHERE timer_id = $1"), [dialect.uuid(timer_id)]);
+    Ok(autocommit::query_one(db, &select).await?.map(|row| Timer::from_row(dialect, &row)).transpose()?)
+}
+
+/// An operator's change to a timer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Intervention {
+    Cancel,
+    MakeDue,
+}
+
+/// Changes a timer and adds an audit entry. Returns `false` if the timer does not exist.
+pub(crate) async fn intervene(
+    db: &DatabaseConnection,
+    timer_id: Uuid,
+    intervention: Intervention,
+    actor: &str,
+    reason: &str,
+) -> Result<bool, StoreError> {
+    let Some(timer) = find(db, timer_id).await? else { return Ok(false) };
+    let dialect = Dialect::of(db)?;
+    let (id, now) = (dialect.uuid(timer_id), dialect.now());
+    let (kind, change) = match intervention {
+        Intervention::Cancel => ("cancel_timer", "DELETE FROM outbox_timers".to_owned()),
+        Intervention::MakeDue => ("fire_timer", format!("UPDATE outbox_timers SET due_at = {now}, fire_at = {now}")),
+    };
+    let tx = begin(db, read_committed(db)).await?;
+    let change = dialect.statement(format!("{change} WHERE timer_id = $1"), [id.clone()]);
+    let is_changed = tx.execute_raw(change).await?.rows_affected() > 0;
+    if is_changed {
+        let audit = "INSERT INTO outbox_audit
+                       (audit_id, event_id, tenant, kind, actor, reason, aggregate_type, aggregate_id, event_type)
+                     VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)";
+        let texts = [kind, actor, reason, &timer.aggregate_type, &timer.aggregate_id, &timer.event_type];
+        let values = [dialect.uuid(Uuid::now_v7()), id, timer.tenant.into()].into_iter().chain(texts.map(Value::from));
+        tx.execute_raw(dialect.statement(audit, values)).await?;
+    }
+    tx.commit().await.map_err(TxError::from_commit)?;
+    Ok(is_changed)
+}

@@ -1,0 +1,150 @@
+//! The task that fires due timers. Any number of processes can run it, because row locks divide the work.
+
+use std::{collections::HashSet, slice, time::Duration};
+
+use futures_util::future::BoxFuture;
+use sea_orm::DatabaseConnection;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use crate::{
+    db::{StoreError, failover::reconnect_if_read_only, is_outage, is_transient, with_timeout},
+    notify::signal,
+    store::{
+        outbox::firing::{self, DueTimer, IfLocked, Sequence},
+        quarantine::redacted_error,
+    },
+    telemetry::{chain, quiet},
+};
+
+/// The range of the time between two polls. A commit in this process causes an early poll.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a pass continues to wait for the sequences that it has skipped.
+const WAIT_BUDGET: Duration = Duration::from_secs(1);
+/// The number of skipped sequences at which a pass ends, which bounds its memory.
+const MAX_SKIPPED: usize = 10_000;
+
+/// A running task. Dropping the handle aborts it.
+pub(crate) struct TimerTask {
+    shutdown: CancellationToken,
+    task: AbortOnDropHandle<()>,
+}
+
+impl TimerTask {
+    /// `next_due` calls [`firing::next_due`], for which an idle relay uses another pool than `db`.
+    pub(crate) fn spawn(
+        db: DatabaseConnection,
+        shutdown: CancellationToken,
+        next_due: impl Fn() -> BoxFuture<'static, Result<Option<Duration>, StoreError>> + Send + 'static,
+    ) -> Self {
+        let token = shutdown.clone();
+        let task = tokio::spawn(async move {
+            let (mut signals, mut is_failing) = (signal::subscribe(), false);
+            while !token.is_cancelled() {
+                let mut result = run_query(next_due()).await;
+                if matches!(result, Ok(Some(Duration::ZERO))) {
+                    result = Box::pin(fire_due(&db, &token)).await.and(result);
+                }
+                if let Err(error) = &result
+                    && !is_failing
+                {
+                    tracing::warn!(error = chain(error), "failed to fire timers; retrying");
+                }
+                is_failing = result.is_err();
+                let delay = result.ok().flatten().unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL);
+                let pause = async { tokio::join!(sleep(MIN_POLL_INTERVAL), timeout(delay, signals.changed())) };
+                token.run_until_cancelled(pause).await;
+            }
+        });
+        Self { shutdown, task: AbortOnDropHandle::new(task) }
+    }
+
+    /// Waits briefly for the current transaction, and then aborts the task.
+    pub(crate) async fn stop(self) {
+        self.shutdown.cancel();
+        let _ = timeout(STOP_TIMEOUT, self.task).await;
+    }
+}
+
+/// Fires the due timers, except those whose sequence stays locked.
+pub(crate) async fn fire_due(db: &DatabaseConnection, shutdown: &CancellationToken) -> Result<(), StoreError> {
+    let mut pass = Pass { db, shutdown, skipped: HashSet::new() };
+    pass.fire_pages(None).await?;
+    // A busy shared sequence is never free, so it must be waited for. The set's random order gives each one a turn.
+    let deadline = Instant::now() + WAIT_BUDGET;
+    for sequence in std::mem::take(&mut pass.skipped) {
+        if Instant::now() >= deadline {
+            break;
+        }
+        pass.fire_pages(Some(&sequence)).await?;
+    }
+    Ok(())
+}
+
+/// One traversal of the due timers.
+struct Pass<'a> {
+    db: &'a DatabaseConnection,
+    shutdown: &'a CancellationToken,
+    /// The sequences that were locked. Their later timers are skipped too, so that they fire in order.
+    skipped: HashSet<Sequence>,
+}
+
+impl Pass<'_> {
+    /// Fires the timers of `only` after waiting for its lock, or else those of all sequences that are free.
+    async fn fire_pages(&mut self, only: Option<&Sequence>) -> Result<(), StoreError> {
+        let if_locked = if only.is_some() { IfLocked::Wait } else { IfLocked::Skip };
+        let mut after = None;
+        while !self.shutdown.is_cancelled() && self.skipped.len() < MAX_SKIPPED {
+            let started_at = Instant::now();
+            let (mut page, is_last) = run_query(Box::pin(firing::due(self.db, only, after.as_ref()))).await?;
+            if self.try_fire(&page, if_locked).await?.is_some() {
+                self.fire_separately(&page, if_locked).await?;
+            }
+            if is_last {
+                break;
+            }
+            after = page.pop();
+            // Leave half of the time to saves and deliveries.
+            sleep(started_at.elapsed()).await;
+        }
+        Ok(())
+    }
+
+    async fn fire_separately(&mut self, timers: &[DueTimer], if_locked: IfLocked) -> Result<(), StoreError> {
+        for timer @ DueTimer { timer_id, event_type, .. } in timers {
+            let Some(stored) = self.try_fire(slice::from_ref(timer), if_locked).await? else { continue };
+            let error = redacted_error(Some(event_type), &stored);
+            tracing::error!(%timer_id, event_type, error, "failed to append the event of a timer; retrying later");
+            run_query(Box::pin(firing::record_failure(self.db, *timer_id, &stored))).await?;
+        }
+        Ok(())
+    }
+
+    /// Fires `timers` together. Returns the error as text if one of them may have caused it.
+    async fn try_fire(&mut self, timers: &[DueTimer], if_locked: IfLocked) -> Result<Option<String>, StoreError> {
+        let timers: Vec<_> = timers.iter().filter(|timer| !self.skipped.contains(&timer.sequence)).cloned().collect();
+        if timers.is_empty() {
+            return Ok(None);
+        }
+        match run_query(Box::pin(firing::fire(self.db, &timers, if_locked))).await {
+            Ok(skipped) => {
+                self.skipped.extend(skipped);
+                signal::committed();
+                Ok(None)
+            }
+            Err(error) => {
+                let Some(cause) = error.database_error() else { return Err(error) };
+                reconnect_if_read_only(self.db, cause);
+                let is_temporary = is_outage(cause) || is_transient(self.db.get_database_backend(), cause);
+                if is_temporary { Err(error) } else { Ok(Some(chain(&error))) }
+            }
+        }
+    }
+}
+
+async fn run_query<T>(query: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
+    with_timeout(OPERATION_TIMEOUT, quiet(query)).await
+}

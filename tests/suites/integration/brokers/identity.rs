@@ -1,0 +1,173 @@
+//! Relays publish only to the broker whose identity is recorded for their outbox.
+
+use std::{collections::HashSet, time::Duration};
+
+use outbox_brokers::{RedisPublisher, redis};
+use outbox_runtime::{
+    Relay,
+    admin::{self, repair::Audit},
+    testing::conformance::Broker,
+    transport::Source as _,
+};
+
+use super::adapters::{Kafka, Redis};
+use crate::{
+    consumer::fixture::within,
+    fixtures,
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
+    support::{Kind, TestDb, broker_server::Server},
+};
+
+const PENDING: &str = "SELECT count(*) FROM outbox_pending";
+
+async fn outbox() -> TestDb {
+    let db = TestDb::new(Kind::Sqlite).await;
+    fixtures::create_tables(&db).await;
+    db
+}
+
+async fn start_relay(db: &TestDb, client: redis::Client) -> Relay {
+    long_lease_relay(&db.conn, RedisPublisher::new(client)).start().await.unwrap()
+}
+
+/// Saves one event, and waits until a relay has published it.
+async fn publish_one(db: &TestDb) {
+    save_orders(db, 1, 1).await;
+    db.until(PENDING, 0).await;
+}
+
+async fn until_refused(relay: &Relay) {
+    let names_remedy = |reason: &str| reason.contains("has the identity") && reason.contains("`outbox reset-owner`");
+    let mut status = relay.status();
+    let refused = status.wait_for(|status| {
+        let health = status.health();
+        !health.ready && health.reason.is_some_and(|reason| names_remedy(&reason))
+    });
+    drop(within(refused).await.unwrap());
+}
+
+/// Reads the broker from its beginning until `count` distinct events have arrived.
+async fn receive(broker: &impl Broker, count: usize) {
+    let (mut source, mut ids) = (broker.source("billing").await.unwrap(), HashSet::new());
+    while ids.len() < count {
+        let incoming = within(Box::pin(source.next())).await.unwrap().unwrap();
+        ids.insert(incoming.envelope().context.event_id);
+        incoming.acknowledge().await.unwrap();
+    }
+}
+
+async fn assert_events_are_not_split<B: Broker>(recorded: &B, other: &B) {
+    let db = outbox().await;
+    // The publish timeout must exceed the clients' timeouts.
+    let builder = |publisher: B::Publisher| {
+        fast_relay(&db.conn, publisher).lease(Duration::from_secs(9)).publish_timeout(Duration::from_secs(7))
+    };
+    let first = builder(recorded.publisher().await.unwrap()).start().await.unwrap();
+    // The identity is recorded even if the relay has nothing to publish.
+    db.until("SELECT count(value) FROM outbox_owner, json_each(profile, '$.destinations')", 1).await;
+    publish_one(&db).await;
+    let second = builder(other.publisher().await.unwrap()).start().await.unwrap();
+    drop(within(second.status().wait_for(|status| status.lanes == 32)).await.unwrap());
+
+    save_orders(&db, 50, 2).await;
+    until_refused(&second).await;
+    // The second relay leaves its lanes to the first only after several lease renewals.
+    drop(within(first.status().wait_for(|status| status.published >= 101)).await.unwrap());
+    db.until(PENDING, 0).await;
+    receive(recorded, 101).await;
+    assert_eq!(second.status().borrow().published, 0);
+    second.stop().await.unwrap();
+    first.stop().await.unwrap();
+}
+
+#[stage(extended)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires Redis"]
+async fn relays_with_different_redis_servers_do_not_split_the_events() {
+    let (recorded, other) = (Redis::start().await, Redis::start().await);
+    Box::pin(assert_events_are_not_split(&recorded, &other)).await;
+}
+
+/// Uses mock clusters, because `tests/scripts/serve` gives every real one the same ID.
+#[stage(extended)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires Kafka"]
+async fn relays_with_different_kafka_clusters_do_not_split_the_events() {
+    let (recorded, other) = (Kafka::mock().await, Kafka::mock().await);
+    Box::pin(assert_events_are_not_split(&recorded, &other)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires Redis"]
+async fn redis_is_recognized_at_another_address_after_a_restart() {
+    let (redis, db) = (Redis::start().await, outbox().await);
+    let relay = start_relay(&db, redis.client()).await;
+    publish_one(&db).await;
+    relay.stop().await.unwrap();
+
+    redis.interrupt().await.unwrap();
+    redis.restore().await.unwrap();
+    let relay = start_relay(&db, redis::Client::open(format!("redis://localhost:{}/", redis.port())).unwrap()).await;
+    publish_one(&db).await;
+    relay.stop().await.unwrap();
+    receive(&redis, 2).await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn emptied_redis_is_refused_until_the_owner_is_reset(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let server = Server::start_redis("--appendonly no").await;
+    let redis = Redis::at(server.port);
+    let relay = start_relay(&db, redis.client()).await;
+    publish_one(&db).await;
+
+    server.kill().await;
+    save_orders(&db, 20, 1).await;
+    drop(within(relay.status().wait_for(|status| status.paused_routes == 1)).await.unwrap());
+    server.restart().await;
+    until_refused(&relay).await;
+    assert_eq!(pending(&db).await, 20);
+
+    admin::reset_owner(&db.conn, Audit::new("ada", "Redis lost its data")).await.unwrap();
+    db.until(PENDING, 0).await;
+    receive(&redis, 20).await;
+    drop(within(relay.status().wait_for(|status| status.health().ready)).await.unwrap());
+    relay.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires Redis"]
+async fn resetting_the_owner_switches_to_another_redis() {
+    let (old, new, db) = (Redis::start().await, Redis::start().await, outbox().await);
+    let relay = start_relay(&db, old.client()).await;
+    publish_one(&db).await;
+    relay.stop().await.unwrap();
+
+    admin::reset_owner(&db.conn, Audit::new("ada", "new server")).await.unwrap();
+    let relay = start_relay(&db, new.client()).await;
+    publish_one(&db).await;
+    relay.stop().await.unwrap();
+    receive(&new, 1).await;
+
+    save_orders(&db, 20, 1).await;
+    let relay = start_relay(&db, old.client()).await;
+    until_refused(&relay).await;
+    relay.stop().await.unwrap();
+    assert_eq!(pending(&db).await, 20);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires Redis"]
+async fn redis_user_without_get_or_set_still_publishes() {
+    for denied in ["-get", "-set"] {
+        let (redis, db) = (Redis::start().await, outbox().await);
+        let mut connection = redis.connection().await;
+        redis::cmd("ACL").arg("SETUSER").arg("default").arg(denied).exec_async(&mut connection).await.unwrap();
+        let relay = start_relay(&db, redis.client()).await;
+        publish_one(&db).await;
+        relay.stop().await.unwrap();
+
+        redis::cmd("ACL").arg("SETUSER").arg("default").arg("+@all").exec_async(&mut connection).await.unwrap();
+        receive(&redis, 1).await;
+    }
+}

@@ -1,0 +1,49 @@
+//! Listing, cancelling and firing timers.
+
+use super::{Page, Site, audit_log};
+use crate::{
+    cli::timers::save_timer,
+    fixtures,
+    relay::fast_relay,
+    support::{TestDb, publisher::Recorder},
+};
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn timers_are_listed_escaped_and_filtered(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let site = Site::start(&db.conn).await;
+    site.get("reader", "timers").await.assert(200, "No timers");
+    let (order, id) = save_timer(&db, "<script>", 1).await;
+    let (_, other) = save_timer(&db, "renewal", 365).await;
+    let other = other.replace('-', "%2D");
+    site.get("reader", "timers").await.assert(200, &format!("timer?id={other}"));
+    for path in [format!("timers?aggregate_id={order}"), format!("timer?id={id}")] {
+        let page = site.get("reader", &path).await;
+        page.assert(200, "&lt;script&gt;");
+        assert!(!page.body.contains(&other) && !page.body.contains("Cancel timer"), "{page:?}");
+    }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn timers_are_cancelled_and_fired_with_audit_entries(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let site = Site::start(&db.conn).await;
+    for (action, title, sequences) in [("cancel", "Cancel timer", vec![1]), ("fire", "Fire now", vec![1, 2])] {
+        let (order, id) = save_timer(&db, "renewal", 365).await;
+        site.get("operator", &format!("timer?id={id}")).await.assert(200, title);
+        let fields = [("id", id.as_str()), ("action", action), ("reason", "asked"), ("confirm", "true")];
+        Page::fetch(site.form("reader", "timer", &fields)).await.assert(403, "");
+        Page::fetch(site.form("operator", "timer", &fields[..3])).await.assert(422, "confirm this repair");
+        Page::fetch(site.form("operator", "timer", &fields)).await.assert(303, "");
+        site.get("reader", "audit").await.assert(200, &format!("Timer {id}"));
+
+        let recorder = Recorder::new();
+        let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
+        db.until("SELECT count(*) FROM outbox_timers", 0).await;
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        relay.stop().await.unwrap();
+        assert_eq!(recorder.sequences(&order), sequences);
+        Page::fetch(site.form("operator", "timer", &fields)).await.assert(409, "value=\"asked\"");
+    }
+    assert_eq!(audit_log(&db).await, ["operator cancel_timer asked", "operator fire_timer asked"]);
+}
