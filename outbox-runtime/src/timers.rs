@@ -17,7 +17,7 @@ use crate::{
     telemetry::{chain, quiet},
 };
 
-/// The range of the time between two polls. A commit in this process causes an early poll.
+/// The range of the time between two polls. A repair in this process causes an early poll.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3);
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -44,6 +44,7 @@ impl TimerTask {
         let task = tokio::spawn(async move {
             let (mut signals, mut is_failing) = (signal::subscribe(), false);
             while !token.is_cancelled() {
+                let repairs = signals.borrow().repairs;
                 let mut result = run_query(next_due()).await;
                 if matches!(result, Ok(Some(Duration::ZERO))) {
                     result = Box::pin(fire_due(&db, &token)).await.and(result);
@@ -55,7 +56,8 @@ impl TimerTask {
                 }
                 is_failing = result.is_err();
                 let delay = result.ok().flatten().unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL);
-                let pause = async { tokio::join!(sleep(MIN_POLL_INTERVAL), timeout(delay, signals.changed())) };
+                let repaired = async { drop(signals.wait_for(|counters| counters.repairs != repairs).await) };
+                let pause = async { tokio::join!(sleep(MIN_POLL_INTERVAL), timeout(delay, repaired)) };
                 token.run_until_cancelled(pause).await;
             }
         });

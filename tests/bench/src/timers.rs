@@ -116,7 +116,7 @@ async fn compare_rates(arguments: &TimersArguments) -> Result<()> {
     empty.drop().await
 }
 
-/// Returns saves per second. A relay runs meanwhile, because commits make it poll the timers.
+/// Returns saves per second. A relay runs meanwhile, because it polls the timers.
 async fn save_rate(db: &DatabaseConnection, saves: u32) -> Result<f64> {
     let relay = Relay::builder(db.clone(), CountingPublisher::default()).start().await?;
     let (per_writer, started) = (saves.div_ceil(WRITERS), Instant::now());
