@@ -129,7 +129,6 @@ tests:
       - *healthy
       - { series: 'outbox_consumer_oldest_parked_seconds{job="depot",consumer="billing",reason="gap"}', values: 0 60 0 0+60x90 }
       - { series: 'outbox_consumer_oldest_parked_seconds{job="depot",consumer="notices",reason="newer_version"}', values: 0 60 0 0+60x90 }
-      - { series: 'outbox_consumer_oldest_parked_seconds{job="depot",consumer="search",reason="behind_parked"}', values: 0 60 0 0+60x90 }
       # Blocked by the gap, which has its own alert.
       - { series: 'outbox_consumer_oldest_parked_seconds{job="depot",consumer="billing",reason="behind_parked"}', values: 0 60 0 0+60x90 }
       - { series: 'outbox_consumer_parked_events{job="depot",consumer="billing",reason="gap"}', values: 1+0x90 }
@@ -138,21 +137,28 @@ tests:
       - { expr: *consumers, eval_time: 15m, exp_samples: [{ labels: '{alertname="OutboxConsumerGap",consumer="billing"}', value: 1 }] }
       - { expr: *consumers, eval_time: 75m, exp_samples: [
           { labels: '{alertname="OutboxConsumerGap",consumer="billing"}', value: 1 },
-          { labels: '{alertname="OutboxConsumerBlockedByRebuild",consumer="search"}', value: 1 },
           { labels: '{alertname="OutboxConsumerTooOld",consumer="notices"}', value: 1 }] }
 
-  - name: a crashed rebuild with a failing event fires, but a retry after a long quarantine does not
+  - name: a consumer that keeps needing attention fires, but one that is soon given a start does not
     interval: 1m
     input_series:
       - *healthy
-      - { series: 'outbox_consumer_oldest_parked_seconds{job="depot",consumer="search",reason="behind_parked"}', values: 3660+60x30 }
-      - { series: 'outbox_consumer_parked_events{job="depot",consumer="search",reason="failing"}', values: 1+0x30 }
-      - { series: 'outbox_consumer_oldest_parked_seconds{job="depot",consumer="billing",reason="behind_parked"}', values: 7200+60x14 0+0x15 }
-      - { series: 'outbox_consumer_parked_events{job="depot",consumer="billing",reason="quarantined"}', values: 1+0x9 0+0x20 }
-      - { series: 'outbox_consumer_parked_events{job="depot",consumer="billing",reason="failing"}', values: 0+0x9 1+0x4 0+0x15 }
+      - { series: 'outbox_consumer_needs_attention{job="depot",consumer="search"}', values: 1+0x9 0 }
+      - { series: 'outbox_consumer_needs_attention{job="depot",consumer="billing"}', values: 1+0x3 0+0x6 }
     promql_expr_test:
-      - { expr: *consumers, eval_time: 9m, exp_samples: [{ labels: '{alertname="OutboxConsumerQuarantined",consumer="billing"}', value: 1 }] }
-      - { expr: *consumers, eval_time: 25m, exp_samples: [{ labels: '{alertname="OutboxConsumerBlockedByRebuild",consumer="search"}', value: 1 }] }
+      - { expr: *consumers, eval_time: 3m, exp_samples: [] }
+      - { expr: *consumers, eval_time: 5m, exp_samples: [{ labels: '{alertname="OutboxConsumerNeedsAttention",consumer="search"}', value: 1 }] }
+      - { expr: *consumers, eval_time: 10m, exp_samples: [] }
+
+  - name: a long catch-up is only a warning, and removing a stopped consumer ends its alert
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_consumer_stopped_seconds{job="depot",consumer="search"}', values: 0+0x30 }
+      - { series: 'outbox_consumer_lag_events{job="depot",consumer="search"}', values: 5000+100x30 }
+      - { series: 'outbox_consumer_stopped_seconds{job="depot",consumer="billing"}', values: 60+60x9 0+0x20 }
+    promql_expr_test:
+      - { expr: 'max by (severity, consumer) (ALERTS)', eval_time: 30m, exp_samples: [{ labels: '{severity="warning",consumer="search"}', value: 1 }] }
 
   - name: persistent write errors fire, but brief errors do not
     interval: 1m

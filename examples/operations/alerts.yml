@@ -225,18 +225,15 @@ groups:
           summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} is receiving event versions newer than it supports
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumertooold
 
-      # If no other parked event explains the wait, a rebuild is blocking the consumer. Most rebuilds take minutes.
-      # Failing events do not suppress the alert, because one left by a crashed rebuild would hide it indefinitely.
-      # Normal retries end within 254 s, well inside the ten-minute delay.
-      - alert: OutboxConsumerBlockedByRebuild
-        expr: |
-          max without (instance, pod, reason) (outbox_consumer_oldest_parked_seconds{reason="behind_parked"}) > 3600
-          unless max without (instance, pod, reason) (outbox_consumer_parked_events{reason!~"behind_parked|failing"}) > 0
-        for: 10m
+      # The instances stay ready, so no probe reports this. Five minutes allows for a deployment that sets a start or
+      # runs a rebuild.
+      - alert: OutboxConsumerNeedsAttention
+        expr: max without (instance, pod) (outbox_consumer_needs_attention) == 1
+        for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has been blocked by a rebuild for {{ $value | humanizeDuration }}
-          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerblockedbyrebuild
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} needs a start, expired events or a rebuild
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerneedsattention
 
       # Uses the median, because retried events are expected to be late. Fifteen minutes allows for
       # catching up after a deployment.

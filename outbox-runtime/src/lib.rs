@@ -97,7 +97,7 @@ pub use aggregate::{transact, transact_once};
 pub use backoff::RetryPolicy;
 #[cfg(feature = "_database")]
 #[doc(inline)]
-pub use consumer::{Consumer, Delivery, HandlerError};
+pub use consumer::{Consumer, Delivery, HandlerError, Projection};
 #[cfg(feature = "_database")]
 pub use db::{StoreError, Tx, TxError};
 #[doc(inline)]

@@ -10,9 +10,9 @@ pub use serde::{Deserialize, Serialize};
 pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload, upcaster};
 #[cfg(feature = "_database")]
 pub use crate::{
-    Consumer, Delivery, HandlerError, Relay, Service, Tx,
+    Consumer, Delivery, HandlerError, Projection, Relay, Service, Tx,
     aggregate::{Append, TxPolicy, save_all},
-    consumer::{ConsumerBuilder, effects::Effects},
+    consumer::{ConsumerBuilder, ProjectionBuilder, effects::Effects},
     transact,
-    transport::{DatabaseBus, PublishError, Publisher, Source, Transport},
+    transport::{DatabaseBus, PublishError, Publisher, Source, StartFrom, Transport},
 };

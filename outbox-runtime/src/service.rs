@@ -1,6 +1,6 @@
 //! Starts, supervises and stops relays, consumers and notifiers as a group.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use sea_orm::DatabaseConnection;
@@ -10,7 +10,10 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 #[cfg(feature = "postgres")]
 use crate::notify::{NotifierBuilder, NotifierError};
 use crate::{
-    consumer::{Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask},
+    consumer::{
+        Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask, Projection,
+        ProjectionBuilder,
+    },
     db::StoreError,
     event::BoxError,
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
@@ -187,8 +190,15 @@ impl<T: Transport> ServiceBuilder<T> {
     /// Adds a consumer with the handlers and options that `configure` sets. See [`Consumer::builder`] for the
     /// requirements on `name`. [`start`](Self::start) fails if the name is repeated.
     pub fn consumer(mut self, name: &str, configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> Self {
-        let consumer = configure(Consumer::builder(self.db.clone(), name));
+        let consumer = configure(Consumer::builder(self.db.clone(), name).in_service());
         self.components.add_consumer(consumer, |name| self.transport.source(name));
+        self
+    }
+
+    /// Adds a [`Projection`], like [`consumer`](Self::consumer). With a broker, give it a [log](ConsumerBuilder::log).
+    pub fn projection(mut self, name: &str, configure: impl FnOnce(ProjectionBuilder) -> ProjectionBuilder) -> Self {
+        let projection = configure(Projection::builder(self.db.clone(), name));
+        self.components.add_consumer(projection.into(), |name| self.transport.source(name));
         self
     }
 }
@@ -200,12 +210,12 @@ impl<T> ServiceBuilder<T> {
         self
     }
 
-    /// Adds a consumer with its own database and source.
+    /// Adds a consumer or projection with its own database and source.
     ///
     /// [`start`](Self::start) fails if its name is repeated, because consumers with one name and one database would
     /// discard each other's events as duplicates. Use separate services to run one consumer on several databases.
-    pub fn add_consumer<S: Source + 'static>(mut self, consumer: ConsumerBuilder, source: S) -> Self {
-        self.components.add_consumer(consumer, |_| Ok(source));
+    pub fn add_consumer<S: Source + 'static>(mut self, consumer: impl Into<ConsumerBuilder>, source: S) -> Self {
+        self.components.add_consumer(consumer.into(), |_| Ok(source));
         self
     }
 
@@ -271,6 +281,8 @@ type Stop = BoxFuture<'static, Result<(), ServiceError>>;
 struct Components {
     relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
     consumers: Vec<(ConsumerControl, ConsumerTask)>,
+    /// The current and first names of the consumers.
+    names: HashSet<String>,
     /// Notifiers and timer tasks, which cannot fail once they have started.
     helpers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
     /// The first error from adding a consumer.
@@ -289,8 +301,10 @@ impl Components {
         consumer: ConsumerBuilder,
         source: impl FnOnce(&str) -> Result<S, BoxError>,
     ) {
-        let name = consumer.name();
-        let source = if self.consumers.iter().any(|(control, _)| control.name() == name) {
+        let name = consumer.first_name();
+        let source = if !self.names.insert(name.to_owned())
+            || (consumer.name() != name && !self.names.insert(consumer.name().to_owned()))
+        {
             Err(ServiceError::Consumer { name: name.to_owned(), source: ConsumerError::repeated_name(name) })
         } else {
             source(name).map_err(ServiceError::Transport)
@@ -359,7 +373,7 @@ impl ServiceStatus {
         self.relays.first().cloned()
     }
 
-    /// Subscribes to the status of the consumer named `name`. Returns `None` if there is none.
+    /// Subscribes to the status of the consumer or projection named `name`. Returns `None` if there is none.
     pub fn consumer(&self, name: &str) -> Option<watch::Receiver<ConsumerStatus>> {
         self.consumers.iter().find(|control| control.name() == name).map(ConsumerControl::status)
     }

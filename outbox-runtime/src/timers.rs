@@ -19,7 +19,7 @@ use crate::{
 
 /// The range of the time between two polls. A repair in this process causes an early poll.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a pass continues to wait for the sequences that it has skipped.

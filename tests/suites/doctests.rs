@@ -61,6 +61,9 @@ struct Debezium;
 #[doc = include_str!("../../book/src/writing-consumers.md")]
 struct WritingConsumers;
 
+#[doc = include_str!("../../book/src/projections.md")]
+struct Projections;
+
 #[doc = include_str!("../../book/src/external-effects.md")]
 struct ExternalEffects;
 

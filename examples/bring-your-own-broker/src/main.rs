@@ -17,7 +17,7 @@
 mod conformance;
 mod spool;
 
-use outbox_runtime::prelude::*;
+use outbox_runtime::{prelude::*, transport::StartFrom};
 use sea_orm::{Database, QueryOrder as _, Schema, Set, entity::prelude::*};
 use tracing_subscriber::filter::LevelFilter;
 
@@ -97,7 +97,8 @@ async fn main() -> Result<(), BoxError> {
     relay.stop().await?;
     println!("published {} events to {}", spool.events()?.len(), dir.path().display());
 
-    let tracking = Consumer::builder(db.clone(), "tracking").on(record_location).start(spool.source()).await?;
+    let tracking = Consumer::builder(db.clone(), "tracking").start_from(StartFrom::Beginning).on(record_location);
+    let tracking = tracking.start(spool.source()).await?;
     tracking.status().wait_for(|status| status.applied + status.parked >= 12).await?;
     tracking.stop().await?;
     println!("{} events remain after consuming", spool.events()?.len());

@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     fs::{self, File},
+    future::ready,
     io::{self, Write as _},
     mem,
     path::PathBuf,
@@ -14,7 +15,7 @@ use std::{
 
 use outbox_runtime::{
     prelude::*,
-    transport::{Incoming, SourceError},
+    transport::{Incoming, Lag, LagFuture, SourceError},
 };
 use tempfile::NamedTempFile;
 use tokio::{task::block_in_place, time::sleep};
@@ -116,5 +117,16 @@ impl Source for SpoolSource {
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Lets a new consumer detect older events, and a projection that it has caught up.
+    fn lag(&self) -> Option<LagFuture> {
+        let events = block_in_place(|| self.spool.events()).map_err(SourceError::unavailable);
+        Some(Box::pin(ready(events.map(|events| Lag::new(events.len() as u64, false)))))
+    }
+
+    /// Releases the lock and forgets the deliveries, so that the next reader receives the unacknowledged ones.
+    async fn disconnect(&mut self) {
+        *self = self.spool.source();
     }
 }

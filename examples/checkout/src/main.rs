@@ -20,7 +20,7 @@ use clap::Parser;
 use outbox_runtime::{
     admin::sagas::{self, SagaInstance},
     prelude::*,
-    saga::{Phase, StartPoint},
+    saga::Phase,
 };
 use sea_orm::{
     ConnectOptions, Database, DatabaseConnection, EntityTrait as _,
@@ -54,7 +54,7 @@ struct Args {
 async fn main() -> Result<()> {
     let args = Args::parse();
     tracing_subscriber::fmt().with_writer(io::stderr).with_max_level(LevelFilter::WARN).init();
-    let saga = shop::checkout(StartPoint::Beginning, TIMEOUT).build()?;
+    let saga = shop::checkout(TIMEOUT).build()?;
     if args.diagram {
         print!("{}", saga.to_mermaid());
         return Ok(());

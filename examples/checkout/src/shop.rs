@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     prelude::*,
-    saga::{Saga, SagaBuilder, StartPoint},
+    saga::{Saga, SagaBuilder},
 };
 use sea_orm::{DatabaseConnection, DbErr};
 
@@ -33,8 +33,8 @@ impl From<PurchasePlaced> for Checkout {
 }
 
 /// Defines the saga. Each command waits up to `timeout` for its reply.
-pub fn checkout(start_point: StartPoint, timeout: Duration) -> SagaBuilder<Checkout, i32> {
-    Saga::builder("checkout", start_point)
+pub fn checkout(timeout: Duration) -> SagaBuilder<Checkout, i32> {
+    Saga::builder("checkout")
         .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
         // Reserve the stock.
         .step("reserve", timeout, |state| ReserveStock { order: state.order, discs: state.discs })

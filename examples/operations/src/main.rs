@@ -50,12 +50,12 @@ async fn main() -> Result<(), BoxError> {
     let db = parcel::open(&database_url).await?;
 
     let bus = DatabaseBus::new(db.clone());
-    // Without a subscription, the relay would report an outage until the consumer has connected.
-    bus.subscribe("notices", StartFrom::Beginning).await?;
     let (day, source) = (Duration::from_hours(24), bus.source());
     let notices =
         Consumer::builder(db.clone(), "notices").redelivery_window(day).inbox_retention(day).on(notice::write);
-    let notices = notices.start(source).await?;
+    let notices = notices.start_from(StartFrom::Beginning).start(source).await?;
+    // Without a subscription, the relay would report an outage until the consumer has connected.
+    notices.status().wait_for(|status| status.source_connected).await?;
     let broker = Broker { bus, fault };
     let relay = Relay::builder(db.clone(), broker).retention(Retention::For(day)).start().await?;
     let state = monitoring::AppState::new(metrics, &db, relay.status(), notices.status());

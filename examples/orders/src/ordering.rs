@@ -15,6 +15,7 @@ use outbox_runtime::{
     aggregate::{IdempotencyError, IdempotencyKey, SaveError, find_cause},
     prelude::*,
     transact_once,
+    transport::StartFrom,
 };
 use sea_orm::{Set, entity::prelude::*};
 
@@ -144,7 +145,8 @@ async fn update_status(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(),
 
 pub async fn run() -> Result<(), BoxError> {
     let (db, nats) = (service::database("ordering", Entity).await?, service::nats().await?);
-    let service = Service::builder(db.clone(), nats).consumer("ordering", |consumer| consumer.on(update_status));
+    let service = Service::builder(db.clone(), nats)
+        .consumer("ordering", |consumer| consumer.start_from(StartFrom::Beginning).on(update_status));
     let app = Router::new().route("/orders", post(place)).route("/orders/{id}", get(show)).with_state(db);
     let address = env::var("ORDERS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;

@@ -16,7 +16,7 @@ pub(super) struct Group {
 
 impl Group {
     pub(super) fn set_consumer(&mut self, consumer: &ConsumerInfo) {
-        self.consumer.get_or_insert_with(|| consumer.clone());
+        self.consumer = Some(consumer.clone());
     }
 
     /// Returns `None` if the source is read without a consumer, which neither claims nor checks the group.
@@ -35,7 +35,7 @@ impl Group {
         self.consumer.as_ref().map_or_else(|| self.name(), |consumer| &*consumer.name)
     }
 
-    /// Returns the time at which a lost group resumes, or `None` if it resumes at the oldest message.
+    /// Returns the time at which a new or lost group starts, or `None` if it starts at the oldest message.
     #[cfg(any(feature = "kafka", feature = "nats", feature = "redis"))]
     pub(super) fn started_at(&self) -> Option<chrono::DateTime<chrono::Utc>> {
         self.consumer.as_ref()?.started_at

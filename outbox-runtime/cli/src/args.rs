@@ -8,7 +8,7 @@ use outbox_runtime::{
     admin::repair::{Audit, Reason, RepairFilter, Target},
     relay::DEFAULT_LANES,
     retention::Retention,
-    transport::{BoxPublisher, Publisher},
+    transport::{BoxPublisher, Publisher, StartFrom},
 };
 use uuid::Uuid;
 
@@ -475,16 +475,55 @@ fn parse_cause(text: &str) -> Result<Reason, String> {
     Err(format!("expected one of: {}", Reason::ALL.iter().map(Reason::as_str).collect::<Vec<_>>().join(", ")))
 }
 
-#[derive(Debug, Subcommand)]
+fn parse_start(text: &str) -> Result<StartFrom, &'static str> {
+    match (text, text.parse()) {
+        ("beginning", _) => Ok(StartFrom::Beginning),
+        ("now", _) => Ok(StartFrom::Now),
+        (_, Ok(time)) => Ok(StartFrom::At(time)),
+        _ => Err("expected `beginning`, `now` or a time such as 2026-01-31T12:00:00Z"),
+    }
+}
+
+#[derive(derive_more::Debug, Subcommand)]
 pub(super) enum ConsumersCommand {
-    /// List consumers with their state, instances, lag and last error
+    /// List consumers and projections with their state, progress, lag and last error
     List,
     /// Stop a consumer from processing events, even after a restart
     Pause(ConsumerArgs),
     /// End a consumer's pause
     Resume(ConsumerArgs),
-    /// Stop reporting a consumer that is no longer expected to run
-    Retire(ConsumerArgs),
+    /// Give a waiting consumer its start
+    Start {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// `beginning`, `now` or a time such as 2026-01-31T12:00:00Z; earlier events are never processed
+        #[arg(long, value_name = "START", value_parser = parse_start)]
+        from: StartFrom,
+    },
+    /// Stop parking the events of a type whose handler was removed
+    DropType {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// Event type, such as order.placed
+        event_type: String,
+    },
+    /// Remove a stopped consumer and its subscription to the database transport
+    Remove {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// Also delete its inbox, so that a later consumer of this name is new
+        #[arg(long)]
+        delete_inbox: bool,
+    },
+    /// Lower a consumer's positions after a producer has lost commits
+    ResetPositions {
+        #[command(flatten)]
+        consumer: ConsumerArgs,
+        /// Database URL of a producer, not of a replica; can be repeated, and defaults to the consumer's database
+        #[arg(long = "outbox", value_name = "URL")]
+        #[debug(skip)]
+        outboxes: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -865,13 +904,13 @@ pub(super) struct VerifyArgs {
 pub(super) struct ReplayArgs {
     #[command(flatten)]
     pub(super) broker: BrokerArgs,
-    /// How consumers treat the events
-    #[arg(long = "as", value_enum, value_name = "KIND")]
-    #[arg(required_unless_present_any = ["resume", "dry_run"], conflicts_with = "resume")]
-    pub(super) kind: Option<ReplayKind>,
-    /// Address the events to this consumer instead of all subscribers; required for a redelivery
-    #[arg(long, value_name = "NAME", conflicts_with = "resume", required_if_eq("kind", "redelivery"))]
+    /// Address the events to this consumer; all others ignore them
+    #[arg(long, value_name = "NAME", conflicts_with = "resume")]
+    #[arg(required_unless_present_any = ["all_consumers", "resume", "dry_run"])]
     pub(super) consumer: Option<String>,
+    /// Address the events to all subscribers of the destination
+    #[arg(long, conflicts_with_all = ["consumer", "resume"])]
+    pub(super) all_consumers: bool,
     /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     pub(super) aggregate_type: Option<String>,
@@ -884,8 +923,8 @@ pub(super) struct ReplayArgs {
     /// Filter by event type; ordered consumers may see the omitted events as gaps
     #[arg(long, value_name = "TYPE")]
     pub(super) event_type: Option<String>,
-    /// Select events recorded, or for a redelivery published, at or after this time, such as 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", required_if_eq("kind", "redelivery"))]
+    /// Select events published at or after this time, such as 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME")]
     pub(super) from: Option<DateTime<Utc>>,
     /// Select events recorded before this time
     #[arg(long, value_name = "TIME")]
@@ -911,14 +950,6 @@ pub(super) struct ReplayArgs {
     pub(super) yes: bool,
     #[command(flatten)]
     pub(super) mode: ModeArgs,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum ReplayKind {
-    /// Update read models, without external effects or new events
-    History,
-    /// Replace lost messages, including their external effects
-    Redelivery,
 }
 
 #[derive(Debug, Subcommand)]

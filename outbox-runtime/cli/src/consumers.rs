@@ -2,60 +2,132 @@
 
 use std::{fmt::Write as _, time::Duration};
 
-use outbox_runtime::admin::{self, AdminError, ConsumerHealth};
+use outbox_runtime::{
+    admin::{self, AdminError, ConsumerHealth, ConsumerProgress, InboxPolicy, ResetPositions, Schema},
+    transport::StartFrom,
+};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
 use super::{
     args::{ConsumerArgs, ConsumersCommand},
+    databases::{self, DEFAULT_CONNECTIONS},
     error::CliError,
-    output::{Output, escape, format_age, table, with_fields},
+    names,
+    output::{Output, escape, format_age, format_time, plural, table, with_fields},
     prompt::confirm,
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> Result<Output, CliError> {
+    use ConsumersCommand::{DropType, List, Pause, Remove, Resume, Start};
+
     let consumers = admin::consumer_health(db).await?;
-    let (verb, ConsumerArgs { name, args }) = match command {
-        ConsumersCommand::List if consumers.is_empty() => return Ok(Output::new("No consumers.", json!([]))),
-        ConsumersCommand::List => return Ok(Output::new(to_text(&consumers), to_json(&consumers))),
-        ConsumersCommand::Pause(args) => ("pause", args),
-        ConsumersCommand::Resume(args) => ("resume", args),
-        ConsumersCommand::Retire(args) => ("retire", args),
+    let (action, ConsumerArgs { name, args }) = match command {
+        List if consumers.is_empty() => return Ok(Output::new("No consumers.", json!([]))),
+        List => return Ok(Output::new(to_text(&consumers), to_json(&consumers))),
+        Pause(consumer) => ("pause", consumer),
+        Resume(consumer) => ("resume", consumer),
+        Start { consumer, .. } => ("start", consumer),
+        DropType { consumer, .. } => ("drop_type", consumer),
+        Remove { consumer, .. } => ("remove", consumer),
+        ConsumersCommand::ResetPositions { consumer, .. } => ("reset_positions", consumer),
     };
-    args.audit().validate()?;
-    let found = consumers.iter().find(|consumer| consumer.name == *name);
-    let consumer = found.ok_or_else(|| AdminError::UnknownConsumer(name.clone()))?;
-    if matches!(command, ConsumersCommand::Retire(_)) && !consumer.instances.is_empty() {
-        return Err(AdminError::ConsumerRunning(name.clone()).into());
+    let audit = args.audit();
+    audit.validate()?;
+    let name = names::check_consumer(db, name).await?;
+    match (command, consumers.iter().find(|consumer| consumer.name == name)) {
+        (Pause(_) | Resume(_) | Remove { delete_inbox: false, .. }, None) => {
+            return Err(AdminError::UnknownConsumer(name).into());
+        }
+        (Remove { .. }, Some(found)) if !found.instances.is_empty() => {
+            return Err(AdminError::ConsumerRunning(name).into());
+        }
+        (Start { .. } | ConsumersCommand::ResetPositions { .. }, Some(found)) if found.is_projection => {
+            return Err(AdminError::IsProjection(name).into());
+        }
+        _ => {}
     }
-    let json = json!({ "consumer": name, "action": verb, "dry_run": args.mode.dry_run });
+    let plan = match command {
+        Start { from: StartFrom::At(time), .. } => format!("start consumer `{name}` at {}", format_time(*time)),
+        Start { from: StartFrom::Now, .. } => format!("start consumer `{name}` now, omitting all earlier events"),
+        Start { .. } => format!("start consumer `{name}` at the beginning, processing all earlier events"),
+        DropType { event_type, .. } => format!("let consumer `{name}` ignore `{event_type}` events"),
+        Remove { delete_inbox: true, .. } => format!("remove consumer `{name}` and delete its inbox"),
+        ConsumersCommand::ResetPositions { .. } => format!("reset the positions of consumer `{name}`"),
+        _ => format!("{action} consumer `{name}`"),
+    };
+    let json = json!({ "consumer": name, "action": action, "dry_run": args.mode.dry_run });
     if args.mode.dry_run {
-        return Ok(Output::new(format!("Would {verb} consumer `{name}`."), json));
+        return Ok(Output::new(format!("Would {plan}."), json));
     }
-    confirm(&format!("Really {verb} consumer `{name}`?"), args.yes)?;
-    let is_changed = match command {
-        ConsumersCommand::Pause(_) => admin::pause_consumer(db, name, args.audit()).await?,
-        ConsumersCommand::Resume(_) => admin::resume_consumer(db, name, args.audit()).await?,
-        _ => admin::retire_consumer(db, name, args.audit()).await.map(|()| true)?,
+    confirm(&format!("Really {plan}?"), args.yes)?;
+    let (is_changed, result) = match command {
+        Pause(_) => (admin::pause_consumer(db, &name, audit).await?, "is paused"),
+        List => (false, ""),
+        Resume(_) => (admin::resume_consumer(db, &name, audit).await?, "is resumed"),
+        Start { from, .. } => {
+            admin::start_consumer(db, &name, *from, audit).await?;
+            return Ok(Output::new(format!("Consumer `{name}` has its start."), json));
+        }
+        DropType { event_type, .. } => {
+            if !admin::drop_event_type(db, &name, event_type, audit).await? {
+                return Err(format!("cannot drop `{event_type}`: consumer `{name}` does not handle this type").into());
+            }
+            (true, "no longer needs a handler for this type")
+        }
+        Remove { delete_inbox, .. } => {
+            let inbox = if *delete_inbox { InboxPolicy::Delete } else { InboxPolicy::Keep };
+            admin::remove_consumer(db, &name, inbox, audit).await?;
+            (true, "is removed")
+        }
+        ConsumersCommand::ResetPositions { outboxes, .. } => {
+            let logs = Box::pin(open_logs(db, outboxes)).await?;
+            let ResetPositions { positions, discarded, .. } = admin::reset_positions(db, &name, &logs, audit).await?;
+            let events = plural(discarded, "parked event", "parked events");
+            let text = format!("Lowered {} and discarded {events}.", plural(positions, "position", "positions"));
+            let counts = [("positions", positions.into()), ("discarded", discarded.into())];
+            return Ok(Output::new(text, with_fields(json, counts)));
+        }
     };
-    let text = if is_changed { format!("Consumer `{name}` is {verb}d.") } else { format!("Nothing to {verb}.") };
+    let text = if is_changed { format!("Consumer `{name}` {result}.") } else { format!("Nothing to {action}.") };
     Ok(Output::new(text, with_fields(json, [("changed", is_changed.into())])))
+}
+
+/// Connects to the outboxes at `urls`, or returns `db` if there are none.
+async fn open_logs(db: &DatabaseConnection, urls: &[String]) -> Result<Vec<DatabaseConnection>, CliError> {
+    let mut logs = Vec::new();
+    for url in databases::split_urls(urls) {
+        let log = databases::connect(databases::options(url, DEFAULT_CONNECTIONS)).await?;
+        admin::check_schema(&log, Schema::Outbox).await?;
+        logs.push(log);
+    }
+    Ok(if logs.is_empty() { vec![db.clone()] } else { logs })
+}
+
+fn kind(consumer: &ConsumerHealth) -> &'static str {
+    if consumer.is_projection { "projection" } else { "consumer" }
 }
 
 pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
     let rows = consumers.iter().map(|consumer| {
         let duration = consumer.stopped_for.map_or_else(String::new, |time| format!(" for {}", format_age(time)));
+        let alias = consumer.alias.as_ref().map_or_else(String::new, |alias| format!(" (now {alias})"));
         vec![
-            consumer.name.clone(),
+            format!("{}{alias}", consumer.name),
+            kind(consumer).to_owned(),
             format!("{}{duration}", consumer.state),
             format!("{} of {}", consumer.ready_instances(), consumer.instances.len()),
             consumer.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
             consumer.last_progress.map_or_else(|| "-".to_owned(), |age| format!("{} ago", format_age(age))),
         ]
     });
-    let mut text = table(&["CONSUMER", "STATE", "READY", "LAG", "PROGRESS"], rows);
-    for ConsumerHealth { name, instances, paused_for, last_error, has_lost_messages, .. } in consumers {
+    let mut text = table(&["CONSUMER", "KIND", "STATE", "READY", "LAG", "LAST PROGRESS"], rows);
+    for consumer in consumers {
+        let ConsumerHealth { name, progress, instances, paused_for, last_error, has_lost_messages, .. } = consumer;
         let name = escape(name);
+        if consumer.is_projection || *progress != ConsumerProgress::CaughtUp {
+            let _ = write!(text, "\n\n`{name}`: {}", escape(&progress.to_string()));
+        }
         if let Some(time) = paused_for {
             let _ = write!(text, "\n\nConsumer `{name}` has been paused for {}.", format_age(*time));
         }
@@ -78,6 +150,9 @@ pub(super) fn to_json(consumers: &[ConsumerHealth]) -> Value {
     let entries = consumers.iter().map(|consumer| {
         json!({
             "consumer": consumer.name,
+            "alias": consumer.alias,
+            "kind": kind(consumer),
+            "progress": progress_json(&consumer.progress),
             "state": consumer.state.to_string(),
             "instances": consumer.instances.iter().map(|instance| json!({
                 "id": instance.id,
@@ -95,4 +170,19 @@ pub(super) fn to_json(consumers: &[ConsumerHealth]) -> Value {
         })
     });
     entries.collect()
+}
+
+pub(super) fn progress_json(progress: &ConsumerProgress) -> Value {
+    match progress {
+        ConsumerProgress::Waiting { reason, .. } => json!({ "state": "waiting", "reason": reason }),
+        ConsumerProgress::CatchingUp { read, total, remaining, .. } => {
+            let remaining = remaining.map(|time| time.as_secs());
+            json!({ "state": "catching_up", "read": read, "total": total, "remaining_seconds": remaining })
+        }
+        ConsumerProgress::Finishing => json!({ "state": "finishing" }),
+        ConsumerProgress::CaughtUp => json!({ "state": "caught_up" }),
+        ConsumerProgress::NeedsRebuild { reason, .. } => json!({ "state": "needs_rebuild", "reason": reason }),
+        ConsumerProgress::Unknown { reason, .. } => json!({ "state": "unknown", "reason": reason }),
+        _ => json!({ "state": "unknown" }),
+    }
 }

@@ -14,15 +14,26 @@ use sea_orm::DatabaseConnection;
 
 use super::{broker::DATABASE, error::CliError, output::escape};
 
-pub(super) async fn check_consumer(db: &DatabaseConnection, name: &str) -> Result<(), CliError> {
-    check("consumer", name, &admin::consumers(db).await?)
+/// Returns the first name of the consumer with this name or alias.
+pub(super) async fn check_consumer(db: &DatabaseConnection, name: &str) -> Result<String, CliError> {
+    let known = admin::consumers(db).await?;
+    let name = if known.contains(name) { name.to_owned() } else { first_name(db, name).await };
+    check("consumer", &name, &known).map(|()| name)
+}
+
+/// Resolves an alias. Returns other names unchanged, and all names if the database has no readable inbox.
+pub(super) async fn first_name(db: &DatabaseConnection, name: &str) -> String {
+    let consumers = Box::pin(admin::consumer_health(db)).await.unwrap_or_default();
+    let renamed = consumers.into_iter().find(|consumer| consumer.alias.as_deref() == Some(name));
+    renamed.map_or_else(|| name.to_owned(), |consumer| consumer.name)
 }
 
 /// Checks the recipient of a replay to the destination `to`. Returns a warning if the name cannot be checked.
 pub(super) async fn check_recipient(db: &DatabaseConnection, to: &str, name: &str) -> Result<Option<String>, CliError> {
     if to == DATABASE {
         let known: BTreeSet<_> = admin::subscriptions(db).await?.into_iter().map(|found| found.consumer).collect();
-        return check("subscription", name, &known).map(|()| None);
+        let name = if known.contains(name) { name.to_owned() } else { first_name(db, name).await };
+        return check("subscription", &name, &known).map(|()| None);
     }
     // A broker's consumer may use another database, and this one may have no inbox that the role can read.
     let known = admin::consumers(db).await.unwrap_or_default();

@@ -25,10 +25,11 @@ use super::{
 const REVEAL_HINT: &str = "\n\nSome errors may quote redacted fields. Add --reveal to show them.";
 
 pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {
-    let target = command.target();
-    if let Target::Consumer(consumer) = target {
-        names::check_consumer(db, consumer).await?;
-    }
+    let consumer = match command.target() {
+        Target::Consumer(name) => Some(names::check_consumer(db, name).await?),
+        Target::Outbox => None,
+    };
+    let target = consumer.as_deref().map_or(Target::Outbox, Target::Consumer);
     match command {
         QuarantineCommand::Groups { filter, limit, reveal, .. } => {
             groups(db, target, &filter.filter(), *limit, *reveal).await
@@ -51,7 +52,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
         QuarantineCommand::Retry { .. } | QuarantineCommand::Skip { .. } => {
             Err(CliError::Usage("specify an event ID or --all".into()))
         }
-        QuarantineCommand::AcceptGap { event_id, consumer, args } => accept_gap(db, consumer, *event_id, args).await,
+        QuarantineCommand::AcceptGap { event_id, args, .. } => accept_gap(db, target, *event_id, args).await,
         QuarantineCommand::Discard { event_id, args, .. } => discard(db, target, *event_id, args).await,
     }
 }
@@ -342,12 +343,11 @@ async fn skip(
 
 async fn accept_gap(
     db: &DatabaseConnection,
-    consumer: &str,
+    target: Target<'_>,
     event_id: Uuid,
     args: &RepairArgs,
 ) -> Result<Output, CliError> {
     args.audit().validate()?;
-    let target = Target::Consumer(consumer);
     let event = find(db, target, event_id).await?;
     repair::check(db, target, event_id, &Change::AcceptGap).await?;
     let missing = plural(event.missing_events(), "missing event", "missing events");
@@ -424,11 +424,15 @@ fn describe(event: &QuarantinedEvent) -> String {
 fn explain(event: &QuarantinedEvent) -> Option<String> {
     event.error.clone().or_else(|| match event.reason {
         Reason::Gap if event.last_applied_sequence.unwrap_or(0) == 0 => Some(format!(
-            "{}; if the consumer needs no history, set `ConsumerBuilder::join_mid_stream`",
+            "{}; if the consumer needs no earlier events, set `ConsumerBuilder::join_mid_stream`",
             describe_gap(event)
         )),
         Reason::Gap => Some(describe_gap(event)),
-        Reason::NewerVersion => Some("will be applied automatically once the consumer is upgraded".to_owned()),
+        Reason::NewerVersion => Some(
+            "will be applied automatically once the consumer is upgraded; if its handler was removed, run \
+             `outbox consumers drop-type`"
+                .to_owned(),
+        ),
         Reason::SequenceConflict => Some(format!("sequence {} was already processed", event.aggregate_sequence)),
         _ => None,
     })

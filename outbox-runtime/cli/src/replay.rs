@@ -2,7 +2,6 @@
 
 use std::{fmt::Write as _, io::Write, time::Duration};
 
-use chrono::{TimeDelta, Utc};
 use indicatif::ProgressBar;
 use outbox_runtime::{
     admin::{redacted_error, repair::Target},
@@ -14,7 +13,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    args::{ReplayArgs, ReplayKind},
+    args::ReplayArgs,
     broker::{self, Connect},
     error::{CliError, EXIT_FAILURE, error_chain},
     names,
@@ -60,10 +59,7 @@ pub(super) async fn run(
     };
     confirm(&question, args.yes)?;
     let mut replay = match args.resume {
-        None if args.kind == Some(ReplayKind::Redelivery) => {
-            Replay::publish_redelivery(db.clone(), selection, publisher)
-        }
-        None => Replay::publish_history(db.clone(), selection, publisher),
+        None => Replay::publish(db.clone(), selection, publisher),
         Some(id) => Replay::resume(db.clone(), id, publisher),
     };
     if args.accept_gaps {
@@ -107,7 +103,7 @@ pub(super) async fn run(
                 stall_checked = true;
                 if bar.position() == 0 {
                     let warning = "warning: no events sent yet; the broker is unavailable, or a relay has not \
-                        published the first event. Still retrying; press Ctrl-C to stop.";
+                        published the first events. Still retrying; press Ctrl-C to stop.";
                     let _ = writeln!(err, "{warning}");
                 }
             }
@@ -211,13 +207,11 @@ fn build_selection(args: &ReplayArgs) -> Selection {
     if let Some(consumer) = &args.consumer {
         selection = selection.recipient(consumer);
     }
-    let mut recorded_from = args.from;
-    if let Some(from) = recorded_from.take_if(|_| args.kind == Some(ReplayKind::Redelivery)) {
+    if let Some(from) = args.from {
         selection = selection.published_since(from);
     }
-    match (recorded_from, args.until) {
-        (Some(from), until) => selection.recorded(from, until.unwrap_or_else(|| Utc::now() + TimeDelta::days(36_500))),
-        (None, Some(until)) => selection.recorded_before(until),
-        (None, None) => selection,
+    if let Some(until) = args.until {
+        selection = selection.recorded_before(until);
     }
+    selection
 }

@@ -18,7 +18,8 @@ use tokio::sync::Semaphore;
 
 use super::{
     args::{
-        Cli, Command, DatabaseCommand, EventsCommand, QuarantineCommand, SagaCommand, SchemaCommand, TimersCommand,
+        Cli, Command, ConsumersCommand, DatabaseCommand, EventsCommand, QuarantineCommand, SagaCommand, SchemaCommand,
+        TimersCommand,
     },
     asyncapi, cleanup, consumers,
     databases::{self, DEFAULT_CONNECTIONS, Shard},
@@ -353,6 +354,9 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
     Ok(match command {
         Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
         Verify(args) if args.outboxes.is_empty() => vec![Schema::Inbox, Schema::Outbox],
+        DatabaseCommand::Consumers(ConsumersCommand::ResetPositions { outboxes, .. }) if outboxes.is_empty() => {
+            vec![Schema::Inbox, Schema::Outbox]
+        }
         Saga(_) | Verify(_) | DatabaseCommand::Consumers(_) => vec![Schema::Inbox],
         Quarantine(_)
         | Events(_)
@@ -386,7 +390,9 @@ async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema
             let known = names::format_list(&admin::consumers(db).await?);
             format!("found only inbox tables in this database; pass --consumer NAME; known consumers: {known}")
         }
-        (Schema::Outbox, [Schema::Inbox]) if matches!(command, DatabaseCommand::Verify(_)) => {
+        (Schema::Outbox, [Schema::Inbox])
+            if matches!(command, DatabaseCommand::Verify(_) | DatabaseCommand::Consumers(_)) =>
+        {
             "found only inbox tables in this database; pass the producer's database with --outbox".to_owned()
         }
         (Schema::Outbox, [Schema::Inbox]) => {

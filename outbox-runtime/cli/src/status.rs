@@ -56,18 +56,10 @@ pub(super) fn to_text(status: &Status) -> String {
     }
     if !status.parked.is_empty() {
         let rows = status.parked.iter().map(|parked| {
-            let is_rebuilding = status.rebuilds.iter().any(|rebuild| rebuild.consumer == parked.consumer);
-            let blocker = if is_rebuilding { "blocked by rebuild" } else { "blocked by earlier event" };
-            let reason = parked.reason.as_ref().map_or_else(|| blocker.to_owned(), ToString::to_string);
+            let reason = parked.reason.as_ref().map_or_else(|| "blocked by earlier event".into(), ToString::to_string);
             vec![parked.consumer.clone(), reason, parked.events.to_string(), format_age(parked.oldest)]
         });
         let _ = write!(text, "\n\n{}", table(&["CONSUMER", "PARKED", "EVENTS", "OLDEST"], rows));
-    }
-    for rebuild in &status.rebuilds {
-        let warning =
-            if rebuild.is_running == Some(false) { ", but is no longer running; see `outbox doctor`" } else { "" };
-        let (consumer, replay, age) = (escape(&rebuild.consumer), rebuild.replay_id, format_age(rebuild.age));
-        let _ = write!(text, "\n\nRebuild {replay} of consumer `{consumer}` started {age} ago{warning}.");
     }
     if !status.sagas.is_empty() {
         let rows =
@@ -192,12 +184,6 @@ pub(super) fn to_json(status: &Status) -> Value {
             "reason": parked.reason.as_ref().map(ToString::to_string),
             "events": parked.events,
             "oldest_seconds": seconds(parked.oldest),
-        })).collect::<Vec<_>>(),
-        "rebuilds": status.rebuilds.iter().map(|rebuild| json!({
-            "consumer": rebuild.consumer,
-            "replay_id": rebuild.replay_id,
-            "age_seconds": seconds(rebuild.age),
-            "running": rebuild.is_running,
         })).collect::<Vec<_>>(),
         "sagas": status.sagas.iter().map(|saga| json!({
             "saga": saga.name, "stuck": saga.stuck, "overdue": saga.overdue,

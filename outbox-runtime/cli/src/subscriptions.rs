@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::{
     args::{RepairArgs, SubscriptionsCommand},
     error::CliError,
+    names,
     output::{Output, format_age, plural, table},
     prompt::confirm,
 };
@@ -16,7 +17,11 @@ pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand)
     match command {
         SubscriptionsCommand::List if subscriptions.is_empty() => Ok(Output::new("No subscriptions.", json!([]))),
         SubscriptionsCommand::List => Ok(Output::new(to_text(&subscriptions), to_json(&subscriptions))),
-        SubscriptionsCommand::Remove { consumer, args } => remove(db, &subscriptions, consumer, args).await,
+        SubscriptionsCommand::Remove { consumer, args } => {
+            let is_known = subscriptions.iter().any(|subscription| subscription.consumer == *consumer);
+            let name = if is_known { consumer.clone() } else { names::first_name(db, consumer).await };
+            remove(db, &subscriptions, &name, args).await
+        }
     }
 }
 
@@ -48,12 +53,11 @@ async fn remove(
 
 pub(super) fn to_text(subscriptions: &[SubscriptionInfo]) -> String {
     let rows = subscriptions.iter().map(|subscription| {
-        let SubscriptionInfo { consumer, backlog, oldest, instances, is_backfilling, .. } = subscription;
+        let SubscriptionInfo { consumer, backlog, oldest, instances, .. } = subscription;
         let oldest = oldest.map_or_else(|| "-".to_owned(), format_age);
-        let backfill = if *is_backfilling { "unfinished" } else { "-" };
-        vec![consumer.clone(), instances.to_string(), backlog.to_string(), oldest, backfill.to_owned()]
+        vec![consumer.clone(), instances.to_string(), backlog.to_string(), oldest]
     });
-    table(&["SUBSCRIPTION", "INSTANCES", "BACKLOG", "OLDEST", "BACKFILL"], rows)
+    table(&["SUBSCRIPTION", "INSTANCES", "BACKLOG", "OLDEST"], rows)
 }
 
 pub(super) fn to_json(subscriptions: &[SubscriptionInfo]) -> Value {
@@ -63,7 +67,6 @@ pub(super) fn to_json(subscriptions: &[SubscriptionInfo]) -> Value {
             "instances": subscription.instances,
             "backlog": subscription.backlog,
             "oldest_seconds": subscription.oldest.map(|age| age.as_secs_f64()),
-            "backfilling": subscription.is_backfilling,
         })
     });
     entries.collect()

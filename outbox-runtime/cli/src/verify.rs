@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::{
     args::VerifyArgs,
     broker::{self, Connect},
+    consumers::progress_json,
     databases::{self, DEFAULT_CONNECTIONS},
     error::{CliError, EXIT_INCONCLUSIVE, EXIT_PROBLEMS_FOUND, error_chain},
     names,
@@ -114,13 +115,13 @@ fn explain(state: EventState) -> &'static str {
     match state {
         EventState::Missing => "published, but not received. If the consumer has caught up, use --repair",
         EventState::Unrecoverable => "missing, and deleted from the log. Apply their changes manually",
-        EventState::Passed => "lost before the consumer joined their aggregates. Rebuild the consumer",
+        EventState::Passed => "lost before the consumer joined their aggregates. A projection needs a rebuild",
         EventState::Ahead => "applied, but unknown to the outbox. Was the producer restored from a backup?",
         EventState::Conflict => "parked because their numbers were already used. Was the producer restored?",
         EventState::Unverified => "their records have expired, or Debezium or the consumer is not reading",
         EventState::Parked => "received, but not applied. See `outbox quarantine list`",
         EventState::Waiting => "unpublished, queued or recent",
-        EventState::BeforeStart => "older than the consumer, which skipped them or applied them as history",
+        EventState::BeforeStart => "older than the consumer's start",
         _ => "",
     }
 }
@@ -144,8 +145,8 @@ fn describe(consumer: &str, report: &Report, has_all_outboxes: bool) -> Output {
     for (state, count) in &report.events {
         let _ = write!(text, "\n{count} {state}: {}", explain(*state));
     }
-    if report.is_rebuilding {
-        text.push_str("\nThe consumer is being rebuilt. Verify it afterwards.");
+    if let Some(progress) = &report.progress {
+        let _ = write!(text, "\nVerify it again once it has caught up. Progress: {}", escape(&progress.to_string()));
     }
     if !report.unread_types.is_empty() {
         let types = names::format_list(&report.unread_types);
@@ -173,7 +174,7 @@ fn describe(consumer: &str, report: &Report, has_all_outboxes: bool) -> Output {
         "ranges": ranges.collect::<Value>(),
         "unread_types": report.unread_types,
         "other_producers": report.other_producers,
-        "rebuilding": report.is_rebuilding,
+        "progress": report.progress.as_ref().map(progress_json),
         "redelivered": report.redelivered,
     });
     Output { exit_code, ..Output::new(text, json) }

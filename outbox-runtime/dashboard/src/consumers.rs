@@ -6,7 +6,7 @@ use axum::{
     response::{IntoResponse as _, Redirect},
 };
 use maud::{Markup, html};
-use outbox_runtime::admin::{self, ConsumerHealth, ConsumerState, Schema};
+use outbox_runtime::admin::{self, ConsumerHealth, ConsumerProgress, ConsumerState, InboxPolicy, Schema};
 use serde::Deserialize;
 
 use super::{
@@ -18,19 +18,32 @@ use super::{
 pub(super) fn state_badge(state: ConsumerState) -> Markup {
     let tone = match state {
         ConsumerState::Running => "good",
-        ConsumerState::Stopped => "problem",
+        ConsumerState::CatchingUp | ConsumerState::Standby => "note",
+        ConsumerState::Waiting | ConsumerState::Stopped => "problem",
         _ => "warning",
     };
     badge(tone, state)
 }
 
+/// Returns the consumer's first name, and its latest one if it was renamed.
+pub(super) fn names(ConsumerHealth { name, alias, .. }: &ConsumerHealth) -> String {
+    alias.as_ref().map_or_else(|| name.clone(), |alias| format!("{name} (now {alias})"))
+}
+
 /// The headings of [`summary`].
-pub(super) const SUMMARY: [&str; 4] = ["State", "Ready", "Lag", "Last progress"];
+pub(super) const SUMMARY: [&str; 5] = ["Kind", "State", "Ready", "Lag", "Last progress"];
 
 /// Renders the cells that summarize a consumer.
 pub(super) fn summary(consumer: &ConsumerHealth) -> Markup {
     html! {
-        td { (state_badge(consumer.state)) @if let Some(time) = consumer.stopped_for { " for " (duration(time)) } }
+        td { @if consumer.is_projection { "projection" } @else { "consumer" } }
+        td {
+            (state_badge(consumer.state))
+            @if let Some(time) = consumer.stopped_for { " for " (duration(time)) }
+            @if consumer.is_projection || consumer.progress != ConsumerProgress::CaughtUp {
+                div.muted { (consumer.progress.to_string()) }
+            }
+        }
         td { (consumer.ready_instances()) " of " (consumer.instances.len()) }
         td { (consumer.lag.map_or("–".into(), number)) }
         td { @if let Some(age) = consumer.last_progress { (duration(age)) " ago" } @else { "–" } }
@@ -48,8 +61,9 @@ pub(super) async fn show(
 ) -> PageResult {
     let consumers =
         if context.has(Schema::Inbox).await? { admin::consumer_health(&context.db).await? } else { Vec::new() };
-    let Some(consumer) = consumers.iter().find(|consumer| consumer.name == name) else {
-        return Err(PageError::NotFound("This consumer has not run on this database, or it was retired.".into()));
+    let renamed = consumers.iter().find(|consumer| consumer.alias.as_ref() == Some(&name));
+    let Some(consumer) = consumers.iter().find(|consumer| consumer.name == name).or(renamed) else {
+        return Err(PageError::NotFound("This consumer has not run on this database, or it was removed.".into()));
     };
     let instances = html! {
         @for instance in &consumer.instances {
@@ -69,13 +83,13 @@ pub(super) async fn show(
         @if let Some((age, error)) = &consumer.last_error {
             p { "Last error, " (duration(*age)) " ago: " (stored_error(&context, error)) }
         }
-        p { a href=(url("quarantine", &[("consumer", name.as_str())])) { "Show parked events" } }
+        p { a href=(url("quarantine", &[("consumer", consumer.name.as_str())])) { "Show parked events" } }
         h2 { "Instances" }
         @if consumer.instances.is_empty() { (empty("No instance is running", "Events wait until one starts.")) }
         @else { (table(&["Instance", "State", "Started"], &instances)) }
         @if context.access.may_repair() { (forms(consumer)) }
     };
-    Ok(context.page("overview", &format!("Consumer {name}"), &body))
+    Ok(context.page("overview", &format!("Consumer {}", names(consumer)), &body))
 }
 
 fn forms(consumer: &ConsumerHealth) -> Markup {
@@ -98,7 +112,7 @@ fn forms(consumer: &ConsumerHealth) -> Markup {
                 (card("pause", "Pause", "Events wait in the broker, even if the consumer restarts.", None))
             }
             @if consumer.instances.is_empty() {
-                (card("retire", "Retire", "Stops reporting the consumer. Its inbox and subscription remain.", Some("This consumer is no longer expected to run")))
+                (card("remove", "Remove", "Also removes its subscription in this database. Its inbox remains.", Some("This consumer is no longer expected to run")))
             }
         }
     }
@@ -109,7 +123,7 @@ fn forms(consumer: &ConsumerHealth) -> Markup {
 enum Action {
     Pause,
     Resume,
-    Retire,
+    Remove,
 }
 
 #[derive(Debug, Deserialize)]
@@ -124,16 +138,16 @@ pub(super) struct ControlForm {
 
 pub(super) async fn control(Extension(context): Extension<Context>, Form(form): Form<ControlForm>) -> PageResult {
     let ControlForm { name, action, reason, confirm } = form;
-    let is_retiring = matches!(action, Action::Retire);
-    let audit = context.audit(&reason, confirm || !is_retiring).map_err(PageError::Invalid)?;
+    let is_removing = matches!(action, Action::Remove);
+    let audit = context.audit(&reason, confirm || !is_removing).map_err(PageError::Invalid)?;
     let is_changed = match action {
         Action::Pause => admin::pause_consumer(&context.db, &name, audit).await?,
         Action::Resume => admin::resume_consumer(&context.db, &name, audit).await?,
-        Action::Retire => admin::retire_consumer(&context.db, &name, audit).await.map(|()| true)?,
+        Action::Remove => admin::remove_consumer(&context.db, &name, InboxPolicy::Keep, audit).await.map(|()| true)?,
     };
     if !is_changed {
         return Err(PageError::Conflict("The consumer has been paused or resumed in the meantime.".into()));
     }
-    let target = if is_retiring { "audit".to_owned() } else { url("consumer", &[("name", name.as_str())]) };
+    let target = if is_removing { "audit".to_owned() } else { url("consumer", &[("name", name.as_str())]) };
     Ok(Redirect::to(&target).into_response())
 }

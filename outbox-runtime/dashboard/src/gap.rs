@@ -77,7 +77,7 @@ impl<'a> Gap<'a> {
         let [consumer, name, id] = [self.consumer, self.key.name, self.key.id].map(|text| text.replace('\'', r"'\''"));
         let (first, last) = self.range();
         format!(
-            "outbox replay --to \"$BROKER_URL\" --as redelivery --from 1970-01-01T00:00:00Z \\\n  \
+            "outbox replay --to \"$BROKER_URL\" --from 1970-01-01T00:00:00Z \\\n  \
              --consumer='{consumer}' --aggregate-type='{name}' --aggregate-id='{id}' --sequences {first} {last}"
         )
     }
@@ -124,7 +124,7 @@ pub(super) async fn redeliver(
     let gap = gap.ok_or_else(|| PageError::Conflict("No missing event is in this database's log.".into()))?;
     let publisher =
         gap.publisher.clone().ok_or_else(|| PageError::Invalid("The dashboard has no publisher.".into()))?;
-    let replay = Replay::publish_redelivery(db.clone(), gap.selection(), publisher).gaps(Gaps::Accept);
+    let replay = Replay::publish(db.clone(), gap.selection(), publisher).gaps(Gaps::Accept);
     let (user, replay_id) = (context.access.user(), replay.id().to_string());
     tracing::info!(user, consumer = consumer.as_str(), replay_id = replay_id.as_str(), "redelivering missing events");
     let (sent, problem) = match Box::pin(replay.run_until(sleep(MAX_DURATION))).await {

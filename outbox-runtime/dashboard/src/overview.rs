@@ -236,14 +236,13 @@ fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
             @let parked: Vec<_> = status.parked.iter().filter(|parked| parked.consumer == *name).collect();
             tr {
                 @if let Some(consumer) = status.consumers.iter().find(|consumer| consumer.name == *name) {
-                    td { a href=(url("consumer", &[("name", name)])) { (name) } }
+                    td { a href=(url("consumer", &[("name", name)])) { (health::names(consumer)) } }
                     (health::summary(consumer))
                 } @else {
                     td { a href=(url("quarantine", &[("consumer", name)])) { (name) } }
                     td.muted colspan=(health::SUMMARY.len()) { "Not expected to run" }
                 }
                 td {
-                    @if status.rebuilds.iter().any(|rebuild| rebuild.consumer == *name) { (badge("note", "rebuilding")) " " }
                     @if parked.is_empty() { (badge("good", "none")) }
                     @for group in &parked {
                         @match &group.reason {
@@ -257,8 +256,8 @@ fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
             }
         }
     };
-    let [state, ready, lag, progress] = health::SUMMARY;
-    table(&["Consumer", state, ready, lag, progress, "Parked events", "Oldest"], &rows)
+    let [kind, state, ready, lag, progress] = health::SUMMARY;
+    table(&["Consumer", kind, state, ready, lag, progress, "Parked events", "Oldest"], &rows)
 }
 
 fn slots(status: &Status) -> Markup {

@@ -221,8 +221,7 @@ impl From<AdminError> for PageError {
             | AdminError::NoTimer(_)
             | AdminError::NotParked { .. }
             | AdminError::UnknownConsumer(_)
-            | AdminError::ConsumerRunning(_)
-            | AdminError::BeingRebuilt { .. } => Self::Conflict(error.to_string()),
+            | AdminError::ConsumerRunning(_) => Self::Conflict(error.to_string()),
             error => Self::Invalid(error.to_string()),
         }
     }

@@ -23,7 +23,6 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
                 td { (subscription.consumer) }
                 td {
                     @if subscription.instances == 0 { (badge("warning", "stopped")) } @else { (badge("good", "running")) }
-                    @if subscription.is_backfilling { " " (badge("note", "backfilling")) }
                 }
                 td { (subscription.instances) }
                 td { (number(subscription.backlog)) }
@@ -40,7 +39,7 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
                 @for subscription in &stopped {
                     form.card method="post" action="subscriptions" {
                         h3 { (subscription.consumer) }
-                        p.muted { "Discards its backlog. If the consumer starts again, it runs no external effects for those events." }
+                        p.muted { "Discards its backlog. If the consumer starts again, it reads those events from the log." }
                         input type="hidden" name="consumer" value=(subscription.consumer);
                         (submit("Remove", "", Some("This consumer no longer needs these events")))
                     }

@@ -90,7 +90,7 @@ impl Trail {
         match consumption {
             Consumption::Applied => badge("good", "applied"),
             Consumption::Skipped => badge("warning", "skipped"),
-            Consumption::Parked(None) => badge("warning", "waiting for an earlier event or a rebuild"),
+            Consumption::Parked(None) => badge("warning", "waiting for an earlier event"),
             Consumption::Parked(Some(reason)) => {
                 html! { a.badge.problem href=(quarantined_event_url(consumer, self.id)) { (reason) } }
             }

@@ -1,21 +1,40 @@
 //! Monitoring and controlling consumers.
 
+use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement};
 use uuid::Uuid;
 
-use super::{error::AdminError, repair::Audit};
+use super::{error::AdminError, migrations::installed_schemas, repair::Audit, subscriptions::unsubscribe};
 use crate::{
-    db::{Dialect, StoreError, Tx, read_committed},
+    db::{Dialect, StoreError, TxError, begin, read_committed},
     store::{
-        inbox::{instances, repair::audit_statement},
+        inbox::{
+            record::Record,
+            registry::{self, Entry, Registry},
+            repair::{self, audit_statement},
+        },
+        migrations::{Schema, check_inbox},
+        outbox::subscriptions,
         stats::consumers::{ConsumerHealth, list},
     },
+    transport::StartFrom,
 };
+
+/// What [`remove_consumer`] does with the consumer's inbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum InboxPolicy {
+    /// Keeps it, so that the consumer continues without repeating an event if it starts again.
+    Keep,
+    /// Deletes its start, positions, processed and parked events, and effects. A later consumer of that name is new.
+    /// Saga instances and the audit log remain.
+    Delete,
+}
 
 /// Reports the health of the consumers in this database, ordered by name.
 ///
-/// A consumer appears when it first starts with a source, and stays until it is [retired](retire_consumer). Replays
-/// and `testing::deliver_pending` do not add one.
+/// A consumer appears when it first starts with a source, and stays until it is [removed](remove_consumer).
+/// `testing::deliver_pending` does not add one.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the inbox tables are missing or a query fails.
@@ -29,16 +48,13 @@ pub async fn consumer_health(db: &DatabaseConnection) -> Result<Vec<ConsumerHeal
 ///
 /// This does not wait for the instances. Within about a second, they stop starting deliveries, retries and saga
 /// deadlines; running handlers finish. They stay ready. Events wait in the broker, whose retention must outlast the
-/// pause. Replays are not affected.
+/// pause.
 ///
 /// # Errors
 /// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 #[doc(alias = "suspend")]
 pub async fn pause_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<bool, AdminError> {
-    audit.validate()?;
-    find(db, name).await?;
-    let statements = vec![instances::pause(Dialect::of(db)?, name)];
-    Ok(Box::pin(change(db, name, "pause", audit, statements)).await?)
+    Box::pin(set_paused(db, name, true, audit)).await
 }
 
 /// Ends a [pause](pause_consumer) and records this in the audit log. Returns `false` and changes nothing if the
@@ -47,37 +63,129 @@ pub async fn pause_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_
 /// # Errors
 /// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 pub async fn resume_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<bool, AdminError> {
-    audit.validate()?;
-    find(db, name).await?;
-    let statements = vec![instances::resume(Dialect::of(db)?, name)];
-    Ok(Box::pin(change(db, name, "resume", audit, statements)).await?)
+    Box::pin(set_paused(db, name, false, audit)).await
 }
 
-/// Stops reporting a consumer that is no longer expected to run, and records this in the audit log.
-///
-/// Its inbox, parked events and subscription remain, and a pause ends. It is reported again if it starts.
+async fn set_paused(
+    db: &DatabaseConnection,
+    name: &str,
+    is_paused: bool,
+    audit: Audit<'_>,
+) -> Result<bool, AdminError> {
+    audit.validate()?;
+    let name = find(db, name).await?.name;
+    // The pause of a removed consumer would be invisible.
+    if !list(db).await?.iter().any(|consumer| consumer.name == name) {
+        return Err(AdminError::UnknownConsumer(name));
+    }
+    let statements = vec![registry::set_paused(Dialect::of(db)?, &name, is_paused)];
+    Ok(execute(db, &name, if is_paused { "pause" } else { "resume" }, audit, statements).await?)
+}
+
+/// Gives a [waiting](super::ConsumerProgress::Waiting) consumer its start, and records this in the audit log. Running
+/// instances begin within about a second. Changes nothing if the consumer already has this start.
 ///
 /// # Errors
-/// Returns [`AdminError::UnknownConsumer`], [`AdminError::ConsumerRunning`] until all instances count as stopped,
-/// [`AdminError::InvalidAudit`] or [`AdminError::Store`].
-pub async fn retire_consumer(db: &DatabaseConnection, name: &str, audit: Audit<'_>) -> Result<(), AdminError> {
+/// Returns [`AdminError::AlreadyStarted`] if it has begun at another start, [`AdminError::IsProjection`],
+/// [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+pub async fn start_consumer(
+    db: &DatabaseConnection,
+    name: &str,
+    start: StartFrom,
+    audit: Audit<'_>,
+) -> Result<(), AdminError> {
     audit.validate()?;
-    if !find(db, name).await?.instances.is_empty() {
-        return Err(AdminError::ConsumerRunning(name.to_owned()));
+    let entry = find(db, name).await?;
+    if entry.record.is_projection {
+        return Err(AdminError::IsProjection(name.to_owned()));
     }
-    let dialect = Dialect::of(db)?;
-    let statements = vec![instances::retire(dialect, name), instances::resume(dialect, name)];
-    Box::pin(change(db, name, "retire", audit, statements)).await?;
+    let change = |record: &mut Record, now| record.set_start(start.resolve(now));
+    let is_set = Box::pin(update(db, &entry.name, ["start", &format!("{start:?}")], audit, &change)).await?;
+    if is_set { Ok(()) } else { Err(AdminError::AlreadyStarted(name.to_owned())) }
+}
+
+/// Declares that a consumer or projection no longer handles an event type, and records this in the audit log. Returns
+/// `false` if the type was not stored.
+///
+/// Its events that were parked for lack of a handler become due. An instance that starts with a handler for the type
+/// stores it again.
+///
+/// # Errors
+/// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+pub async fn drop_event_type(
+    db: &DatabaseConnection,
+    name: &str,
+    event_type: &str,
+    audit: Audit<'_>,
+) -> Result<bool, AdminError> {
+    audit.validate()?;
+    let name = find(db, name).await?.name;
+    let change = |record: &mut Record, _| record.drop_event_type(event_type);
+    let is_dropped = Box::pin(update(db, &name, ["drop_type", event_type], audit, &change)).await?;
+    Box::pin(repair::retry_unhandled(db, &name)).await?;
+    Ok(is_dropped)
+}
+
+/// Removes a stopped consumer or projection, and records this in the audit log.
+///
+/// It is no longer reported, a pause ends, and its subscription to the database transport in `db` is
+/// [removed](unsubscribe). Delete a broker's queue or group yourself. If this call is interrupted, repeat it.
+///
+/// # Errors
+/// Returns [`AdminError::ConsumerRunning`] or [`AdminError::SubscriptionInUse`] until all instances count as stopped,
+/// [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
+pub async fn remove_consumer(
+    db: &DatabaseConnection,
+    name: &str,
+    inbox: InboxPolicy,
+    audit: Audit<'_>,
+) -> Result<(), AdminError> {
+    audit.validate()?;
+    let Entry { name, is_leased, .. } = find(db, name).await?;
+    if is_leased || list(db).await?.iter().any(|consumer| consumer.name == name && !consumer.instances.is_empty()) {
+        return Err(AdminError::ConsumerRunning(name));
+    }
+    // The subscription may belong to a consumer of the same name in another database.
+    if installed_schemas(db).await?.contains(&Schema::Outbox)
+        && let Some(subscription) = subscriptions::find(db, &name).await?
+        && (subscription.inbox_id.is_empty() || subscription.inbox_id == Box::pin(check_inbox(db)).await?)
+    {
+        Box::pin(unsubscribe(db, &name, audit)).await?;
+    }
+    let statements = repair::removal(Dialect::of(db)?, &name, inbox == InboxPolicy::Delete);
+    Box::pin(execute(db, &name, "remove", audit, statements)).await?;
     Ok(())
 }
 
-async fn find(db: &DatabaseConnection, name: &str) -> Result<ConsumerHealth, AdminError> {
-    let found = list(db).await?.into_iter().find(|consumer| consumer.name == name);
+/// Returns the consumer with this name or alias.
+pub(super) async fn find(db: &DatabaseConnection, name: &str) -> Result<Entry, AdminError> {
+    let found = Box::pin(registry::find(db, name)).await?;
     found.ok_or_else(|| AdminError::UnknownConsumer(name.to_owned()))
 }
 
+/// Passes the record and the database's time to `change`, and returns its result. Audits any change.
+async fn update(
+    db: &DatabaseConnection,
+    name: &str,
+    [kind, subject]: [&str; 2],
+    audit: Audit<'_>,
+    change: &(dyn Fn(&mut Record, DateTime<Utc>) -> bool + Sync),
+) -> Result<bool, StoreError> {
+    let (registry, fields) = (Registry::of(db, name)?, [kind, audit.actor, audit.reason]);
+    let tx = begin(db, read_committed(db)).await?;
+    let mut entry = registry.lock(&tx).await?;
+    let before = entry.record.clone();
+    let result = change(&mut entry.record, entry.now);
+    if entry.record != before {
+        registry.write(&tx, &entry).await?;
+        tx.execute_raw(audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(subject), fields)).await?;
+    }
+    tx.commit().await.map_err(TxError::from_commit)?;
+    Ok(result)
+}
+
 /// Runs `statements` in a transaction, with an audit entry if they change a row. Returns whether they did.
-async fn change(
+async fn execute(
     db: &DatabaseConnection,
     name: &str,
     kind: &str,
@@ -85,22 +193,14 @@ async fn change(
     statements: Vec<Statement>,
 ) -> Result<bool, StoreError> {
     let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), None, [kind, audit.actor, audit.reason]);
-    let tx = Tx::open(db, read_committed(db)).await?;
-    let attempt = async {
-        let mut is_changed = false;
-        for statement in statements {
-            is_changed |= tx.execute_raw(statement).await?.rows_affected() > 0;
-        }
-        if is_changed {
-            tx.execute_raw(entry).await?;
-        }
-        Ok::<_, StoreError>(is_changed)
-    };
-    let result = attempt.await;
-    if result.is_ok() {
-        tx.finish().await?;
-    } else {
-        tx.abort().await;
+    let tx = begin(db, read_committed(db)).await?;
+    let mut is_changed = false;
+    for statement in statements {
+        is_changed |= tx.execute_raw(statement).await?.rows_affected() > 0;
     }
-    result
+    if is_changed {
+        tx.execute_raw(entry).await?;
+    }
+    tx.commit().await.map_err(TxError::from_commit)?;
+    Ok(is_changed)
 }

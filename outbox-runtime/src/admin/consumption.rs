@@ -10,7 +10,10 @@ use super::repair::Reason;
 use crate::{
     backoff::Backoff,
     db::{StoreError, with_timeout},
-    store::inbox::lookup::{self, Recorded},
+    store::inbox::{
+        lookup::{self, Recorded},
+        registry,
+    },
     telemetry::quiet,
 };
 
@@ -24,12 +27,11 @@ const MIN_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 #[non_exhaustive]
 #[must_use = "the consumer may not have applied the event"]
 pub enum Consumption {
-    /// The consumer has committed the event, or has passed it because no handler accepts its type. If the event
-    /// arrived as history, its external effects have not run.
+    /// The consumer has committed the event, or has passed it because no handler accepts its type.
     Applied,
     /// The event was cancelled or discarded, or was skipped in the outbox or for this consumer.
     Skipped,
-    /// The consumer has parked the event. Contains `None` if it is only blocked by an earlier event or a rebuild.
+    /// The consumer has parked the event. Contains `None` if it is only blocked by an earlier event.
     Parked(Option<Reason>),
     /// The consumer has no record of the event. It may be behind, be stopped, have started after it or not exist.
     TimedOut,
@@ -79,6 +81,9 @@ pub async fn wait_for_consumer(
     let started = Instant::now();
     let remaining = || timeout.saturating_sub(started.elapsed());
     let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+    let query = Box::pin(quiet(registry::find(db, consumer)));
+    let name = with_timeout(timeout.max(MIN_QUERY_TIMEOUT), query).await?.map(|entry| entry.name);
+    let consumer = name.as_deref().unwrap_or(consumer);
     loop {
         let query = Box::pin(quiet(lookup::find(db, consumer, event_id)));
         let state = Consumption::from(with_timeout(remaining().max(MIN_QUERY_TIMEOUT), query).await?);

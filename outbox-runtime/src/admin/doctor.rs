@@ -16,13 +16,15 @@ use super::{
 use crate::{
     db::{StoreError, is_behind_pooler},
     store::{
-        inbox::instances::{ConsumerState, HEARTBEAT_TIMEOUT},
+        inbox::{
+            instances::{ConsumerState, HEARTBEAT_TIMEOUT},
+            record::ConsumerProgress,
+        },
         migrations::Schema,
         outbox::debezium,
         stats::{
             consumers::ConsumerHealth,
-            doctor,
-            overview::{self, RebuildInfo},
+            doctor, overview,
             slots::{SlotInfo, SlotState},
             subscriptions::{self, SubscriptionInfo},
         },
@@ -34,7 +36,7 @@ use crate::{
 const MAX_TRANSACTION_AGE: Duration = Duration::from_mins(10);
 /// A publishing delay that causes a warning. A healthy relay needs milliseconds.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(30);
-/// The delay after which publishing, or a rebuild in an unknown state, is considered stuck.
+/// The delay after which publishing is considered stuck.
 const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
 /// A replication slot is reported once it uses this fraction of its retention limit.
 const MAX_SLOT_RETENTION_USAGE: f64 = 0.75;
@@ -169,7 +171,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             }
             findings.extend(status.consumers.iter().flat_map(check_consumer));
             findings.extend(status.parked.iter().filter_map(check_parked));
-            findings.extend(status.rebuilds.iter().map(check_rebuild));
+            findings.extend(status.consumers.iter().filter_map(check_progress));
             findings.extend(status.sagas.iter().flat_map(check_saga));
         }
         // Continue, because other findings usually show the cause, such as a missing index or privilege.
@@ -188,17 +190,13 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
 }
 
 fn check_subscription(subscription: &SubscriptionInfo) -> Finding {
-    let SubscriptionInfo { consumer, backlog, instances, is_backfilling, .. } = subscription;
+    let SubscriptionInfo { consumer, backlog, instances, .. } = subscription;
     let age = subscription.oldest.unwrap_or_default();
     let backlog_text = format!("a backlog of {backlog} events, the oldest from {} seconds ago", age.as_secs());
-    if *instances == 0 && (*backlog > 0 || *is_backfilling) {
+    if *instances == 0 && *backlog > 0 {
         let severity = if age > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
-        let backfill = if *is_backfilling { ". Its unfinished backfill suspends retention" } else { "" };
-        let found = format!("consumer `{consumer}` is not running and has {backlog_text}{backfill}");
+        let found = format!("consumer `{consumer}` is not running and has {backlog_text}");
         finding("subscriptions", severity, found, "start the consumer, or remove its subscription if it is obsolete")
-    } else if *is_backfilling {
-        let found = format!("consumer `{consumer}` has {backlog_text}. Its unfinished backfill suspends retention");
-        finding("subscriptions", Severity::Warning, found, "wait for the backfill, or check the consumer's health")
     } else if age > STUCK_THRESHOLD {
         let found = format!("consumer `{consumer}` has {backlog_text}");
         finding("subscriptions", Severity::Warning, found, "check the consumer's health, or add instances")
@@ -491,7 +489,7 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     if let Some(stopped_for) = consumer.stopped_for {
         // A deployment may stop the old instance before it starts the new one.
         let severity = if stopped_for < HEARTBEAT_TIMEOUT { Severity::Note } else { Severity::Problem };
-        let remedy = format!("start it. If it is no longer needed, run `outbox consumers retire {name}`");
+        let remedy = format!("start it. If it is no longer needed, run `outbox consumers remove {name}`");
         report(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy);
     }
     if let Some(paused_for) = consumer.paused_for {
@@ -513,7 +511,7 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
             report(Severity::Warning, format!("is {lag} events behind and is making no progress"), check_logs);
         }
         _ if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() => {
-            let remedy = "if the lag does not shrink, add instances, raise `concurrency` or speed up the handlers";
+            let remedy = "if the lag does not shrink, speed up the handlers, use batches or raise `concurrency`";
             report(Severity::Warning, format!("is {lag} events behind"), remedy);
         }
         _ => {}
@@ -530,7 +528,7 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     findings
 }
 
-/// Returns `None` for events that are only blocked by another parked event or by a rebuild.
+/// Returns `None` for events that are only blocked by another parked event.
 fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     let reason = parked.reason.as_ref()?;
     let (consumer, events) = (&parked.consumer, count(parked.events, "event"));
@@ -539,7 +537,7 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
         Reason::Failing => format!("is retrying {events}"),
         Reason::Unavailable => format!("cannot apply {events} until a dependency is available"),
         Reason::Gap => format!("cannot apply {events} until earlier events arrive"),
-        Reason::NewerVersion => format!("cannot apply {events} until it is upgraded"),
+        Reason::NewerVersion => format!("cannot apply {events} until it is upgraded, or their type is dropped"),
         Reason::SequenceConflict => format!("has received {events} with a sequence that it has already applied"),
         other => format!("has parked {events} as {other}"),
     };
@@ -555,20 +553,22 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     Some(finding("consumers", severity, found, &remedy))
 }
 
-/// Reports a rebuild. It blocks its consumer until it finishes, even if its process has died.
-fn check_rebuild(rebuild: &RebuildInfo) -> Finding {
-    let RebuildInfo { consumer, replay_id, age, is_running } = rebuild;
-    let found = format!("`{consumer}` has been blocked for {} s by rebuild {replay_id}", age.as_secs());
-    let resume = "resume it with `Replay::resume_rebuild`, or replace it with `Replay::replaces`";
-    match is_running {
-        Some(false) => finding("consumers", Severity::Problem, format!("{found}, which is not running"), resume),
-        // The replay's heartbeat is unavailable, so judge by age.
-        None if *age > STUCK_THRESHOLD => {
-            let remedy = format!("check whether the rebuild's process is still running. If not, {resume}");
-            finding("consumers", Severity::Problem, found, &remedy)
+fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
+    let ConsumerHealth { name, progress, .. } = consumer;
+    let mut found = format!("`{name}`: {progress}");
+    let (severity, remedy) = match progress {
+        ConsumerProgress::Waiting { .. } => (Severity::Problem, "resolve this, because it processes nothing meanwhile"),
+        ConsumerProgress::NeedsRebuild { .. } => (Severity::Problem, "rebuild it, or replace it under a new name"),
+        ConsumerProgress::Unknown { .. } => (Severity::Warning, "check it with `outbox verify`"),
+        ConsumerProgress::CatchingUp { .. } if consumer.lacks_reader => {
+            found.push_str(", but no instance is reading its logs");
+            let severity = if consumer.instances.is_empty() { Severity::Problem } else { Severity::Warning };
+            (severity, "start an instance, or check its last error with `outbox consumers list`")
         }
-        _ => finding("consumers", Severity::Note, found, "wait for the rebuild to finish"),
-    }
+        ConsumerProgress::CatchingUp { total: 1.., .. } => (Severity::Note, "wait for the catch-up to finish"),
+        _ => return None,
+    };
+    Some(finding("consumers", severity, found, remedy))
 }
 
 fn check_saga(SagaProblems { name, stuck, overdue }: &SagaProblems) -> impl Iterator<Item = Finding> {

@@ -68,15 +68,11 @@ pub enum AdminError {
     /// The parked envelope cannot be decoded, so there is no type to validate a replacement against.
     #[error("cannot replace event {0}: its stored envelope is corrupt; skip it instead")]
     Corrupt(Uuid),
-    /// The consumer is being rebuilt, which passes its parked events to the handlers again.
-    #[error("cannot repair events while consumer `{consumer}` is being rebuilt; wait for the rebuild to finish")]
-    #[non_exhaustive]
-    BeingRebuilt {
-        /// The name of the consumer.
-        consumer: String,
-    },
-    /// The consumer has already advanced past the event's sequence, so the event can only be skipped.
-    #[error("cannot apply event {0}: the consumer is already past its sequence; skip it or rebuild the consumer")]
+    /// The consumer has already advanced past the event's sequence.
+    #[error(
+        "cannot apply event {0}: the consumer is already past its sequence; skip it, reset the consumer's positions or \
+         rebuild the projection"
+    )]
     SequenceConflict(Uuid),
     /// An earlier event is missing, so skipping this event would not unblock the aggregate.
     #[error(
@@ -99,12 +95,21 @@ pub enum AdminError {
     /// More events match the filter of a bulk skip than were counted.
     #[error("cannot skip the events: more of them match than were counted; count them again")]
     CountChanged,
-    /// No consumer with this name has run on this database, or it was retired.
-    #[error("unknown consumer `{0}`: it has not run on this database, or it was retired")]
+    /// No consumer with this name has run on this database, or it was removed.
+    #[error("unknown consumer `{0}`: it has not run on this database, or it was removed")]
     UnknownConsumer(String),
     /// The consumer has an instance with a current heartbeat.
-    #[error("cannot retire consumer `{0}`: it is running; stop it first, and after a crash wait for 30 seconds")]
+    #[error("cannot remove consumer `{0}`: it is running; stop it first, and after a crash wait for 30 seconds")]
     ConsumerRunning(String),
+    /// The consumer has begun at another start.
+    #[error("cannot change the start of consumer `{0}`: it has already started")]
+    AlreadyStarted(String),
+    /// A projection's start and positions cannot be set.
+    #[error(
+        "cannot set the start or positions of projection `{0}`; if its logs lack events, rebuild it with \
+         `accept_partial_history`"
+    )]
+    IsProjection(String),
     /// The saga instance has changed or was deleted since it was read.
     #[error("cannot repair saga `{name}` with key `{key}`: it has changed; inspect it again")]
     #[non_exhaustive]

@@ -18,6 +18,7 @@ mod idempotency;
 pub(crate) mod migrations;
 mod names;
 mod owner;
+mod positions;
 mod producer;
 mod publication;
 #[doc(alias("dead letter", "dead letter queue", "DLQ", "error queue"))]
@@ -32,7 +33,9 @@ pub mod verify;
 
 pub use activity::{audit_log, throughput};
 pub use cleanup::Cleanup;
-pub use consumers::{consumer_health, pause_consumer, resume_consumer, retire_consumer};
+pub use consumers::{
+    InboxPolicy, consumer_health, drop_event_type, pause_consumer, remove_consumer, resume_consumer, start_consumer,
+};
 pub use consumption::{Consumption, wait_for_consumer};
 pub use doctor::{Finding, Severity, examine, examine_quickly};
 pub use error::AdminError;
@@ -40,6 +43,7 @@ pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys
 pub use migrations::{check_schema, drop_tables, installed_schemas};
 pub use names::{aggregate_types, consumers};
 pub use owner::reset_owner;
+pub use positions::{ResetPositions, reset_positions};
 pub use producer::{copy_sequence, producer_id, set_producer_id};
 pub use publication::wait_for_publication;
 #[cfg(feature = "metrics")]
@@ -51,7 +55,7 @@ pub use crate::{
     db::is_behind_pooler,
     retention::{error::CleanupError, status::CleanupReport},
     store::{
-        inbox::instances::ConsumerState,
+        inbox::{instances::ConsumerState, record::ConsumerProgress},
         migrations::Schema,
         outbox::log::Publication,
         quarantine::redacted_error,
@@ -60,7 +64,6 @@ pub use crate::{
             backlog::Backlog,
             consumers::{ConsumerHealth, ConsumerInstance},
             database::database_name,
-            overview::RebuildInfo,
             slots::{SlotInfo, SlotState},
             subscriptions::SubscriptionInfo,
         },

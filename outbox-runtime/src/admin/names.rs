@@ -9,7 +9,7 @@ use crate::{
     store::{migrations::Schema, outbox::names::sequence_names, stats::names},
 };
 
-/// Returns the names of all consumers that have ever started with this database, even if they received no events.
+/// Returns the names of all consumers that have an inbox in this database, even if they received no events.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the inbox tables are missing or the query fails.

@@ -12,7 +12,7 @@ use super::status::backlog;
 use crate::{
     db::StoreError,
     store::{
-        inbox::{instances::ConsumerState, sagas},
+        inbox::{instances::ConsumerState, record::ConsumerProgress, sagas},
         outbox::debezium,
         stats::{
             consumers::{self, ConsumerHealth},
@@ -221,7 +221,10 @@ impl Drop for Outcome<'_> {
 }
 
 fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
+    let needs_attention =
+        matches!(consumer.progress, ConsumerProgress::Waiting { .. } | ConsumerProgress::NeedsRebuild { .. });
     let gauges = [
+        (names::CONSUMER_NEEDS_ATTENTION, f64::from(u8::from(needs_attention))),
         (names::CONSUMER_INSTANCES, to_f64(consumer.instances.len() as u64)),
         (names::CONSUMER_READY_INSTANCES, to_f64(consumer.ready_instances() as u64)),
         (names::CONSUMER_STOPPED_SECONDS, consumer.stopped_for.unwrap_or_default().as_secs_f64()),

@@ -16,7 +16,7 @@ use crate::{
         stats::{
             backlog::{Backlog, measure},
             consumers::{self, ConsumerHealth},
-            overview::{self, Heartbeat, LaneLease, ParkedGroup, RebuildInfo},
+            overview::{self, Heartbeat, LaneLease, ParkedGroup},
             slots::{self, SlotInfo},
         },
     },
@@ -47,8 +47,6 @@ pub struct Status {
     pub consumers: Vec<ConsumerHealth>,
     /// Parked events by consumer and reason. Covers up to 20,000 events with a reason and 20,000 blocked events.
     pub parked: Vec<ParkedCount>,
-    /// Unfinished consumer rebuilds, oldest first.
-    pub rebuilds: Vec<RebuildInfo>,
     /// The sagas that have stuck or overdue instances. Empty if the role cannot read them.
     pub sagas: Vec<SagaProblems>,
 }
@@ -94,7 +92,7 @@ pub struct LaneOwner {
 pub struct ParkedCount {
     /// The name of the consumer.
     pub consumer: String,
-    /// Why the events are parked, or `None` if they are only blocked by an earlier event or a rebuild.
+    /// Why the events are parked, or `None` if they are only blocked by an earlier event.
     pub reason: Option<Reason>,
     /// The number of events.
     pub events: u64,
@@ -124,7 +122,7 @@ pub async fn backlog(db: &DatabaseConnection) -> Result<Backlog, StoreError> {
     measure(db).await
 }
 
-/// Reports the backlog, relays, lanes, consumers, parked events, rebuilds and sagas that need attention.
+/// Reports the backlog, relays, lanes, consumers, parked events and sagas that need attention.
 ///
 /// Runs about a dozen queries that are bounded like those of [`backlog()`], and takes no locks.
 ///
@@ -146,7 +144,6 @@ pub async fn status(db: &DatabaseConnection) -> Result<Status, StoreError> {
         };
         status.parked = overview::parked_groups(db).await?.into_iter().map(to_count).collect();
         status.parked.sort_by(|a, b| a.consumer.cmp(&b.consumer).then(b.oldest.cmp(&a.oldest)));
-        status.rebuilds = overview::rebuilds(db).await?;
         status.consumers = StoreError::unless_denied(consumers::list(db).await)?.unwrap_or_default();
     }
     if has_table("consumer_sagas") {

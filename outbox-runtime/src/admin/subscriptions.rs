@@ -27,8 +27,8 @@ pub async fn subscriptions(db: &DatabaseConnection) -> Result<Vec<SubscriptionIn
 /// Removes the subscription of a stopped consumer and records this in the audit log. Returns the number of queued
 /// events that were discarded.
 ///
-/// The inbox is not changed. If the consumer starts again, it subscribes anew and receives the discarded events at most
-/// as history, without external effects. If this call is interrupted, the next one deletes the remaining events.
+/// The inbox is not changed. If the consumer starts again, it subscribes anew and reads the discarded events from
+/// the log. If this call is interrupted, the next one deletes the remaining events.
 ///
 /// # Errors
 /// Returns [`AdminError::NotSubscribed`], [`AdminError::SubscriptionInUse`] while an instance has a current heartbeat,

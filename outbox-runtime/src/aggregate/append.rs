@@ -12,7 +12,7 @@ use super::{
     key, locks,
     pending::{PendingEvent, PendingTimer},
     root::Aggregate,
-    save::{StoredEvent, append_events, build_events, history_of},
+    save::{StoredEvent, append_events, build_events, check_may_append},
     save_transaction::{self, EventIds, SaveFailure, Statements},
     timers,
 };
@@ -124,8 +124,7 @@ pub trait Append: Sized {
         })
     }
 
-    /// Cancels the timer `name` of the aggregate `id`. Returns `false` if it has already fired or never existed, and in
-    /// a handler of [history](crate::Delivery::is_replay).
+    /// Cancels the timer `name` of the aggregate `id`. Returns `false` if it has already fired or never existed.
     ///
     /// # Errors
     ///
@@ -141,9 +140,6 @@ pub trait Append: Sized {
     }
 
     /// Returns the saved timers of the aggregate `id`, earliest first, without locking them.
-    ///
-    /// A handler of [history](crate::Delivery::is_replay) finds none. If the event's first live delivery arrives later,
-    /// it is quarantined until the consumer is rebuilt or the event is skipped.
     ///
     /// # Errors
     ///
@@ -175,9 +171,6 @@ pub trait Append: Sized {
     /// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). The reasons in the
     /// audit log are cleared for every tenant with this ID. If the aggregate has
     /// [moved](crate::admin::copy_sequence), erase it in each outbox; only the current one appends the event.
-    ///
-    /// In a handler of [history](crate::Delivery::is_replay), this changes nothing. If the event's first live delivery
-    /// arrives later, it is quarantined until the consumer is rebuilt or the event is skipped.
     ///
     /// # Errors
     ///
@@ -222,6 +215,7 @@ async fn store<C: OutboxTransaction, E: DomainEvent>(
     }
     let span = span::save(aggregate, events.len());
     let events = build(aggregate, sequence_name, events).and_then(|events| {
+        check_may_append(tx, aggregate)?;
         for event in &events {
             if locks::would_wait_forever(tx, sequence_name, || event.aggregate_id.clone()) {
                 return Err(SaveError::OutsideTransaction { aggregate });
@@ -231,11 +225,10 @@ async fn store<C: OutboxTransaction, E: DomainEvent>(
         Ok(events)
     });
     let ids = EventIds::appended(events.as_deref().unwrap_or_default());
-    let history = history_of(tx);
     let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<StoredEvent>, SaveFailure> {
         // The caller may already have written the rows, so invalid input must fail the transaction like a partial save.
         let events = events?;
-        append_events(aggregate, tx, &events, history).await
+        append_events(aggregate, tx, &events).await
     };
     let (stored, _) = save_transaction::run(aggregate, tx, ids, Statements::Several, work).instrument(span).await?;
     Ok(stored)

@@ -10,18 +10,15 @@ use super::{
     connection::{OutboxTransaction, sealed::ConnectionKind},
     error::SaveError,
     locks,
-    save::{append_events, history_of},
+    save::{append_events, check_may_append},
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
     db::{ConnectionRef, Dialect},
     event::{Erased, Payload as _, TENANT_HEADER, declared_rules, erase_headers, names_of},
-    store::{
-        inbox::history::{Withheld, withhold},
-        outbox::{
-            append::NewEvent,
-            erasure::{AggregateErasure, EraseFailure},
-        },
+    store::outbox::{
+        append::NewEvent,
+        erasure::{AggregateErasure, EraseFailure},
     },
     telemetry::propagation,
 };
@@ -32,8 +29,8 @@ use crate::{
 pub struct Erasure {
     /// The number of the aggregate's events in the log, including those that had nothing to erase.
     pub events: u64,
-    /// The ID of the appended [`Erased`] event. `None` in a dry run or a handler of history, and if the aggregate has
-    /// moved to another outbox or has never had an event in this one.
+    /// The ID of the appended [`Erased`] event. `None` in a dry run, and if the aggregate has moved to another outbox
+    /// or has never had an event in this one.
     pub event_id: Option<Uuid>,
 }
 
@@ -55,12 +52,8 @@ pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: Erase
         tx.mark_lost();
         return Err(SaveError::SavepointOpen { aggregate });
     }
-    // Repeating an erasure in a rebuild would also clear the events that were stored since.
-    if let Some(scope) = history_of(tx) {
-        withhold(tx, scope, &[Withheld::Erasure]).await.map_err(|source| SaveError::Db { aggregate, source })?;
-        return Ok(Erasure { events: 0, event_id: None });
-    }
     let marker = aggregate_id.and_then(|id| {
+        check_may_append(tx, aggregate)?;
         if locks::would_wait_forever(tx, sequence_name, || id.clone()) {
             return Err(SaveError::OutsideTransaction { aggregate });
         }
@@ -143,7 +136,7 @@ fn erase_on(
             last_without_tenant = last_without_tenant.max(cleared.last_without_tenant);
             if let Some(erased) = &cleared.marker {
                 marker.payload = json!(erased);
-                append_events(aggregate, tx, std::slice::from_ref(&marker), None).await?;
+                append_events(aggregate, tx, std::slice::from_ref(&marker)).await?;
                 (result.event_id, marker.event_id) = (Some(event_id), Uuid::now_v7());
             }
         }

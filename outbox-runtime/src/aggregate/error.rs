@@ -164,6 +164,16 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
+    /// A handler or the reset of a [`Projection`](crate::Projection) tried to emit an event, change a timer or erase an
+    /// aggregate, which every rebuild would repeat. Nothing was written.
+    ///
+    /// A projection can save and delete roots without events or timer changes. Its deletes do not cancel timers.
+    #[error("cannot emit events, change timers or erase aggregate `{aggregate}` in a projection; use a consumer")]
+    #[non_exhaustive]
+    InProjection {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
     /// **The row and its events were committed**, but the row does not match the entity. Saving the root again returns
     /// [`SaveError::AlreadyCommitted`].
     ///

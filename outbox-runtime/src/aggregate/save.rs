@@ -19,14 +19,11 @@ use super::{
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
-    db::{ConnectionRef, HistoryScope},
+    db::ConnectionRef,
     event::{MAX_AGGREGATE_ID, with_tenant_prefix},
-    store::{
-        inbox::history::{Withheld, withhold},
-        outbox::{
-            append::{NewEvent, append, append_after, is_duplicate_event, lock_shared_sequence},
-            timers::{self, NewTimer, Owner, TimerChange},
-        },
+    store::outbox::{
+        append::{NewEvent, append, append_after, is_duplicate_event, lock_shared_sequence},
+        timers::{self, NewTimer, Owner, TimerChange},
     },
     telemetry::{propagation, span},
 };
@@ -39,8 +36,7 @@ const MAX_TIMER_NAME: usize = 128;
 pub struct StoredEvent {
     /// The ID assigned by `emit` or `append`.
     pub event_id: Uuid,
-    /// The event's position within its aggregate or shared sequence, starting at 1. It is 0 if a handler of
-    /// [history](crate::Delivery::is_replay) emitted the event, which is then not stored.
+    /// The event's position within its aggregate or shared sequence, starting at 1.
     pub aggregate_sequence: i64,
 }
 
@@ -66,7 +62,7 @@ pub struct Saved<M> {
     /// The stored events, in the order they were emitted.
     pub events: Vec<StoredEvent>,
     /// The names passed to `cancel_timer` whose timers were still waiting. Any other has already fired, or was never
-    /// saved. Empty in a handler of [history](crate::Delivery::is_replay).
+    /// saved.
     pub cancelled_timers: Vec<String>,
 }
 
@@ -129,13 +125,9 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
     let shared: &[A] = roots;
     let writes = &writes;
     let span = span::save(A::NAME, roots.iter().map(|root| root.__parts().1.pending().len()).sum());
-    let history = history_of(db);
     let single = match (shared, &**writes) {
         ([root], &[write])
-            if history.is_none()
-                && direct::is_supported::<A>(db)
-                && !db.is_mock_connection()
-                && direct::fits_one_statement(root, write) =>
+            if direct::is_supported::<A>(db) && !db.is_mock_connection() && direct::fits_one_statement(root, write) =>
         {
             Some((root, write))
         }
@@ -143,7 +135,7 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
     };
     let work = async move |tx: ConnectionRef<'_>| match single {
         Some((root, write)) if A::__SKIPS_HOOKS => Ok(vec![write_in_one_statement(root, write, tx).await?]),
-        _ => write_all(shared, writes, tx, history).await,
+        _ => write_all(shared, writes, tx).await,
     };
     let statements = if single.is_some() { Statements::One } else { Statements::Several };
     let (written, commit_status) = save_transaction::run(A::NAME, db, events, statements, work)
@@ -172,10 +164,13 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     let unset = || SaveError::Key { aggregate: A::NAME, problem: "key is not set".into() };
     let aggregate_id = key::encode(A::NAME, row.get_primary_key_value().ok_or_else(unset)?)?;
     let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
-    let mut timers = vec![(timer_owner(A::NAME, A::SEQUENCE_NAME, &aggregate_id)?, TimerChange::CancelAll)];
+    let mut timers = Vec::new();
+    // A projection may delete its rows, for which it cannot have scheduled timers.
+    if check_may_append(db, A::NAME).is_ok() {
+        timers.push((timer_owner(A::NAME, A::SEQUENCE_NAME, &aggregate_id)?, TimerChange::CancelAll));
+    }
     timers.extend(build_timers(A::NAME, A::SEQUENCE_NAME, state.timers(), &aggregate_id)?);
     let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);
-    let history = history_of(db);
     let work = async move |tx: ConnectionRef<'_>| {
         lock_shared_sequence(&tx, A::SEQUENCE_NAME)
             .await
@@ -186,8 +181,8 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
             Ok(_) => {}
             Err(error) => return Err(SaveFailure::from_write::<A>(error, false)),
         }
-        let events = append_events(A::NAME, tx, new_events, history).await?;
-        change_timers(A::NAME, tx, timers, history).await?;
+        let events = append_events(A::NAME, tx, new_events).await?;
+        change_timers(A::NAME, tx, timers).await?;
         Ok(Deleted { aggregate_id: id.to_owned(), events })
     };
     let events = EventIds::of(std::slice::from_ref(root));
@@ -217,6 +212,9 @@ fn record_conflict<A: Aggregate, C: OutboxConnection>(error: &SaveError, roots: 
 fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Write, SaveError> {
     let (row, state) = root.__parts_mut();
     state.mark_save_attempted();
+    if !state.pending().is_empty() || !state.timers().is_empty() {
+        check_may_append(db, A::NAME)?;
+    }
     for event in state.pending() {
         let (event_type, event_id) = (event.event_type(), event.event_id());
         event.validate_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?;
@@ -261,7 +259,6 @@ async fn write_all<A: Aggregate>(
     roots: &[A],
     writes: &[Write],
     tx: ConnectionRef<'_>,
-    history: Option<&HistoryScope>,
 ) -> Result<Vec<(A::Row, Saved<A::SavedModel>)>, SaveFailure> {
     lock_shared_sequence(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
     let mut in_key_order: Vec<_> = roots.iter().zip(writes).enumerate().collect();
@@ -295,13 +292,13 @@ async fn write_all<A: Aggregate>(
         let pending = root.__parts().1.pending();
         new_events.extend(build_events(A::NAME, A::SEQUENCE_NAME, pending, &saved.aggregate_id, Some(&saved.model))?);
     }
-    let mut stored = append_events(A::NAME, tx, &new_events, history).await?.into_iter();
+    let mut stored = append_events(A::NAME, tx, &new_events).await?.into_iter();
     let mut results = Vec::with_capacity(roots.len());
     for (root, (_, row, mut saved)) in roots.iter().zip(written) {
         let state = root.__parts().1;
         saved.events = stored.by_ref().take(state.pending().len()).collect();
         let timers = build_timers(A::NAME, A::SEQUENCE_NAME, state.timers(), &saved.aggregate_id)?;
-        saved.cancelled_timers = change_timers(A::NAME, tx, timers, history).await?;
+        saved.cancelled_timers = change_timers(A::NAME, tx, timers).await?;
         results.push((row, saved));
     }
     Ok(results)
@@ -410,15 +407,12 @@ pub(super) fn change_timers<'t>(
     aggregate: &'static str,
     tx: ConnectionRef<'t>,
     changes: Vec<(Owner, TimerChange)>,
-    history: Option<&'t HistoryScope>,
 ) -> BoxFuture<'t, Result<Vec<String>, SaveFailure>> {
     Box::pin(async move {
         let failure = |source| SaveFailure::from_append(aggregate, source, None);
         let mut cancelled = Vec::new();
         for (owner, change) in changes {
-            if let Some(scope) = history {
-                withhold(&tx, scope, &[Withheld::Timer(owner, change)]).await.map_err(failure)?;
-            } else if timers::apply(&tx, &owner, &change).await.map_err(failure)?
+            if timers::apply(&tx, &owner, &change).await.map_err(failure)?
                 && let TimerChange::Cancel(name) = change
             {
                 cancelled.push(name);
@@ -428,22 +422,19 @@ pub(super) fn change_timers<'t>(
     })
 }
 
-/// Returns the event that `db` applies as history, if it is a handler's transaction.
-pub(super) fn history_of<C: OutboxConnection>(db: &C) -> Option<&HistoryScope> {
-    if let ConnectionKind::Tx(tx) = db.connection_kind() { tx.history() } else { None }
+/// Fails if `db` is the transaction of a projection.
+pub(super) fn check_may_append<C: OutboxConnection>(db: &C, aggregate: &'static str) -> Result<(), SaveError> {
+    match db.connection_kind() {
+        ConnectionKind::Tx(tx) if tx.refuses_appends() => Err(SaveError::InProjection { aggregate }),
+        _ => Ok(()),
+    }
 }
 
 pub(super) async fn append_events(
     aggregate: &'static str,
     tx: ConnectionRef<'_>,
     new_events: &[NewEvent],
-    history: Option<&HistoryScope>,
 ) -> Result<Vec<StoredEvent>, SaveFailure> {
-    if let Some(scope) = history {
-        let items: Vec<Withheld> = new_events.iter().map(Withheld::from).collect();
-        withhold(&tx, scope, &items).await.map_err(|source| SaveError::Db { aggregate, source })?;
-        return Ok(stored_events(new_events, std::iter::repeat(0)));
-    }
     let sequences =
         append(&tx, new_events).await.map_err(|source| append_failure(aggregate, tx, new_events, source))?;
     Ok(stored_events(new_events, sequences))

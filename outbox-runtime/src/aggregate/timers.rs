@@ -8,15 +8,12 @@ use super::{
     error::SaveError,
     key, locks,
     pending::PendingTimer,
-    save::{build_timers, change_timers, history_of, timer_owner},
+    save::{build_timers, change_timers, check_may_append, timer_owner},
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
     db::ConnectionRef,
-    store::{
-        inbox::history::{Withheld, withhold},
-        outbox::timers::{self, Timer},
-    },
+    store::outbox::timers::{self, Timer},
 };
 
 /// Applies one change, and returns whether it has cancelled a timer.
@@ -34,17 +31,17 @@ pub(super) async fn change<C: OutboxTransaction>(
         return Err(SaveError::SavepointOpen { aggregate });
     }
     let changes = key::encode(aggregate, id).and_then(|id| {
+        check_may_append(tx, aggregate)?;
         if locks::would_wait_forever(tx, sequence_name, || id.clone()) {
             return Err(SaveError::OutsideTransaction { aggregate });
         }
         locks::record(tx, sequence_name, &id);
         build_timers(aggregate, sequence_name, &[timer], &id)
     });
-    let history = history_of(tx);
     let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<String>, SaveFailure> {
         // The caller may already have written the row, so invalid input must fail the transaction.
         let changes = changes?;
-        change_timers(aggregate, tx, changes, history).await
+        change_timers(aggregate, tx, changes).await
     };
     let (cancelled, _) =
         save_transaction::run(aggregate, tx, EventIds::appended(&[]), Statements::Several, work).await?;
@@ -59,10 +56,6 @@ pub(super) fn list<'t, C: OutboxTransaction>(
 ) -> BoxFuture<'t, Result<Vec<Timer>, SaveError>> {
     Box::pin(async move {
         let owner = timer_owner(aggregate, sequence_name, &key::encode(aggregate, id)?)?;
-        let found = match history_of(tx) {
-            Some(scope) => withhold(tx, scope, &[Withheld::TimerList]).await.map(|()| Vec::new()),
-            None => timers::of_owner(tx, &owner, "").await,
-        };
-        found.map_err(|source| SaveError::Db { aggregate, source })
+        timers::of_owner(tx, &owner, "").await.map_err(|source| SaveError::Db { aggregate, source })
     })
 }

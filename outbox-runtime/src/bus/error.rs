@@ -19,18 +19,6 @@ pub enum DatabaseBusError {
          subscription if that database no longer exists"
     )]
     OtherInbox(String),
-    /// A new subscription cannot start from the beginning, because retention has deleted events.
-    #[error(
-        "cannot start from the beginning: events of `{sequence_name}/{sequence_id}` have expired from the log; start \
-         from now, or accept the gaps with `join_mid_stream`"
-    )]
-    #[non_exhaustive]
-    HistoryExpired {
-        /// The name of one incomplete sequence.
-        sequence_name: String,
-        /// The ID of that sequence.
-        sequence_id: String,
-    },
     /// The named relay or Debezium slot publishes the outbox to a broker, so a subscription would miss events.
     #[error(
         "cannot subscribe: `{0}` publishes this outbox to a broker; if it is a relay that wraps the database \

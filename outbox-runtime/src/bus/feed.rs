@@ -39,23 +39,14 @@ impl Wakeups {
     }
 }
 
-/// Identifies a delivery to the reader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Ticket {
-    /// A row of the subscription's queue.
-    Queued(RowId),
-    /// The serial number of an event from the log.
-    History(u64),
-}
-
 #[derive(Debug, Default)]
 struct State {
     /// Events that the source has not returned yet, with their sizes.
-    buffer: VecDeque<(Ticket, Envelope, usize)>,
+    buffer: VecDeque<(RowId, Envelope, usize)>,
     bytes: usize,
-    acknowledged: Vec<Ticket>,
+    acknowledged: Vec<RowId>,
     /// Deliveries that were dropped unacknowledged. The buffer must not overtake them.
-    abandoned: Vec<Ticket>,
+    abandoned: Vec<RowId>,
     error: Option<SourceError>,
     is_closed: bool,
 }
@@ -93,18 +84,18 @@ impl Feed {
             return Ok(None);
         }
         let had_room = state.has_room();
-        let Some((ticket, envelope, bytes)) = state.buffer.pop_front() else { return Ok(None) };
+        let Some((row, envelope, bytes)) = state.buffer.pop_front() else { return Ok(None) };
         state.bytes -= bytes;
         if !had_room && state.has_room() {
             self.wakeups.reader.notify_one();
         }
-        Ok(Some(Incoming::new(envelope, Receipt { feed: Arc::clone(self), ticket, is_acknowledged: false })))
+        Ok(Some(Incoming::new(envelope, Receipt { feed: Arc::clone(self), row, is_acknowledged: false })))
     }
 
-    pub(super) fn push(&self, ticket: Ticket, envelope: Envelope) {
+    pub(super) fn push(&self, row: RowId, envelope: Envelope) {
         let (bytes, mut state) = (envelope.memory_size(), self.state());
         state.bytes += bytes;
-        state.buffer.push_back((ticket, envelope, bytes));
+        state.buffer.push_back((row, envelope, bytes));
         self.changed.notify_one();
     }
 
@@ -116,7 +107,7 @@ impl Feed {
         !self.state().acknowledged.is_empty()
     }
 
-    pub(super) fn take_acknowledged(&self) -> Vec<Ticket> {
+    pub(super) fn take_acknowledged(&self) -> Vec<RowId> {
         std::mem::take(&mut self.state().acknowledged)
     }
 
@@ -124,13 +115,13 @@ impl Feed {
         !self.state().abandoned.is_empty()
     }
 
-    /// Empties the buffer. Returns its tickets and the abandoned ones.
-    pub(super) fn clear(&self) -> Vec<Ticket> {
+    /// Empties the buffer. Returns its rows and the abandoned ones.
+    pub(super) fn clear(&self) -> Vec<RowId> {
         let mut state = self.state();
-        let mut tickets = std::mem::take(&mut state.abandoned);
-        tickets.extend(state.buffer.drain(..).map(|(ticket, ..)| ticket));
+        let mut rows = std::mem::take(&mut state.abandoned);
+        rows.extend(state.buffer.drain(..).map(|(row, ..)| row));
         state.bytes = 0;
-        tickets
+        rows
     }
 
     /// Sets the error that the source returns next, or withdraws one that it has not returned.
@@ -152,7 +143,7 @@ impl Feed {
 /// Reports the fate of a delivery when it is dropped.
 struct Receipt {
     feed: Arc<Feed>,
-    ticket: Ticket,
+    row: RowId,
     is_acknowledged: bool,
 }
 
@@ -167,9 +158,9 @@ impl Acknowledge for Receipt {
 impl Drop for Receipt {
     fn drop(&mut self) {
         let mut state = self.feed.state();
-        let tickets = if self.is_acknowledged { &mut state.acknowledged } else { &mut state.abandoned };
-        tickets.push(self.ticket);
-        if tickets.len() == 1 {
+        let rows = if self.is_acknowledged { &mut state.acknowledged } else { &mut state.abandoned };
+        rows.push(self.row);
+        if rows.len() == 1 {
             self.feed.wakeups.reader.notify_one();
         }
     }

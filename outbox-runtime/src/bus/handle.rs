@@ -7,17 +7,15 @@ use sea_orm::DatabaseConnection;
 use tokio::sync::oneshot;
 
 use super::{
-    error::DatabaseBusError,
     feed::Wakeups,
     reader::{Subscriber, Timing},
     source::DatabaseSource,
-    subscribe::subscribe,
     task::LazyTask,
     writer::{self, Request},
 };
 use crate::{
     event::{BoxError, Envelope},
-    transport::{ConsumerInfo, PublishError, Publisher, Routes, StartFrom, Transport},
+    transport::{PublishError, Publisher, Routes, Transport},
 };
 
 const MAX_DURATION: Duration = Duration::from_hours(24);
@@ -47,10 +45,8 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 ///
 /// # New consumers
 ///
-/// A consumer subscribes when it first starts. With [`StartFrom::Beginning`], it receives the events published earlier
-/// as history, which causes no external effects, and then the queued ones. Retention deletes nothing until this
-/// backfill has finished. Creating a subscription can delay publishing by a third of the relay's lease, and can take
-/// as long as that lease.
+/// A consumer subscribes when it first starts. It reads the earlier events after its
+/// [start](crate::consumer::ConsumerBuilder::start_from) from the log, and then the queued ones.
 ///
 /// A subscription lasts until it is [removed](crate::admin::unsubscribe).
 ///
@@ -61,7 +57,7 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 ///
 /// 1. Stop the relays, for example with [`without_relay`](crate::ServiceBuilder::without_relay). Saves continue, and
 ///    their events wait in the outbox.
-/// 2. Wait until no [subscription](crate::admin::subscriptions) has a backlog or is backfilling.
+/// 2. Wait until no [subscription](crate::admin::subscriptions) has a backlog, and every consumer has caught up.
 /// 3. Stop the consumers and [remove](crate::admin::unsubscribe) their subscriptions.
 /// 4. Start the consumers and then the relays with the broker. A [`Service`](crate::Service) does so in this order.
 #[derive(Clone, derive_more::Debug)]
@@ -109,20 +105,6 @@ impl DatabaseBus {
     /// Creates a source, which subscribes under the name of the consumer that reads it.
     pub fn source(&self) -> DatabaseSource {
         DatabaseSource::new(self.db.clone(), self.timing, Arc::clone(&self.wakeups), Arc::clone(&self.reader))
-    }
-
-    /// Creates the subscription of a consumer that runs in another process, unless it exists.
-    ///
-    /// Call this before starting the relay if the consumer must run its external effects for every event, even if it
-    /// starts later than other consumers. `start_from` takes precedence over the consumer's own setting. If the future
-    /// is dropped, the subscription may or may not exist.
-    ///
-    /// # Errors
-    /// Returns [`DatabaseBusError`] if the name is invalid, the history has expired, the outbox is published to a
-    /// broker, or a query fails.
-    pub async fn subscribe(&self, consumer: &str, start_from: StartFrom) -> Result<(), DatabaseBusError> {
-        let consumer = ConsumerInfo { start_from, ..ConsumerInfo::new(consumer) };
-        subscribe(&self.db, &consumer).boxed().await.map(drop)
     }
 
     async fn queue(&self, events: &[Envelope]) -> Result<(), PublishError> {

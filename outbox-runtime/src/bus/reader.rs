@@ -19,19 +19,17 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     error::{DatabaseBusError, is_permanent},
-    feed::{Feed, LOW_BYTES, Ticket, Wakeups},
+    feed::{Feed, LOW_BYTES, Wakeups},
     task::run_query,
 };
 use crate::{
     backoff::Backoff,
     db::StoreError,
-    event::{BACKFILL, Envelope, REPLAY_HEADER},
+    event::Envelope,
     fault::{FaultPoint, reach},
     store::outbox::{
         deliveries::{self, Queued, Range, RowId, SCAN_ROWS},
-        history,
-        replays::LogPosition,
-        subscriptions::{self, Subscription},
+        subscriptions,
     },
     telemetry::chain,
     transport::SourceError,
@@ -56,13 +54,6 @@ impl Timing {
     }
 }
 
-/// A page of history that has been passed to the source.
-#[derive(Debug)]
-struct Page {
-    /// `None` if the page is the last one.
-    end: Option<LogPosition>,
-}
-
 /// The reader's side of one source.
 #[derive(Debug)]
 pub(super) struct Subscriber {
@@ -72,12 +63,8 @@ pub(super) struct Subscriber {
     feed: Arc<Feed>,
     /// The cursor and this instance's share. `instances` is 0 until the first heartbeat.
     range: Range,
-    /// The position after which the backfill continues. The queue is not read while this is set.
-    backfill: Option<LogPosition>,
-    page: Option<Page>,
-    history_count: u64,
     /// Deliveries that are buffered, being processed or awaiting deletion.
-    outstanding: HashSet<Ticket>,
+    outstanding: HashSet<RowId>,
     acknowledged: Vec<RowId>,
     delete_at: Option<Instant>,
     recheck_at: Instant,
@@ -97,9 +84,6 @@ impl Subscriber {
             timing,
             feed,
             range: Range { subscription, after: 0, instances: 0, rank: 0 },
-            backfill: None,
-            page: None,
-            history_count: 0,
             outstanding: HashSet::new(),
             acknowledged: Vec::new(),
             delete_at: None,
@@ -113,10 +97,10 @@ impl Subscriber {
 
     /// Reads from the start again, except for the deliveries that the consumer still has.
     fn rewind(&mut self) {
-        for ticket in self.feed.clear() {
-            self.outstanding.remove(&ticket);
+        for row in self.feed.clear() {
+            self.outstanding.remove(&row);
         }
-        (self.range.after, self.page, self.may_have_more) = (0, None, true);
+        (self.range.after, self.may_have_more) = (0, true);
     }
 
     fn fail(&mut self, error: &Arc<StoreError>) {
@@ -138,20 +122,19 @@ impl Subscriber {
     }
 
     fn wants_read(&self) -> bool {
-        self.is_active() && self.backfill.is_none() && self.may_have_more && self.feed.has_room()
+        self.is_active() && self.may_have_more && self.feed.has_room()
     }
 
     /// Applies the result of a heartbeat.
-    fn update(&mut self, members: &[(Subscription, Option<Uuid>)]) {
+    fn update(&mut self, members: &[(i64, Option<Uuid>)]) {
         let id = self.range.subscription;
-        let Some((subscription, _)) = members.iter().find(|(subscription, _)| subscription.id == id) else {
+        if !members.iter().any(|member| member.0 == id) {
             self.end(DatabaseBusError::Unsubscribed(self.consumer.clone()).into());
             return;
-        };
-        self.backfill.clone_from(&subscription.backfill);
+        }
         // This instance counts even if its heartbeat has already expired again.
         let (mut instances, mut rank) = (1, 0);
-        for other in members.iter().filter(|member| member.0.id == id).filter_map(|member| member.1) {
+        for other in members.iter().filter(|member| member.0 == id).filter_map(|member| member.1) {
             instances += i64::from(other != self.instance);
             rank += i64::from(other < self.instance);
         }
@@ -173,14 +156,6 @@ impl Subscriber {
         if self.feed.has_abandoned() {
             self.rewind();
         }
-        if self.backfill.is_some() {
-            self.collect_acknowledgements();
-            // One instance delivers the history.
-            if self.range.rank == 0 && !self.has_outstanding_history() {
-                self.advance_backfill(db).await?;
-            }
-            return Ok(());
-        }
         if self.delete_at.is_some_and(|at| at <= now) {
             self.delete_acknowledged(db).await?;
         }
@@ -190,72 +165,29 @@ impl Subscriber {
         if self.recheck_at <= now && self.range.after > 0 {
             self.recheck_at = now + self.timing.recheck_interval();
             let rows = run_query(deliveries::earlier(db, self.range, self.outstanding.len() + 1).boxed()).await?;
-            if rows.iter().any(|row| !self.outstanding.contains(&Ticket::Queued(*row))) {
+            if rows.iter().any(|row| !self.outstanding.contains(row)) {
                 self.rewind();
             }
         }
         Ok(())
     }
 
-    fn has_outstanding_history(&self) -> bool {
-        self.outstanding.iter().any(|ticket| matches!(ticket, Ticket::History(_)))
-    }
-
-    /// Returns whether there is work that needs no wakeup.
-    fn is_busy(&self) -> bool {
-        let is_backfilling = self.is_active() && self.range.rank == 0 && self.backfill.is_some();
-        self.wants_read() || (is_backfilling && !self.has_outstanding_history())
-    }
-
     /// Returns the next time at which [`maintain`](Self::maintain) has work.
     fn deadline(&self) -> Option<Instant> {
-        self.retry_at.or(self.delete_at.filter(|_| self.backfill.is_none()))
-    }
-
-    fn collect_acknowledgements(&mut self) {
-        for ticket in self.feed.take_acknowledged() {
-            match ticket {
-                Ticket::Queued(row) => self.acknowledged.push(row),
-                Ticket::History(_) => {
-                    self.outstanding.remove(&ticket);
-                }
-            }
-        }
+        self.retry_at.or(self.delete_at)
     }
 
     async fn delete_acknowledged(&mut self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        self.collect_acknowledgements();
+        self.acknowledged.extend(self.feed.take_acknowledged());
         if !self.acknowledged.is_empty() {
             reach(FaultPoint::BeforeDequeue).await?;
             self.acknowledged.sort_unstable();
             run_query(deliveries::delete(db, self.range.subscription, &self.acknowledged).boxed()).await?;
         }
         for row in self.acknowledged.drain(..) {
-            self.outstanding.remove(&Ticket::Queued(row));
+            self.outstanding.remove(&row);
         }
         self.delete_at = None;
-        Ok(())
-    }
-
-    /// Saves the progress of the acknowledged page, or else passes the next page to the source.
-    async fn advance_backfill(&mut self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let id = self.range.subscription;
-        if let Some(page) = &self.page {
-            reach(FaultPoint::DuringBackfill).await?;
-            run_query(subscriptions::save_backfill(db, &self.consumer, id, page.end.as_ref()).boxed()).await?;
-            self.backfill = self.page.take().and_then(|page| page.end);
-        } else if let Some(after) = &self.backfill {
-            let (rows, end) = run_query(history::read(db, id, after, LOW_BYTES).boxed()).await?;
-            for row in rows {
-                let place = format!("outbox_events/{}", row.event_id);
-                let mut event = row.event.unwrap_or_else(|error| unreadable(&place, &error.to_string(), ""));
-                event.context.headers.insert(REPLAY_HEADER.to_owned(), BACKFILL.to_owned());
-                self.history_count += 1;
-                self.outstanding.insert(Ticket::History(self.history_count));
-                self.feed.push(Ticket::History(self.history_count), event);
-            }
-            self.page = Some(Page { end });
-        }
         Ok(())
     }
 
@@ -281,19 +213,15 @@ impl Subscriber {
             rows = run_query(deliveries::fetch(db, range, last).boxed()).await?;
         }
         for Queued { position, stamp, envelope, .. } in rows {
-            let ticket = Ticket::Queued(RowId { position, stamp });
+            let row = RowId { position, stamp };
             if let Some(text) = envelope
-                && self.outstanding.insert(ticket)
+                && self.outstanding.insert(row)
             {
                 // Serde's error could quote the payload.
                 let event = serde_json::from_str::<Envelope>(&text).unwrap_or_else(|_| {
-                    unreadable(
-                        &format!("outbox_deliveries/{}/{position}", range.subscription),
-                        "invalid envelope",
-                        &text,
-                    )
+                    unreadable(&format!("outbox_deliveries/{}/{position}", range.subscription), &text)
                 });
-                self.feed.push(ticket, event);
+                self.feed.push(row, event);
             }
         }
         self.range.after = last;
@@ -316,9 +244,9 @@ impl Subscriber {
 }
 
 /// Returns the event that a consumer quarantines in place of a corrupt row.
-fn unreadable(place: &str, problem: &str, body: &str) -> Envelope {
+fn unreadable(place: &str, body: &str) -> Envelope {
     let event_id = Uuid::from_u128(xxh3_128(place.as_bytes()));
-    Envelope::unreadable(event_id, json!({ "problem": problem, "place": place }), body.as_bytes())
+    Envelope::unreadable(event_id, json!({ "problem": "invalid envelope", "place": place }), body.as_bytes())
 }
 
 struct Reader {
@@ -363,7 +291,7 @@ impl Reader {
                 subscriber.fail(&Arc::new(error));
             }
         }
-        if self.subscribers.iter().any(|subscriber| subscriber.has_failed || subscriber.is_busy()) {
+        if self.subscribers.iter().any(|subscriber| subscriber.has_failed || subscriber.wants_read()) {
             return Instant::now();
         }
         self.subscribers.iter().filter_map(Subscriber::deadline).fold(self.heartbeat_at.min(self.poll_at), Instant::min)

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     store::outbox::deliveries,
     telemetry::quiet,
-    transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, Subscription},
 };
 
 /// Reads a consumer's subscription. Created by [`DatabaseBus::source`](crate::transport::DatabaseBus::source).
@@ -31,10 +31,10 @@ pub struct DatabaseSource {
     wakeups: Arc<Wakeups>,
     #[debug(skip)]
     reader: Arc<LazyTask<Subscriber>>,
-    /// Subscribing can take long, so it survives the cancellation of `connect`.
+    /// Survives the cancellation of `connect`, because only the first attempt can find a subscription complete.
     #[debug(skip)]
-    subscribing: Option<AbortOnDropHandle<Result<i64, DatabaseBusError>>>,
-    subscription: Option<i64>,
+    subscribing: Option<AbortOnDropHandle<Result<Subscription, DatabaseBusError>>>,
+    subscription: Option<Subscription>,
     /// The token is cancelled when the reader has finished with the feed.
     #[debug(skip)]
     connection: Option<(Arc<Feed>, CancellationToken)>,
@@ -53,7 +53,8 @@ impl DatabaseSource {
 
 impl Source for DatabaseSource {
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
-        if self.connection.is_some() {
+        if let (Some(subscription), Some(_)) = (&self.subscription, &self.connection) {
+            let _ = consumer.subscription.set(subscription.clone());
             return Ok(());
         }
         let subscribing = self.subscribing.get_or_insert_with(|| {
@@ -66,16 +67,17 @@ impl Source for DatabaseSource {
 
         let (feed, detached) = (Arc::new(Feed::new(Arc::clone(&self.wakeups))), CancellationToken::new());
         let guard = detached.clone().drop_guard();
-        let subscriber = Subscriber::new(consumer.name.clone(), subscription, self.timing, Arc::clone(&feed), guard);
+        let subscriber = Subscriber::new(consumer.name.clone(), subscription.id, self.timing, Arc::clone(&feed), guard);
         self.reader.send(subscriber, |added| reader::run(self.db.clone(), Arc::clone(&self.wakeups), added).boxed());
+        let _ = consumer.subscription.set(subscription.clone());
         self.subscription = Some(subscription);
         self.connection = Some((feed, detached));
         Ok(())
     }
 
-    /// Counts up to 100,000 queued events, and none that a backfill has yet to queue.
+    /// Counts up to 100,000 queued events.
     fn lag(&self) -> Option<LagFuture> {
-        let (db, subscription) = (self.db.clone(), self.subscription?);
+        let (db, subscription) = (self.db.clone(), self.subscription.as_ref()?.id);
         Some(Box::pin(async move {
             // The query must not keep its connection if the caller stops polling.
             let query = tokio::spawn(async move { quiet(deliveries::count(&db, subscription)).boxed().await });
@@ -103,6 +105,7 @@ impl Source for DatabaseSource {
     }
 
     async fn disconnect(&mut self) {
+        self.subscribing = None;
         if let Some((feed, detached)) = self.connection.take() {
             feed.close();
             detached.cancelled().await;

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc::UnboundedReceiver, oneshot};
 use super::{error::DatabaseBusError, feed::Wakeups, task::run_query};
 use crate::{
     db::is_invalid_data,
-    event::{Envelope, REDELIVERY_HEADER, REPLAY_HEADER},
+    event::Envelope,
     store::outbox::deliveries::{self, NewDelivery},
     transport::PublishError,
 };
@@ -31,13 +31,8 @@ impl Request {
 }
 
 pub(super) fn encode(event: &Envelope) -> Result<NewDelivery, serde_json::Error> {
-    let context = &event.context;
-    let is_repeated = [REPLAY_HEADER, REDELIVERY_HEADER].iter().any(|name| context.headers.contains_key(*name));
-    Ok(NewDelivery {
-        key_hash: deliveries::key_hash(context.ordering_key()),
-        event_id: (!is_repeated).then_some(context.event_id),
-        envelope: serde_json::to_string(event)?,
-    })
+    let key_hash = deliveries::key_hash(event.context.ordering_key());
+    Ok(NewDelivery { key_hash, envelope: serde_json::to_string(event)? })
 }
 
 pub(super) async fn run(db: DatabaseConnection, wakeups: Arc<Wakeups>, mut requests: UnboundedReceiver<Request>) {

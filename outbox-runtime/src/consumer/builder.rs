@@ -1,8 +1,8 @@
 //! Configures, starts and stops a consumer.
 
-use std::{fmt, future::pending, sync::Arc, time::Duration};
+use std::{fmt, future::pending, marker::PhantomData, sync::Arc, time::Duration};
 
-use sea_orm::DatabaseConnection;
+use sea_orm::{ConnectionTrait, DatabaseConnection};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -15,22 +15,22 @@ use super::{
     error::{ConsumerError, HandlerError},
     handler::{BatchHandler, Handled, Handler, Handlers, Next},
     instance::Instance,
+    lifecycle,
     memory::MemoryBudget,
     processor::Processor,
-    rebuild::ReplayConsumer,
-    runner,
+    rebuild::{self, RebuildError},
     saga::SagaRunner,
     settings::ConsumerSettings,
     status::{ConsumerStatus, StatusReporter},
 };
 use crate::{
     backoff::RetryPolicy,
-    db::PoolShare,
+    db::{PoolShare, StoreError, Tx},
     event::{BoxError, EventContext, EventSet, ExternalFrom, ExternalFromJson, Upcaster},
     retention::CleanupConfig,
     saga::Saga,
     settings::apply_settings,
-    store::inbox::{Inbox, RetryOrder},
+    store::inbox::{Inbox, RetryOrder, record::ConsumerProgress, registry},
     telemetry::chain,
     transport::{Source, StartFrom},
 };
@@ -104,11 +104,9 @@ impl Consumer {
     /// Returns a builder for a consumer without handlers.
     ///
     /// The name identifies the consumer's inbox in `db` and its group in the broker. It must be unique among the
-    /// consumers of a broker and must not change. Under a new name, redelivered events would be applied again.
+    /// consumers of a broker. To change it, use [`ConsumerBuilder::renamed_from`].
     pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> ConsumerBuilder {
-        let name: Arc<str> = name.into().into();
-        let status = StatusReporter::new(Arc::clone(&name));
-        ConsumerBuilder { db, name, config: Config::default(), status, handlers: Handlers::default() }
+        ConsumerBuilder::new(db, name.into().into(), Config::default())
     }
 
     /// Subscribes to the consumer's status. The receiver keeps the last value after the consumer ends.
@@ -157,20 +155,287 @@ impl Consumer {
     }
 }
 
-/// Configures and starts a [`Consumer`].
+/// A consumer that only derives tables from events, and can therefore do so again.
+///
+/// A new projection reads its [logs](ConsumerBuilder::log) from the beginning, in the order in which the events were
+/// recorded, and then continues with live events. By default, one instance applies one transaction at a time, and the
+/// others stand by. Its handlers cannot emit events, change timers or erase aggregates.
+///
+/// The order between aggregates holds in a catch-up, but not for live events or past a parked one. A handler must
+/// therefore fail if a row that it needs is missing, so that it is retried.
+///
+/// ```
+/// use outbox_runtime::{Envelope, prelude::*};
+/// # async fn update_totals(_: Envelope, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
+///
+/// async fn start(db: sea_orm::DatabaseConnection) -> Result<Service, BoxError> {
+///     let service = Service::builder(db.clone(), DatabaseBus::new(db));
+///     Ok(service.projection("order-totals", |projection| projection.on(update_totals)).start().await?)
+/// }
+/// ```
+#[derive(Debug)]
+#[non_exhaustive]
+#[doc(alias("read model", "materialized view"))]
+pub struct Projection;
+
+impl Projection {
+    /// Returns a builder for a projection without handlers. See [`Consumer::builder`] for the requirements on `name`.
+    pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> ProjectionBuilder {
+        let config = Config { is_projection: true, start_from: Some(StartFrom::Beginning), ..Config::default() };
+        ConsumerBuilder::new(db, name.into().into(), config)
+    }
+
+    /// Returns whether the projection has applied the events in its logs and has reached the live ones, which can lag
+    /// or be parked as usual. Returns `false` for an unknown name, and in every other
+    /// [state](crate::admin::ConsumerProgress).
+    ///
+    /// A rebuild in place makes this `false` in the transaction that clears the tables. To never see a partial model,
+    /// call it and read the tables in one `REPEATABLE READ` transaction.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the query fails.
+    pub async fn is_caught_up(db: &impl ConnectionTrait, name: &str) -> Result<bool, StoreError> {
+        Ok(registry::find_in(db, name).await?.is_some_and(|entry| entry.progress() == ConsumerProgress::CaughtUp))
+    }
+}
+
+/// Configures and starts a [`Projection`].
+///
+/// It has no `effects` or `saga`, because a rebuild would repeat them:
+///
+/// ```compile_fail,E0599
+/// # use outbox_runtime::prelude::*;
+/// fn add_effects(projection: ProjectionBuilder) -> ProjectionBuilder {
+///     projection.effects(|_: Envelope, _: Delivery, _: Effects| async { Ok(()) })
+/// }
+/// ```
+pub type ProjectionBuilder = ConsumerBuilder<Projection>;
+
+/// Configures and starts a [`Consumer`] or a [`Projection`], as selected by `K`.
 #[must_use = "a consumer runs after `start(source).await`"]
-pub struct ConsumerBuilder {
+pub struct ConsumerBuilder<K = Consumer> {
     db: DatabaseConnection,
+    /// The first name, under which everything is stored.
     name: Arc<str>,
     config: Config,
     status: StatusReporter,
     handlers: Handlers,
+    kind: PhantomData<fn() -> K>,
+}
+
+/// Lets both kinds share a list. The result is still a projection, and fails to start with the options of a consumer.
+impl From<ProjectionBuilder> for ConsumerBuilder {
+    fn from(projection: ProjectionBuilder) -> Self {
+        let ConsumerBuilder { db, name, config, status, handlers, .. } = projection;
+        Self { db, name, config, status, handlers, kind: PhantomData }
+    }
+}
+
+impl ConsumerBuilder<Projection> {
+    /// Sets whether to catch up or rebuild although the logs lack events, for example after retention or a failover.
+    /// Defaults to `false`. The projection then counts as caught up without them.
+    pub fn accept_partial_history(mut self, accept: bool) -> Self {
+        self.config.accept_partial_history = accept;
+        self
+    }
+
+    /// Clears the projection and applies its logs again, with this builder's handlers. Its tables are incomplete
+    /// meanwhile, so prefer a new name and new tables if reads must continue.
+    ///
+    /// One transaction waits for running deliveries, clears the inbox and calls `reset`, which must delete what the
+    /// handlers wrote. On PostgreSQL it sets `row_security = off`, so that a policy causes an error instead of hiding
+    /// rows. Events that an operator has skipped or replaced for this projection are applied in their original form.
+    ///
+    /// Running instances stand by and stay ready. The call returns once the logs are read. The instances then retry any
+    /// parked events, apply the live ones and report that the projection has [caught up](Projection::is_caught_up).
+    ///
+    /// ```
+    /// use outbox_runtime::{consumer::RebuildError, prelude::*};
+    /// use sea_orm::ConnectionTrait as _;
+    ///
+    /// async fn rebuild(totals: ProjectionBuilder) -> Result<(), RebuildError> {
+    ///     let reset = async |tx: &Tx| {
+    ///         tx.execute_unprepared("DELETE FROM totals").await?;
+    ///         Ok(())
+    ///     };
+    ///     totals.rebuild(reset).await
+    /// }
+    /// ```
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped after the reset, an instance continues the catch-up when the lease has expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails before it clears anything if the logs lack events that the projection needs. See [`RebuildError`].
+    pub async fn rebuild<R>(self, reset: R) -> Result<(), RebuildError>
+    where
+        R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
+    {
+        Box::pin(rebuild::run(self.into_processor()?, reset)).await
+    }
 }
 
 impl ConsumerBuilder {
-    /// Returns the name passed to [`Consumer::builder`].
+    /// Sets where a new consumer starts. It runs the handlers **and their effects** for every later event, and never
+    /// for an earlier one. The first start is stored, and can only change while the consumer is waiting.
+    ///
+    /// There is no default. If events were published before the consumer first ran, it subscribes and
+    /// [waits](ConsumerStatus::waiting) until this option or [an operator](crate::admin::start_consumer) gives it a
+    /// start. Otherwise it processes every event.
+    ///
+    /// Earlier events come from the consumer's [logs](Self::log), or else from what its broker retains. Any start other
+    /// than the beginning enables [`join_mid_stream`](Self::join_mid_stream), and needs synchronized clocks.
+    pub fn start_from(mut self, start: StartFrom) -> Self {
+        self.config.start_from = Some(start);
+        self
+    }
+
+    /// Sets the policy for events that arrive out of order. Defaults to [`OrderPolicy::Ordered`].
+    pub fn order(mut self, order: OrderPolicy) -> Self {
+        self.config.order = order;
+        self
+    }
+
+    /// Sets whether an aggregate starts at the first event that the consumer receives for it. Defaults to `false`:
+    /// sequences start at 1, and any other first event follows a gap.
+    ///
+    /// Enable this for a consumer that subscribes to an existing stream and does not need its history. The consumer
+    /// then **cannot detect that an aggregate's first events are late or lost**, for example after its database is
+    /// restored. If a replay delivers them later, they are [omitted](ConsumerStatus::omitted). If the relay does, they
+    /// are sequence conflicts, except with [`StartFrom::Now`]. Other gaps follow the [order policy](Self::order).
+    ///
+    /// At startup, this also releases the events that are waiting for the start of their sequence. Stop all instances
+    /// without the option first. Each aggregate is counted in [`ConsumerStatus::joined_mid_stream`].
+    pub fn join_mid_stream(mut self, enabled: bool) -> Self {
+        self.config.join_mid_stream = Some(enabled);
+        self
+    }
+
+    /// Adds a closure that makes external calls, such as payments or emails, for the event set `E`.
+    ///
+    /// The closure runs before the handlers and outside any transaction, once the event is ready to be applied. It does
+    /// not run for duplicates or blocked events. Make each call through
+    /// [`Effects`], and read its response in a handler with [`Delivery::response`].
+    ///
+    /// An error is treated like a handler error. After an error or a crash, the closure runs again from the start, and
+    /// steps that have succeeded return their stored responses.
+    ///
+    /// ```
+    /// use outbox_runtime::{HandlerError, consumer::effects::CallError, prelude::*};
+    /// # #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+    /// # #[event(type = "order.paid", version = 1)]
+    /// # struct OrderPaid { cents: i64 }
+    /// # #[derive(Debug, EventSet)]
+    /// # enum OrderEvent { Paid(OrderPaid) }
+    /// # #[derive(Clone)]
+    /// # struct Gateway;
+    /// # impl Gateway {
+    /// #     async fn charge(&self, key: uuid::Uuid, cents: i64) -> Result<Receipt, CallError> {
+    /// #         Ok(Receipt { number: format!("{key} {cents}") })
+    /// #     }
+    /// # }
+    ///
+    /// #[derive(Serialize, Deserialize)]
+    /// struct Receipt {
+    ///     number: String,
+    /// }
+    ///
+    /// fn billing(consumer: ConsumerBuilder, gateway: Gateway) -> ConsumerBuilder {
+    ///     consumer
+    ///         .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
+    ///             let OrderEvent::Paid(paid) = event;
+    ///             effects.idempotent("charge", async |key| gateway.charge(key, paid.cents).await).await?;
+    ///             Ok(())
+    ///         })
+    ///         .on(async |_: OrderEvent, delivery: Delivery, _: &Tx| {
+    ///             let receipt: Option<Receipt> = delivery.response("charge")?;
+    ///             // Store the receipt through the transaction.
+    /// #           drop(receipt);
+    ///             Ok(())
+    ///         })
+    /// }
+    /// ```
+    pub fn effects<E, F, Fut>(mut self, closure: F) -> Self
+    where
+        E: EventSet + Send + 'static,
+        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        self.handlers.add_effects(closure);
+        self
+    }
+
+    /// Runs a [saga](crate::saga). Its start events and replies must arrive through this consumer's source.
+    ///
+    /// Each transition commits the instance's state, its deadline and its next command in the event's transaction,
+    /// after all handlers. The database therefore needs the outbox tables too, and a relay.
+    ///
+    /// Deadlines and repairs are handled only while the consumer is [ready](ConsumerStatus::health). After a start or
+    /// an outage, they wait until it has been idle for 2 seconds, or for at most 30, so that queued replies come first.
+    pub fn saga(mut self, saga: Saga) -> Self {
+        self.config.sagas.push(saga);
+        self
+    }
+}
+
+impl<K: 'static> ConsumerBuilder<K> {
+    fn new(db: DatabaseConnection, name: Arc<str>, config: Config) -> Self {
+        let status = StatusReporter::new(Arc::clone(&name));
+        Self { db, name, config, status, handlers: Handlers::default(), kind: PhantomData }
+    }
+
+    /// Returns the name with which the builder was created.
     pub fn name(&self) -> &str {
+        self.config.alias.as_deref().unwrap_or(&self.name)
+    }
+
+    pub(crate) fn first_name(&self) -> &str {
         &self.name
+    }
+
+    pub(crate) fn in_service(mut self) -> Self {
+        self.config.is_in_service = true;
+        self
+    }
+
+    /// Continues the consumer that first ran as `name`. Keep this call, with the same name, after any further rename.
+    ///
+    /// The inbox, subscription, idempotency keys, logs and metrics keep the first name, so releases with either name can
+    /// run together. The CLI and the dashboard show both.
+    #[doc(alias = "rename")]
+    pub fn renamed_from(mut self, name: &str) -> Self {
+        self.config.alias = Some(self.name().to_owned());
+        self.name = name.into();
+        self.status = StatusReporter::new(Arc::clone(&self.name));
+        self
+    }
+
+    /// Adds the database of an outbox from which to read earlier events. Call this for each shard or service whose
+    /// events the source delivers. The database transport adds its own.
+    ///
+    /// Logs are only read, and are merged by time. `db` must be the primary, because a replica may lack published
+    /// events. A projection without a log reads what its broker retains, never counts as caught up and cannot be rebuilt.
+    #[doc(alias("backfill", "catch up"))]
+    pub fn log(mut self, db: DatabaseConnection) -> Self {
+        self.config.logs.push(db);
+        self
+    }
+
+    /// Sets the time after which another instance takes over a catch-up, or a projection without concurrency, from one
+    /// that has crashed. Defaults to 10 seconds, and is limited to between 100 milliseconds and a day.
+    pub fn lease(mut self, ttl: Duration) -> Self {
+        self.config.lease = ttl.clamp(Duration::from_millis(100), Duration::from_hours(24));
+        self
+    }
+
+    /// Declares that the handler of `event_type` was removed on purpose. Otherwise its events are parked for a release
+    /// that handles them. `"*"` stands for a handler of [`Envelope`](crate::Envelope).
+    pub fn drop_event_type(mut self, event_type: impl Into<String>) -> Self {
+        self.config.dropped_types.insert(event_type.into());
+        self
     }
 
     /// Sets the options that are present in `settings`, as if by calling their methods here. Other options keep their
@@ -180,7 +445,6 @@ impl ConsumerBuilder {
             self,
             settings,
             [
-                order,
                 gap_alert_after,
                 unknown_types,
                 older_versions,
@@ -191,14 +455,18 @@ impl ConsumerBuilder {
                 shutdown_timeout,
                 max_buffer_bytes,
                 batch_size,
-                start_from,
-                join_mid_stream,
+                lease,
                 accept_foreign_events,
                 accept_producers,
                 redelivery_window,
                 inbox_retention
             ]
         );
+        let config = &mut self.config;
+        config.order = settings.order.unwrap_or_else(|| config.order.clone());
+        config.start_from = settings.start_from.or(config.start_from);
+        config.join_mid_stream = settings.join_mid_stream.or(config.join_mid_stream);
+        config.accept_partial_history = settings.accept_partial_history.unwrap_or(config.accept_partial_history);
         if let Some(retries) = settings.retries {
             self.config.retries = retries.apply_to(self.config.retries);
         }
@@ -235,7 +503,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Supplies a step that an event marks as `external`, for this consumer and its rebuilds only.
+    /// Supplies a step that an event marks as `external`, for this consumer only.
     ///
     /// Annotate the closure's first parameter with the older struct, such as `OrderPlacedV1`. The closure must be
     /// deterministic, because an event can be decoded several times. If it fails, the event is quarantined.
@@ -271,6 +539,9 @@ impl ConsumerBuilder {
     /// Sets the maximum number of deliveries or batches processed concurrently. Events of one aggregate run
     /// sequentially. Defaults to 16 and must not exceed 65,536; 0 is treated as 1.
     ///
+    /// A [`Projection`] defaults to 1. With more, all of its instances are active, and it gives up the order between
+    /// aggregates, also in a catch-up.
+    ///
     /// Each transaction uses one pooled connection. The consumers that share a pool leave one connection free, and each
     /// has one for itself if the pool is large enough. They also leave up to three for consumers that start later. A
     /// small pool therefore lowers the effective limit: a single consumer uses at most 7 of 10 connections.
@@ -283,7 +554,7 @@ impl ConsumerBuilder {
     /// as 1.
     ///
     /// The starts are spaced evenly, and include events that turn out to be duplicates or need no handler. A limit
-    /// disables batching. A replay has its own limit instead.
+    /// disables batching. It also applies to a catch-up.
     #[doc(alias = "throttle")]
     pub fn rate_limit(mut self, events_per_second: u32) -> Self {
         self.config.rate_limit = Some(events_per_second.max(1));
@@ -371,49 +642,12 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the policy for events that arrive out of order. Defaults to [`OrderPolicy::Ordered`].
-    pub fn order(mut self, order: OrderPolicy) -> Self {
-        self.config.order = order;
-        self
-    }
-
-    /// Sets where a new consumer starts to read. Defaults to [`StartFrom::Beginning`], which runs the handlers **and
-    /// their effects** for every event that a broker retains. The database transport delivers earlier events as
-    /// history, without effects.
-    ///
-    /// [`StartFrom::Now`] skips those events, and enables [`join_mid_stream`](Self::join_mid_stream) so that they are
-    /// not reported as gaps. It applies only to the first subscription: a restart continues where the consumer stopped.
-    /// If a broker loses that subscription, for example because it expired, the consumer resumes at the time of its
-    /// first start. This compares the database's clock with the broker's timestamps, so keep the clocks synchronized.
-    pub fn start_from(mut self, start: StartFrom) -> Self {
-        if start != self.config.start_from {
-            self.config.join_mid_stream = start == StartFrom::Now;
-        }
-        self.config.start_from = start;
-        self
-    }
-
-    /// Sets whether an aggregate starts at the first event that the consumer receives for it. Defaults to `false`:
-    /// sequences start at 1, and any other first event follows a gap.
-    ///
-    /// Enable this for a consumer that subscribes to an existing stream and does not need its history. The consumer
-    /// then **cannot detect that an aggregate's first events are late or lost**, for example after its database is
-    /// restored. If a replay delivers them later, they are [omitted](ConsumerStatus::omitted). If the relay does, they
-    /// are sequence conflicts, except with [`StartFrom::Now`]. Other gaps follow the [order policy](Self::order).
-    ///
-    /// At startup, this also releases the events that are waiting for the start of their sequence. Stop all instances
-    /// without the option first. Each aggregate is counted in [`ConsumerStatus::joined_mid_stream`].
-    pub fn join_mid_stream(mut self, enabled: bool) -> Self {
-        self.config.join_mid_stream = enabled;
-        self
-    }
-
     /// Sets whether to apply [foreign](crate::EventContext::is_foreign) events: CloudEvents that no outbox produced.
     /// Defaults to `false`, which quarantines them. They can be retried after enabling this option.
     ///
     /// Foreign events are deduplicated by `source` and `id`, which are in [`Delivery::headers`]. They have no sequence,
     /// so they are processed as with [`OrderPolicy::Ignore`], while other events still follow the
-    /// [order policy](Self::order). They are in no log, so a consumer that has processed one cannot be rebuilt.
+    /// [order policy](Self::order). They are in no log, so a rebuild cannot restore them.
     #[doc(alias = "CloudEvents")]
     pub fn accept_foreign_events(mut self, enabled: bool) -> Self {
         self.config.accept_foreign_events = enabled;
@@ -497,9 +731,8 @@ impl ConsumerBuilder {
     /// or panics, the batch is rolled back and the handler is called for each event separately, so that only the event
     /// at fault is parked. The [`handler_timeout`](Self::handler_timeout) applies to each call.
     ///
-    /// The handler also receives an event separately if it is not batched, as in a retry, a rebuild or a replay of
-    /// history, or if another handler or a saga of this consumer accepts it. The parts of a split event are always
-    /// passed together.
+    /// The handler also receives an event separately if it is not batched, as in a retry, or if another handler or a
+    /// saga of this consumer accepts it. The parts of a split event are always passed together.
     ///
     /// An emitted event needs one cause. If the handler saves an event during a batch, the batch is therefore treated
     /// as failed and batching pauses for 10 seconds. Use [`on`](Self::on) for a handler that usually emits events.
@@ -525,7 +758,7 @@ impl ConsumerBuilder {
     ///     Consumer::builder(db, "audit").on_batch(audit)
     /// }
     /// ```
-    #[doc(alias("bulk", "projection"))]
+    #[doc(alias = "bulk")]
     pub fn on_batch<E: EventSet + Send + 'static>(mut self, handler: impl BatchHandler<E>) -> Self {
         self.config.batch_size.get_or_insert(MAX_BATCH_SIZE);
         self.handlers.add_batch(handler);
@@ -554,81 +787,6 @@ impl ConsumerBuilder {
     #[doc(alias("layer", "interceptor"))]
     pub fn middleware(mut self, middleware: impl Handler<Next, Handled>) -> Self {
         self.handlers.add_middleware(middleware);
-        self
-    }
-
-    /// Adds a closure that makes external calls, such as payments or emails, for the event set `E`.
-    ///
-    /// The closure runs before the handlers and outside any transaction, once the event is ready to be applied. It does
-    /// not run for duplicates, blocked events or [replayed](Delivery::is_replay) events. Make each call through
-    /// [`Effects`], and read its response in a handler with [`Delivery::response`].
-    ///
-    /// An error is treated like a handler error. After an error or a crash, the closure runs again from the start, and
-    /// steps that have succeeded return their stored responses.
-    ///
-    /// ```
-    /// use outbox_runtime::{HandlerError, consumer::effects::CallError, prelude::*};
-    /// # #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-    /// # #[event(type = "order.paid", version = 1)]
-    /// # struct OrderPaid { cents: i64 }
-    /// # #[derive(Debug, EventSet)]
-    /// # enum OrderEvent { Paid(OrderPaid) }
-    /// # #[derive(Clone)]
-    /// # struct Gateway;
-    /// # impl Gateway {
-    /// #     async fn charge(&self, key: uuid::Uuid, cents: i64) -> Result<Receipt, CallError> {
-    /// #         Ok(Receipt { number: format!("{key} {cents}") })
-    /// #     }
-    /// # }
-    ///
-    /// #[derive(Serialize, Deserialize)]
-    /// struct Receipt {
-    ///     number: String,
-    /// }
-    ///
-    /// fn billing(consumer: ConsumerBuilder, gateway: Gateway) -> ConsumerBuilder {
-    ///     consumer
-    ///         .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
-    ///             let OrderEvent::Paid(paid) = event;
-    ///             effects.idempotent("charge", async |key| gateway.charge(key, paid.cents).await).await?;
-    ///             Ok(())
-    ///         })
-    ///         .on(async |_: OrderEvent, delivery: Delivery, _: &Tx| {
-    ///             let receipt: Option<Receipt> = delivery.response("charge")?;
-    ///             // Store the receipt through the transaction.
-    /// #           drop(receipt);
-    ///             Ok(())
-    ///         })
-    /// }
-    /// ```
-    pub fn effects<E, F, Fut>(mut self, closure: F) -> Self
-    where
-        E: EventSet + Send + 'static,
-        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
-        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
-    {
-        self.handlers.add_effects(closure);
-        self
-    }
-
-    /// Sets whether the events that handlers emit for [history](Delivery::is_replay) are stored. Defaults to `false`.
-    ///
-    /// With `true`, every rebuild stores them again with new IDs, and their consumers treat them as new events.
-    pub fn emit_during_replay(mut self, enabled: bool) -> Self {
-        self.config.emit_during_replay = enabled;
-        self
-    }
-
-    /// Runs a [saga](crate::saga). Its start events and replies must arrive through this consumer's source.
-    ///
-    /// Each transition commits the instance's state, its deadline and its next command in the event's transaction,
-    /// after all handlers. The database therefore needs the outbox tables too, and a relay. A consumer with a saga
-    /// cannot be [rebuilt](crate::replay::Replay::rebuild).
-    ///
-    /// Deadlines and repairs are handled only while the consumer is [ready](ConsumerStatus::health). After a start or
-    /// an outage, they wait until it has been idle for 2 seconds, or for at most 30, so that queued replies come first.
-    pub fn saga(mut self, saga: Saga) -> Self {
-        self.config.sagas.push(saga);
         self
     }
 
@@ -680,7 +838,7 @@ impl ConsumerBuilder {
     /// Returns the future to spawn, and the handle that observes and stops it.
     pub(crate) fn into_task<S: Source + 'static>(self, source: S) -> (ConsumerControl, ConsumerTask) {
         let shutdown = CancellationToken::new();
-        let control = ConsumerControl::new(Arc::clone(&self.name), self.subscribe(), shutdown.clone());
+        let control = ConsumerControl::new(self.name().into(), self.subscribe(), shutdown.clone());
         let task: ConsumerTask = Box::pin(self.process(source, shutdown.cancelled_owned()));
         (control, task)
     }
@@ -688,8 +846,8 @@ impl ConsumerBuilder {
     pub(crate) async fn process<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumerError> {
         let _ended = self.status.end_guard();
         let name = Arc::clone(&self.name);
-        let result = match self.into_processor(CancellationToken::new()) {
-            Ok(processor) => runner::run(processor, source, shutdown).await,
+        let result = match self.into_processor() {
+            Ok(processor) => lifecycle::run(processor, source, shutdown).await,
             Err(error) => Err(error),
         };
         if let Err(error) = &result {
@@ -700,13 +858,19 @@ impl ConsumerBuilder {
         result
     }
 
-    /// Prepares the consumer for a replay. Cancelling `shutdown` interrupts its retries.
-    pub(crate) fn into_replay(self, shutdown: CancellationToken) -> Result<ReplayConsumer, ConsumerError> {
-        self.into_processor(shutdown).map(ReplayConsumer::new)
+    #[cfg(feature = "testing")]
+    pub(crate) fn into_direct(self) -> Result<super::direct::DirectConsumer, ConsumerError> {
+        self.into_processor().map(|processor| super::direct::DirectConsumer { processor })
     }
 
-    fn into_processor(self, shutdown: CancellationToken) -> Result<Processor, ConsumerError> {
-        let Self { db, name, config, status, handlers } = self;
+    fn into_processor(self) -> Result<Processor, ConsumerError> {
+        let Self { db, name, mut config, status, handlers, .. } = self;
+        let acts = handlers.has_effects() || !config.sagas.is_empty();
+        let may_skip = config.order != OrderPolicy::Ordered || config.join_mid_stream.is_some();
+        if config.is_projection && (acts || may_skip || config.start_from != Some(StartFrom::Beginning)) {
+            let problem = "a projection cannot have `effects`, `saga`, `order`, `start_from` or `join_mid_stream`";
+            return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
+        }
         config.retention.validate()?;
         if config.handler_timeout.is_zero() {
             return Err(ConsumerError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
@@ -731,6 +895,10 @@ impl ConsumerBuilder {
             types.extend(saga.event_types());
             sagas.push(SagaRunner::new(&db, &name, saga.clone(), &config).map_err(ConsumerError::Tables)?);
         }
+        if let Some(name) = types.iter().find(|name| config.dropped_types.contains(**name)) {
+            return Err(ConsumerError::InvalidConfig(format!("`{name}` has a handler; remove `drop_event_type`")));
+        }
+        config.event_types.extend(types);
         config.upcasters.check(&steps)?;
         let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));
         let retry_order = match (config.is_ordered(), config.accept_foreign_events) {
@@ -738,15 +906,14 @@ impl ConsumerBuilder {
             (true, true) => RetryOrder::Mixed,
             (false, _) => RetryOrder::DueTime,
         };
-        let store =
-            Inbox::new(&db, &name, retry_order, config.handler_timeout, &types).map_err(ConsumerError::Tables)?;
-        let schemas = std::sync::OnceLock::new();
-        let instance = Instance { name, config, db, quota, memory, schemas, store, sagas, status, shutdown };
+        let store = Inbox::new(&db, &name, retry_order, config.handler_timeout).map_err(ConsumerError::Tables)?;
+        let (schemas, turn, shutdown) = Default::default();
+        let instance = Instance { name, config, db, quota, memory, schemas, store, turn, sagas, status, shutdown };
         Ok(Processor::new(instance, handlers))
     }
 }
 
-impl fmt::Debug for ConsumerBuilder {
+impl<K> fmt::Debug for ConsumerBuilder<K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConsumerBuilder")
             .field("name", &self.name)

@@ -1,19 +1,21 @@
 //! Consumer settings and policies.
 
-use std::{fmt, pin::Pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, pin::Pin, sync::Arc, time::Duration};
 
+use sea_orm::DatabaseConnection;
 use serde::Deserialize;
 
 use super::{error::HandlerError, retention::InboxRetention};
 use crate::{
     backoff::RetryPolicy,
     db::Tx,
-    event::{EventContext, FOREIGN_PRODUCER, LocalUpcasters},
+    event::{ANY_EVENT_TYPE, EventContext, FOREIGN_PRODUCER, LocalUpcasters},
     saga::Saga,
+    store::inbox::record::Record,
     transport::StartFrom,
 };
 
-pub(super) const DEFAULT_CONCURRENCY: usize = 16;
+const DEFAULT_CONCURRENCY: usize = 16;
 pub(super) const MAX_CONCURRENCY: usize = 65_536;
 pub(super) const MAX_BATCH_SIZE: usize = 256;
 
@@ -21,20 +23,30 @@ pub(super) type BatchKeyFn = Arc<dyn Fn(&EventContext) -> Option<String> + Send 
 
 /// The settings of a consumer, documented on its builder methods.
 #[derive(derive_more::Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub(super) struct Config {
+    pub(super) is_projection: bool,
+    /// Whether the consumer uses the database and transport of a service.
+    pub(super) is_in_service: bool,
+    /// The current name of a renamed consumer.
+    pub(super) alias: Option<String>,
+    pub(super) logs: Vec<DatabaseConnection>,
+    pub(super) lease: Duration,
+    /// The types of all handlers, effects and sagas. Set at startup.
+    pub(super) event_types: BTreeSet<&'static str>,
+    pub(super) dropped_types: BTreeSet<String>,
     pub(super) retries: RetryPolicy,
     pub(super) gap_alert_after: Duration,
     pub(super) upgrade_retry_interval: Duration,
     pub(super) unknown_types: UnknownTypes,
     pub(super) older_versions: OlderVersions,
     pub(super) order: OrderPolicy,
-    pub(super) start_from: StartFrom,
-    pub(super) join_mid_stream: bool,
+    pub(super) start_from: Option<StartFrom>,
+    pub(super) join_mid_stream: Option<bool>,
     pub(super) accept_foreign_events: bool,
     /// `None` accepts every producer.
     pub(super) accepted_producers: Option<Vec<String>>,
-    pub(super) emit_during_replay: bool,
-    /// `None` for [`DEFAULT_CONCURRENCY`].
+    pub(super) accept_partial_history: bool,
     pub(super) concurrency: Option<usize>,
     pub(super) rate_limit: Option<u32>,
     pub(super) handler_timeout: Duration,
@@ -50,6 +62,26 @@ pub(super) struct Config {
 }
 
 impl Config {
+    pub(super) fn max_concurrency(&self) -> usize {
+        self.concurrency.unwrap_or(if self.is_projection { 1 } else { DEFAULT_CONCURRENCY })
+    }
+
+    /// Returns whether one instance applies all events, in the order in which it receives them.
+    pub(super) fn is_serial(&self) -> bool {
+        self.is_projection && self.max_concurrency() == 1
+    }
+
+    pub(super) fn joins_mid_stream(&self, record: &Record) -> bool {
+        self.join_mid_stream.unwrap_or(record.joins_mid_stream)
+    }
+
+    /// Returns whether this release handles the type, or has dropped it explicitly.
+    pub(super) fn knows_event_type(&self, name: &str) -> bool {
+        self.event_types.contains(name)
+            || self.event_types.contains(ANY_EVENT_TYPE)
+            || self.dropped_types.contains(name)
+    }
+
     pub(super) fn is_ordered(&self) -> bool {
         self.order != OrderPolicy::Ignore
     }
@@ -79,17 +111,24 @@ impl Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
+            is_projection: false,
+            is_in_service: false,
+            alias: None,
+            logs: Vec::new(),
+            lease: Duration::from_secs(10),
+            event_types: BTreeSet::new(),
+            dropped_types: BTreeSet::new(),
             retries: RetryPolicy::default(),
             gap_alert_after: Duration::from_mins(1),
             upgrade_retry_interval: Duration::from_mins(1),
             unknown_types: UnknownTypes::default(),
             older_versions: OlderVersions::default(),
             order: OrderPolicy::default(),
-            start_from: StartFrom::default(),
-            join_mid_stream: false,
+            start_from: None,
+            join_mid_stream: None,
             accept_foreign_events: false,
             accepted_producers: None,
-            emit_during_replay: false,
+            accept_partial_history: false,
             concurrency: None,
             rate_limit: None,
             handler_timeout: Duration::from_secs(30),
@@ -246,9 +285,9 @@ pub enum UnknownTypes {
     /// Skips the event and counts it in [`ConsumerStatus::ignored`](crate::consumer::ConsumerStatus::ignored). A
     /// handler that is added later does not receive it.
     ///
-    /// While another running instance of the consumer handles the type, as in a rolling deployment, the event is parked
-    /// for that instance instead. This does not cover the types of a manual [`EventSet`](crate::EventSet)
-    /// implementation.
+    /// If another release of the consumer has handled the type, as in a rollout or after a rollback, the event is parked
+    /// instead, until the type is [dropped](crate::consumer::ConsumerBuilder::drop_event_type). This does not cover the
+    /// types of a manual [`EventSet`](crate::EventSet) implementation.
     #[default]
     Skip,
     /// Parks the event, which blocks its aggregate until an instance that handles the type is deployed. Use this if the

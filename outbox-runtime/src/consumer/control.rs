@@ -42,9 +42,9 @@ impl ConsumerControl {
         self.status.wait_for(|status| status.running || status.ended).await.is_ok_and(|status| status.running)
     }
 
-    /// Waits until the source has connected. Never completes if the consumer ends first.
+    /// Waits until the source has connected, or the instance stands by. Never completes if the consumer ends first.
     pub(crate) async fn wait_for_source(&mut self) {
-        let is_connected = self.status.wait_for(|status| status.source_connected).await.is_ok();
+        let is_connected = self.status.wait_for(|status| status.source_connected || status.standby).await.is_ok();
         if !is_connected {
             std::future::pending::<()>().await;
         }

@@ -1,6 +1,6 @@
 //! The event metadata passed to handlers.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use serde::de::DeserializeOwned;
@@ -11,8 +11,8 @@ use super::{
     key::{FromAggregateId, KeyError},
 };
 use crate::{
-    event::{COMMAND_HEADER, ERASED_TEXT, Envelope, Headers, OrderingKey, REPLAY_HEADER},
-    store::inbox::{effects::StoredResponse, history::Withheld},
+    event::{COMMAND_HEADER, ERASED_TEXT, Envelope, Headers, OrderingKey},
+    store::inbox::effects::StoredResponse,
 };
 
 /// Metadata about the event that a handler is processing. Cheap to clone.
@@ -30,25 +30,15 @@ pub struct Delivery {
     attempt: u32,
     /// The step name and response of each successful effect.
     responses: Arc<[(String, StoredResponse)]>,
-    /// The responses that handlers asked for but did not get.
-    missed: Arc<Mutex<Vec<Withheld>>>,
 }
 
 impl Delivery {
     pub(crate) fn new(event: Arc<Envelope>, consumer: Arc<str>, attempt: u32) -> Self {
-        Self { event, consumer, attempt, responses: Arc::default(), missed: Arc::default() }
+        Self { event, consumer, attempt, responses: Arc::default() }
     }
 
     pub(crate) fn set_responses(&mut self, responses: Vec<(String, StoredResponse)>) {
         self.responses = responses.into();
-    }
-
-    pub(super) fn has_response(&self, step: &str) -> bool {
-        self.responses.iter().any(|(name, _)| name == step)
-    }
-
-    pub(super) fn take_missed_responses(&self) -> Vec<Withheld> {
-        std::mem::take(&mut *self.missed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(super) fn event(&self) -> &Arc<Envelope> {
@@ -56,11 +46,8 @@ impl Delivery {
     }
 
     /// Returns the response of an [effect](crate::consumer::ConsumerBuilder::effects) of this event, or `None` if no
-    /// step with this name has succeeded. During a replay, returns the response stored for the live delivery.
+    /// step with this name has succeeded.
     /// After an [erasure](crate::event::Erased), the responses of earlier events are `None`.
-    ///
-    /// If history precedes the live delivery, there is no response yet. If a handler has asked for one, the live
-    /// delivery is quarantined after its effects, until the consumer is rebuilt or the event is skipped.
     ///
     /// # Errors
     ///
@@ -68,9 +55,6 @@ impl Delivery {
     /// [`EffectError::ResponseNotStored`] if the call succeeded but its response was discarded.
     pub fn response<T: DeserializeOwned>(&self, step: &str) -> Result<Option<T>, EffectError> {
         let entry = self.responses.iter().find(|(name, _)| name == step);
-        if entry.is_none() && self.is_replay() {
-            self.missed.lock().unwrap_or_else(PoisonError::into_inner).push(Withheld::Response(step.into()));
-        }
         let entry = entry.filter(|(_, stored)| !stored.as_ref().is_err_and(|reason| reason == ERASED_TEXT));
         entry.map(|(_, stored)| decode_response(step, stored)).transpose()
     }
@@ -137,20 +121,6 @@ impl Delivery {
     /// these are its CloudEvents attributes, including the original `id` and `source`.
     pub fn headers(&self) -> &Headers {
         &self.event.context.headers
-    }
-
-    /// Returns the ID of the replay that sent the event as [history](Delivery::is_replay).
-    pub fn replay(&self) -> Option<&str> {
-        self.headers().get(REPLAY_HEADER).map(String::as_str)
-    }
-
-    /// Returns whether the event is history: it comes from a rebuild, a backfill or a replay of history. A redelivery
-    /// is not history.
-    ///
-    /// History runs no effects or sagas, and the events that its handlers emit in their transaction are not stored.
-    /// If the event's first live delivery arrives later, it makes up for all three without running the handlers again.
-    pub fn is_replay(&self) -> bool {
-        self.replay().is_some()
     }
 
     /// Returns the ID of the [saga](crate::saga) command that this event is, or results from.

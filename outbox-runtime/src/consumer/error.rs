@@ -111,7 +111,7 @@ pub(super) fn is_permanent(error: &(dyn Error + 'static)) -> bool {
 /// If three new events fail like this and none succeeds in between, the instance backs off. It then attempts one event
 /// at a time, up to 30 seconds apart, until one is applied. It stays ready meanwhile.
 ///
-/// This works wherever [`permanent`] does, which takes precedence. A replay treats it like any other error.
+/// This works wherever [`permanent`] does, which takes precedence.
 ///
 /// ```
 /// use outbox_runtime::{HandlerError, consumer::{permanent, unavailable}};
@@ -193,7 +193,7 @@ fn closure_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error 
 }
 
 /// Boxes a handler's error. Unlike with `into`, the result can be downcast to the application's type.
-pub(crate) fn into_boxed(error: HandlerError) -> BoxError {
+pub(super) fn into_boxed(error: HandlerError) -> BoxError {
     if closure_error(error.root_cause()).is_some_and(is_marked) {
         // The reason is not among the sources, so it would be neither logged nor stored.
         let mut messages: Vec<_> = causes(&*error).map(ToString::to_string).collect();

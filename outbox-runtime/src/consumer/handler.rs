@@ -15,12 +15,11 @@ use super::{
     effects::{EffectContext, Effects},
     error::{ConsumerError, HandlerError, permanent},
     instance::Instance,
-    types::{Failure, Handling, Mode, is_history},
+    types::{Failure, Handling},
 };
 use crate::{
     db::{Scope, Tx},
     event::{DecodeError, Envelope, EventSet, ExternalStep, LocalUpcasters, UNREADABLE_EVENT},
-    fault::{Mutation, is_mutated},
     telemetry::{propagation::caused_by, span},
 };
 
@@ -35,9 +34,9 @@ const SPLIT_EFFECTS: &str = "`effects` cannot take an `EventSet` that splits eve
 /// ```
 /// use outbox_runtime::{consumer::Handler, prelude::*};
 ///
-/// fn unless_replayed<E: Send + 'static>(handler: impl Handler<E>) -> impl Handler<E> {
+/// fn unless_test<E: Send + 'static>(handler: impl Handler<E>) -> impl Handler<E> {
 ///     async move |event: E, delivery: Delivery, tx: &Tx| {
-///         if delivery.is_replay() { Ok(()) } else { handler.handle(event, delivery, tx).await }
+///         if delivery.headers().contains_key("test") { Ok(()) } else { handler.handle(event, delivery, tx).await }
 ///     }
 /// }
 /// ```
@@ -219,17 +218,6 @@ impl Next {
 #[derive(Debug)]
 pub struct Handled(());
 
-/// The work that an event's external effects require. Each variant includes the previous one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum EffectMode {
-    /// The event has no effects.
-    None,
-    /// The event is replayed, so only its stored responses are loaded.
-    LoadResponses,
-    /// The effects must run.
-    Run,
-}
-
 /// The application code of a consumer, in the order in which it was added.
 #[derive(Default, derive_more::Debug)]
 #[debug("Handlers {{ .. }}")]
@@ -348,30 +336,27 @@ impl Handlers {
         catch_unwind(AssertUnwindSafe(check)).unwrap_or(false)
     }
 
-    /// Returns the work that must precede [`dispatch`](Self::dispatch). Converts a panic of an upcast to a failure.
+    /// Returns whether effects must precede [`dispatch`](Self::dispatch). Converts a panic of an upcast to a failure.
     ///
     /// Also fails for the placeholder of an unreadable message, which must not reach a handler.
-    pub(super) fn effect_mode(&self, decoder: &Decoder, event: &Envelope) -> Result<EffectMode, Failure> {
+    pub(super) fn has_effects_for(&self, decoder: &Decoder, event: &Envelope) -> Result<bool, Failure> {
         if event.event_type == UNREADABLE_EVENT {
             let problem = event.payload.get("problem").and_then(|problem| problem.as_str()).unwrap_or_default();
             return Err(Failure::Unreadable(problem.to_owned()));
         }
-        let find_mode = || {
-            let mut mode = EffectMode::None;
+        let find = || {
+            let mut has_effects = false;
             for prepare in &self.effects {
                 let (_, calls) = prepare(decoder, event)?;
                 // A manual `EventSet` can split an event without declaring it.
                 if calls.len() > 1 {
                     return Err(Failure::from_handler(permanent(SPLIT_EFFECTS)));
                 }
-                if !calls.is_empty() {
-                    let is_live = !is_history(event) || is_mutated(Mutation::HistoryRunsEffects);
-                    mode = if is_live { EffectMode::Run } else { EffectMode::LoadResponses };
-                }
+                has_effects |= !calls.is_empty();
             }
-            Ok(mode)
+            Ok(has_effects)
         };
-        catch_unwind(AssertUnwindSafe(find_mode)).unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+        catch_unwind(AssertUnwindSafe(find)).unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
     }
 
     /// Calls each effects closure whose set contains the event, and converts a panic to a failure.
@@ -398,14 +383,13 @@ impl Handlers {
         AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
     }
 
-    /// Calls the handlers, except for a completion, and then the sagas. Converts a panic to a failure. Events that
+    /// Calls the handlers and then the sagas. Converts a panic to a failure. Events that
     /// they emit name the delivered event as their cause.
     pub(super) async fn dispatch(
         &self,
         instance: &Instance,
         decoder: &Decoder,
         delivery: &Delivery,
-        mode: Mode,
         tx: &Tx,
     ) -> Result<Handling, Failure> {
         let event: &Envelope = delivery.event();
@@ -413,11 +397,7 @@ impl Handlers {
         let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
         let future = async {
             let interrupted = tx.discard_on_interrupt();
-            let result = if mode == Mode::Completion {
-                Ok(Handling::Skipped)
-            } else {
-                tx.locks().enclose(self.call_handlers(decoder, delivery, tx)).await
-            };
+            let result = tx.locks().enclose(self.call_handlers(decoder, delivery, tx)).await;
             interrupted.disarm();
             let mut handling = result?;
             for saga in &instance.sagas {

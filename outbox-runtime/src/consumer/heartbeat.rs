@@ -89,14 +89,20 @@ impl<'a> Heartbeat<'a> {
     fn report(&mut self, now: Instant) -> Report {
         let (status, incidents) = (self.instance.status.current(), self.instance.status.incidents());
         let has_work = !status.paused && status.lag.is_some_and(|lag| lag > 0);
-        let is_stalled = self.progress.update(status.applied + status.ignored + status.duplicates, has_work, now);
+        let is_stalled = self.progress.update(status.processed(), has_work, now);
         let problem = status.health().reason;
         let state = if problem.is_some() {
             ConsumerState::NotReady
         } else if status.paused {
             ConsumerState::Paused
+        } else if status.waiting {
+            ConsumerState::Waiting
+        } else if status.standby {
+            ConsumerState::Standby
         } else if status.backing_off {
             ConsumerState::BackingOff
+        } else if status.catching_up {
+            ConsumerState::CatchingUp
         } else if is_stalled {
             ConsumerState::Stalled
         } else {

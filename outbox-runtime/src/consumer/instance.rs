@@ -1,19 +1,48 @@
 //! The settings and handles shared by all parts of a running consumer.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
 
+use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
 use super::{config::Config, memory::MemoryBudget, saga::SagaRunner, status::StatusReporter, types::Halt};
 use crate::{
     db::{PoolShare, Schemas, StoreError, Tx, default_options},
-    event::Envelope,
-    store::inbox::Inbox,
+    event::{Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
+    store::inbox::{
+        Inbox,
+        record::{BEGINNING, Record, Stage},
+    },
 };
+
+/// What deliveries need from the consumer's record. It changes only while none is running.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Turn {
+    pub(super) generation: i64,
+    /// `None` for the beginning.
+    pub(super) start: Option<DateTime<Utc>>,
+    pub(super) joins_mid_stream: bool,
+    pub(super) is_catch_up: bool,
+    /// Events that occurred before this time may come from both a log and the source.
+    overlap_until: Option<DateTime<Utc>>,
+}
+
+impl Turn {
+    pub(super) fn precedes_start(&self, event: &Envelope) -> bool {
+        self.start.is_some_and(|start| event.context.occurred_at < start) && !event.context.is_foreign()
+    }
+
+    /// Returns whether the event is sent on purpose although the consumer may have passed it long ago.
+    pub(super) fn is_repeated(&self, event: &Envelope) -> bool {
+        self.is_catch_up
+            || event.context.headers.contains_key(REDELIVERY_HEADER)
+            || Some(event.context.occurred_at) < self.overlap_until
+    }
+}
 
 /// One instance of a consumer, without its handlers. Several instances may have the same name.
 #[derive(Debug)]
@@ -27,6 +56,7 @@ pub(super) struct Instance {
     /// Keeps the schemas of `db` pinned after startup.
     pub(super) schemas: OnceLock<Option<Arc<Schemas>>>,
     pub(super) store: Inbox,
+    pub(super) turn: Mutex<Turn>,
     pub(super) sagas: Vec<SagaRunner>,
     pub(super) status: StatusReporter,
     /// Interrupts the delays between attempts, but never a statement or a handler.
@@ -34,6 +64,40 @@ pub(super) struct Instance {
 }
 
 impl Instance {
+    pub(super) fn turn(&self) -> Turn {
+        *self.turn.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn begin_turn(&self, record: &Record) {
+        *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = Turn {
+            generation: record.generation,
+            start: record.start.filter(|start| *start > BEGINNING),
+            joins_mid_stream: self.config.joins_mid_stream(record),
+            is_catch_up: record.stage == Stage::Reading,
+            overlap_until: record.catch_up.finished_at,
+        };
+    }
+
+    /// Returns whether this copy of an event is addressed to another consumer.
+    pub(super) fn is_for_another(&self, event: &Envelope) -> bool {
+        let recipient = event.context.headers.get(RECIPIENT_HEADER);
+        recipient.is_some_and(|name| **name != *self.name) && recipient != self.config.alias.as_ref()
+    }
+
+    /// Runs `future`, but for at most `limit` once shutdown is requested. A statement that is cancelled at once would
+    /// keep its connection after the consumer has stopped.
+    pub(super) async fn finish_within<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
+        let deadline = async {
+            self.shutdown.cancelled().await;
+            tokio::time::sleep(limit).await;
+        };
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = deadline => None,
+        }
+    }
+
     /// Waits for `delay`, or fails as soon as shutdown is requested.
     pub(super) async fn sleep(&self, delay: Duration) -> Result<(), Halt> {
         tokio::select! {

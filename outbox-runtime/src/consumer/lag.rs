@@ -19,18 +19,22 @@ pub(super) struct LagMonitor {
     /// A measurement, or the delay before the next one.
     step: BoxFuture<'static, ()>,
     is_measuring: bool,
+    interval: Duration,
     /// Reading waits for one measurement, because it destroys the evidence of dropped messages.
     has_measured: bool,
 }
 
 impl LagMonitor {
-    pub(super) fn new(status: StatusReporter) -> Self {
-        Self { status, step: Box::pin(ready(())), is_measuring: false, has_measured: false }
+    /// A projection measures more often at first, to notice when it has caught up.
+    pub(super) fn new(status: StatusReporter, is_projection: bool) -> Self {
+        status.set_measured_lag(None);
+        let interval = if is_projection { INTERVAL / 64 } else { INTERVAL };
+        Self { status, interval, step: Box::pin(ready(())), is_measuring: false, has_measured: false }
     }
 
     /// Measures again before the next read.
     pub(super) fn restart(&mut self) {
-        *self = Self::new(self.status.clone());
+        *self = Self::new(self.status.clone(), false);
     }
 
     /// Connects, measures the lag, and returns the result of [`Reader::next`] if `can_read` is set. Cancel safe.
@@ -52,18 +56,23 @@ impl LagMonitor {
             if self.is_measuring {
                 self.step = Box::pin(measure(reader.lag(), self.status.clone()));
             } else {
-                self.step = Box::pin(sleep(INTERVAL));
+                self.step = Box::pin(sleep(self.interval));
+                self.interval = INTERVAL.min(self.interval * 3 / 2);
             }
         }
     }
 }
 
 async fn measure(request: Option<LagFuture>, status: StatusReporter) {
-    let Some(request) = request else { return status.set_lag(None) };
+    let Some(request) = request else {
+        status.set_measured_lag(Some(0));
+        return status.set_lag(None);
+    };
     let result = timeout(TIMEOUT, request).await.unwrap_or_else(|elapsed| Err(SourceError::unavailable(elapsed)));
     if let Err(error) = &result {
         // Reading reports an outage.
         tracing::debug!(consumer = status.consumer(), error = chain(error), "failed to measure the lag");
     }
+    status.set_measured_lag(result.as_ref().ok().map(|lag| lag.events));
     status.set_lag(result.ok());
 }

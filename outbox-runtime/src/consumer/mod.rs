@@ -4,7 +4,8 @@
 //! the handlers. An event that cannot be applied yet is *parked*: its envelope is stored for a later retry. In both
 //! cases the delivery is acknowledged only after the commit.
 //!
-//! Start with [`Consumer::builder`]. Make calls to other systems through [`effects`].
+//! A [`Projection`] derives tables from events, and can do so again. A [`Consumer`] acts on each event once, and can
+//! emit events or call other systems through [`effects`].
 
 // Each module imports only modules that are listed before it:
 //
@@ -16,16 +17,21 @@
 // | `ordering`, `batching` | Whether to apply or park an event, and the limits of a batch, without I/O |
 // | `effects`, `key`, `delivery`, `handler` | The interface to application code |
 // | `inbox` | The statements before and after a handler call |
-// | `processor` | Transactions and handler calls |
+// | `processor` | A delivery from top to bottom |
 // | `scheduler`, `permits`, `throttle`, `poller`, `reader` | Which work runs next |
 // | `lag`, `heartbeat` | What an instance reports about itself |
-// | `runner`, `rebuild`, `control`, `builder` | Entry points |
+// | `runner` | The loop that processes one source |
+// | `startup`, `logs`, `catch_up`, `lifecycle` | Registering, and whether to wait, read the logs or run live |
+// | `rebuild`, `direct`, `control`, `builder` | Entry points |
 
 mod batching;
 mod builder;
+mod catch_up;
 mod config;
 mod control;
 mod delivery;
+#[cfg(feature = "testing")]
+mod direct;
 pub mod effects;
 mod error;
 mod handler;
@@ -35,6 +41,8 @@ mod inbox;
 mod instance;
 mod key;
 mod lag;
+mod lifecycle;
+mod logs;
 mod memory;
 mod ordering;
 mod permits;
@@ -48,20 +56,21 @@ mod runner;
 mod saga;
 mod scheduler;
 mod settings;
+mod startup;
 mod status;
 mod throttle;
 mod timeout;
 mod types;
 
-pub use builder::{Consumer, ConsumerBuilder};
+pub use builder::{Consumer, ConsumerBuilder, Projection, ProjectionBuilder};
 pub use config::{Gap, GapAction, OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};
 pub(crate) use control::{ConsumerControl, ConsumerTask};
 pub use delivery::Delivery;
-pub(crate) use error::into_boxed;
 pub use error::{ConsumerError, HandlerError, permanent, unavailable, unavailable_for};
 pub use handler::{BatchHandler, Handled, Handler, Next};
 pub use key::{FromAggregateId, KeyError};
-pub(crate) use rebuild::{ClearError, Cleared, ReplayConsumer, ReplayOutcome, StopOn};
+pub use rebuild::RebuildError;
 pub use settings::ConsumerSettings;
 pub use status::ConsumerStatus;
-pub(crate) use types::{DeliveryOrigin, Halt, RebuildPass};
+#[cfg(feature = "testing")]
+pub(crate) use types::Halt;

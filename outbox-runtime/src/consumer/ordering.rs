@@ -1,15 +1,12 @@
-//! Decides whether an event can be applied, and what applying it means.
+//! Decides whether an event can be applied.
 //!
 //! An aggregate's *position* is its last applied sequence, and its *head* is its parked event with the lowest sequence.
 //! Every position starts at 0. Callers must read both under the position lock.
 
 use uuid::Uuid;
 
-use super::types::{Continuity, Mode};
-use crate::store::inbox::{
-    ParkReason,
-    history::{Mark, Standing},
-};
+use super::types::Continuity;
+use crate::store::inbox::ParkReason;
 
 /// No sequence gets this long. Joining at a corrupt number would turn every later event into a conflict.
 const MAX_JOINED_SEQUENCE: i64 = 1 << 40;
@@ -20,8 +17,8 @@ pub(super) enum DeliveryDecision {
     Duplicate,
     /// The event is the head.
     AlreadyParked,
-    /// The sequence is at or below the position, so the event may have been applied although it has no inbox row.
-    Stale,
+    /// The consumer does not need the event.
+    Omit,
     /// An unordered consumer may have applied this redelivery and deleted its inbox row since.
     MayHaveExpired,
     /// A different event has the same sequence.
@@ -56,55 +53,46 @@ pub(super) fn continuity(position: i64, sequence: i64, join_mid_stream: bool) ->
     }
 }
 
-/// Returns what a copy of an event has to do. Effects and emitted events belong to its first live copy.
-pub(super) fn mode(is_history: bool, standing: Standing) -> Mode {
-    match (standing.is_processed, standing.mark) {
-        (true, Some(Mark::Owed)) if !is_history => Mode::Completion,
-        (true, _) => Mode::Duplicate,
-        (false, Some(Mark::Delivered)) => Mode::Repeat,
-        (false, _) if is_history => Mode::History,
-        (false, _) => Mode::Live,
-    }
-}
-
 /// A delivered event and the state of its aggregate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival {
     pub(super) event_id: Uuid,
     pub(super) sequence: i64,
-    pub(super) mode: Mode,
     pub(super) position: i64,
     /// The ID and sequence of the head. Without ordering, those of the event itself if it is parked.
     pub(super) head: Option<(Uuid, i64)>,
     pub(super) is_ordered: bool,
-    /// Whether the event was read from the log, where it can be older than the inbox's retention.
-    pub(super) is_from_log: bool,
-    /// Whether a broker has redelivered an event that is older than the inbox's retention.
-    pub(super) is_old_redelivery: bool,
+    pub(super) standing: Standing,
+}
+
+/// What the inbox knows about a delivered event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    New,
+    Processed,
+    /// It precedes the consumer's start, or the event at which the consumer has joined its aggregate.
+    BeforeStart,
+    /// It is a repetition at or below the position, whose inbox row may have expired.
+    Forgotten,
 }
 
 /// Decides what to do with a delivery.
 pub(super) fn decide(arrival: &Arrival) -> DeliveryDecision {
-    let Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log, is_old_redelivery } = *arrival;
-    match mode {
+    let Arrival { event_id, sequence, position, head, is_ordered, standing } = *arrival;
+    match standing {
         _ if head.is_some_and(|(id, _)| id == event_id) => DeliveryDecision::AlreadyParked,
-        Mode::Duplicate => DeliveryDecision::Duplicate,
-        _ if !is_ordered && is_from_log && sequence <= position => DeliveryDecision::Stale,
-        _ if !is_ordered && is_old_redelivery && sequence <= position => DeliveryDecision::MayHaveExpired,
-        _ if !is_ordered => DeliveryDecision::Apply,
-        Mode::Completion if head.is_some_and(|(_, parked)| parked < sequence) => DeliveryDecision::Blocked,
-        Mode::Completion => DeliveryDecision::Apply,
-        Mode::Live | Mode::History | Mode::Repeat => match on_delivery(position, head, event_id, sequence) {
-            DeliveryDecision::Stale if !is_from_log => DeliveryDecision::Conflict,
-            decision => decision,
-        },
+        Standing::Processed => DeliveryDecision::Duplicate,
+        Standing::Forgotten if !is_ordered => DeliveryDecision::MayHaveExpired,
+        Standing::BeforeStart | Standing::Forgotten => DeliveryDecision::Omit,
+        Standing::New if is_ordered => on_delivery(position, head, event_id, sequence),
+        Standing::New => DeliveryDecision::Apply,
     }
 }
 
 /// Classifies an unprocessed event by its sequence.
 fn on_delivery(position: i64, head: Option<(Uuid, i64)>, event_id: Uuid, sequence: i64) -> DeliveryDecision {
     if sequence <= position {
-        return DeliveryDecision::Stale;
+        return DeliveryDecision::Conflict;
     }
     match head {
         Some((head_id, _)) if head_id == event_id => DeliveryDecision::AlreadyParked,
@@ -138,38 +126,9 @@ mod tests {
     const OTHER: Uuid = Uuid::from_u128(2);
 
     #[test]
-    fn only_the_first_live_copy_has_effects() {
-        let modes = |is_processed, mark| [false, true].map(|history| mode(history, Standing { is_processed, mark }));
-        assert_eq!(modes(false, None), [Mode::Live, Mode::History]);
-        assert_eq!(modes(false, Some(Mark::Owed)), [Mode::Live, Mode::History]);
-        assert_eq!(modes(false, Some(Mark::Delivered)), [Mode::Repeat; 2]);
-        assert_eq!(modes(true, Some(Mark::Owed)), [Mode::Completion, Mode::Duplicate]);
-        assert_eq!(modes(true, Some(Mark::Delivered)), [Mode::Duplicate; 2]);
-        assert_eq!(modes(true, None), [Mode::Duplicate; 2]);
-    }
-
-    #[test]
-    fn passed_event_is_applied_only_to_complete_it() {
-        let passed = Arrival {
-            event_id: EVENT,
-            sequence: 3,
-            mode: Mode::Completion,
-            position: 4,
-            head: None,
-            is_ordered: true,
-            is_from_log: false,
-            is_old_redelivery: false,
-        };
-        assert_eq!(decide(&passed), DeliveryDecision::Apply);
-        assert_eq!(decide(&Arrival { head: Some((OTHER, 2)), ..passed }), DeliveryDecision::Blocked);
-        assert_eq!(decide(&Arrival { mode: Mode::Live, ..passed }), DeliveryDecision::Conflict);
-        assert_eq!(decide(&Arrival { mode: Mode::Live, is_from_log: true, ..passed }), DeliveryDecision::Stale);
-    }
-
-    #[test]
     fn only_next_sequence_is_applied() {
-        assert_eq!(on_delivery(4, None, EVENT, 3), DeliveryDecision::Stale);
-        assert_eq!(on_delivery(4, None, EVENT, 4), DeliveryDecision::Stale);
+        assert_eq!(on_delivery(4, None, EVENT, 3), DeliveryDecision::Conflict);
+        assert_eq!(on_delivery(4, None, EVENT, 4), DeliveryDecision::Conflict);
         assert_eq!(on_delivery(4, None, EVENT, 5), DeliveryDecision::Apply);
         assert_eq!(on_delivery(4, None, EVENT, 6), DeliveryDecision::Gap);
     }
@@ -195,7 +154,7 @@ mod tests {
 
     #[test]
     fn stale_delivery_is_not_blocked_by_head() {
-        assert_eq!(on_delivery(4, Some((OTHER, 2)), EVENT, 3), DeliveryDecision::Stale);
+        assert_eq!(on_delivery(4, Some((OTHER, 2)), EVENT, 3), DeliveryDecision::Conflict);
     }
 
     #[test]

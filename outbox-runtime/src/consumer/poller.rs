@@ -106,7 +106,6 @@ impl<'a> Poller<'a> {
     async fn poll(&self, limit: u32, expect_due: bool, is_idle: &mut bool) -> Result<PollResult, StoreError> {
         let Instance { name, db, status, .. } = self.instance;
         if mem::take(is_idle)
-            && !status.is_blocked_by_rebuild()
             && !status.is_paused()
             && let Some(remaining) = Box::pin(self.shared.idle_for(db, name, POLL_INTERVAL)).await?
         {
@@ -127,9 +126,6 @@ impl<'a> Poller<'a> {
 
     async fn query(&self, limit: u32, expect_due: bool) -> Result<PollResult, StoreError> {
         let Instance { db, store, status, .. } = self.instance;
-        if status.is_blocked_by_rebuild() && store.rebuild_lock.requested_by(db).await?.is_none() {
-            status.set_blocked_by_rebuild(None);
-        }
         // Finding the next due time scans all scheduled retries, so avoid it while working through a backlog.
         if expect_due {
             let keys = store.parked.due_aggregates(db, limit).await?;

@@ -1,4 +1,12 @@
-//! Runs the transactions that apply events.
+//! The path of a delivery, from top to bottom.
+//!
+//! 1. `run_transaction` locks the aggregate and decides what to do. A duplicate or an early event ends here.
+//! 2. `record_and_handle` records the event as processed. If it has effects, `process` rolls back, runs them and starts
+//!    again.
+//! 3. `handle` calls the handlers and sagas.
+//! 4. `run_transaction` commits. After a failure it rolls back, and the next transaction parks the event.
+//!
+//! `process_batch` takes the same steps for the events that `batchable_prefix` accepts.
 
 use std::{mem, pin::pin, sync::Arc};
 
@@ -11,15 +19,13 @@ use super::{
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
-    handler::{BatchCall, Decoder, EffectMode, Handlers},
+    handler::{BatchCall, Decoder, Handlers},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     instance::Instance,
-    ordering,
     retry::{ProcessError, Retry},
     timeout::{timed_out, with_pool_hint},
     types::{
-        AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Handling, Mode, Outcome, PriorAttempt,
-        WorkItem, is_for_another, is_history,
+        AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Handling, Outcome, PriorAttempt, WorkItem,
     },
 };
 use crate::{
@@ -256,45 +262,46 @@ impl Processor {
             ));
             return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
         }
-        let mode = match self.handlers.effect_mode(&self.decoder, event) {
-            Ok(mode) => mode,
+        let has_effects = match self.handlers.has_effects_for(&self.decoder, event) {
+            Ok(has_effects) => has_effects,
             Err(failure) => return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into()),
         };
-        // A rebuild has reset only the state of its own handlers, so other handlers would apply the event twice.
-        if !ready.is_rebuild && self.has_no_handler(event) {
-            let others = Box::pin(self.instance.store.heartbeat.event_types_of_others(tx)).await?;
-            if others.contains(&event.event_type) {
-                let failure = Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() });
-                return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
-            }
+        if self.has_no_handler(event)
+            && Box::pin(self.instance.store.registry.get(tx))
+                .await
+                .map_err(AttemptError::Store)?
+                .record
+                .handles(&event.event_type)
+        {
+            let failure = Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() });
+            return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
         }
         let mut delivery = Delivery::new(Arc::clone(event), Arc::clone(&self.instance.name), attempt);
-        if mode == EffectMode::Run && !prior.has_completed_effects(event) {
-            let can_be_overtaken = ready.can_be_overtaken(&self.instance.config);
+        if has_effects && !prior.has_completed_effects(event) {
+            let can_be_overtaken = ready.can_be_overtaken(&self.instance);
             return Err(Rollback::EffectsPending {
                 info: AttemptInfo::new(event, attempt),
                 delivery,
                 can_be_overtaken,
             });
         }
-        if mode != EffectMode::None {
+        if has_effects {
             delivery.set_responses(self.instance.store.effects(event.context.event_id).responses(tx).await?);
         }
-        inbox.before_handlers(ready, &delivery).await?;
-        let continuity = ready.continuity(self.instance.config.join_mid_stream);
-        let outcome = self.handle(tx, &delivery, ready.mode, more_due, continuity).await?;
-        inbox.after_handlers(ready, &delivery).await?;
-        // The event was counted when history applied it.
-        Ok(if ready.mode == Mode::Completion { Outcome::Duplicate { more_due } } else { outcome })
+        // If the erasure was parked, earlier events may have stored errors and responses since it arrived.
+        if is_erasure(event) {
+            Box::pin(self.instance.store.erasures.apply(tx, event)).await?;
+        }
+        Ok(self.handle(tx, &delivery, more_due, ready.continuity(&self.instance)).await?)
     }
 
-    /// Returns whether this instance has no handler, effects or saga for an event, although another one could.
+    /// Returns whether this release has no handler, effects or saga for an event, although another one could.
     ///
-    /// Such an event is parked while a live instance lists its type. An instance never parks a type that it lists
-    /// itself, so two instances cannot leave an event to each other.
+    /// Such an event is parked if the consumer's record lists its type. A cached record could predate the release that
+    /// emitted the event.
     fn has_no_handler(&self, event: &Envelope) -> bool {
         event.event_type != SKIPPED_EVENT
-            && !self.instance.store.heartbeat.event_types().contains(&event.event_type)
+            && !self.instance.config.knows_event_type(&event.event_type)
             && self.handlers.is_unknown(&self.decoder, event)
     }
 
@@ -303,14 +310,13 @@ impl Processor {
         &self,
         tx: &Tx,
         delivery: &Delivery,
-        mode: Mode,
         more_due: bool,
         continuity: Continuity,
     ) -> Result<Outcome, AttemptError> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
         let _handler = self.instance.quota.handler_guard();
-        let finished = timeout(limit, self.handlers.dispatch(&self.instance, &self.decoder, delivery, mode, tx)).await;
+        let finished = timeout(limit, self.handlers.dispatch(&self.instance, &self.decoder, delivery, tx)).await;
         let event = delivery.event();
         let info = AttemptInfo::new(event, delivery.attempt());
         let Ok(result) = finished else {
@@ -339,7 +345,7 @@ impl Processor {
     /// Applies a prefix of each group in one transaction and returns the outcomes per group. Returns no groups if the
     /// transaction failed. The caller must process all remaining events individually.
     ///
-    /// Each group holds one or more events of one aggregate. The groups must be sorted by aggregate to avoid deadlocks.
+    /// Each group holds the events of one aggregate, or all events of a serial projection.
     pub(super) async fn process_batch(&self, groups: Vec<Vec<Arc<Envelope>>>) -> Vec<Vec<Outcome>> {
         let db = &self.instance.db;
         let _connection = tokio::select! {
@@ -370,10 +376,10 @@ impl Processor {
     async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<Envelope>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
         let mut prefixes: Vec<_> = groups.iter().map(|events| self.batchable_prefix(events)).collect();
         if prefixes.iter().flatten().any(|event| self.has_no_handler(event)) {
-            let others = Box::pin(self.instance.store.heartbeat.event_types_of_others(tx)).await?;
+            let entry = Box::pin(self.instance.store.registry.get(tx)).await.map_err(|_| BatchError::Failed)?;
             for events in &mut prefixes {
                 let must_park =
-                    |event: &Arc<Envelope>| others.contains(&event.event_type) && self.has_no_handler(event);
+                    |event: &Arc<Envelope>| entry.record.handles(&event.event_type) && self.has_no_handler(event);
                 let length = events.iter().position(must_park).unwrap_or(events.len());
                 events.truncate(length);
             }
@@ -431,7 +437,7 @@ impl Processor {
                     }
                 }
                 let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
-                let outcome = self.handle(tx, &delivery, Mode::Live, false, Continuity::Next).instrument(span).await;
+                let outcome = self.handle(tx, &delivery, false, Continuity::Next).instrument(span).await;
                 group.push(outcome.ok().filter(|_| !has_conflict(tx)).ok_or(BatchError::Failed)?);
             }
             outcomes.push(group);
@@ -469,19 +475,16 @@ impl Processor {
         Err(BatchError::Failed)
     }
 
-    /// Returns the leading events that are consecutive, are meant for this consumer, are neither history nor markers
-    /// and have no external effects.
+    /// Returns the leading events that need nothing but their handlers.
     fn batchable_prefix(&self, events: &[Arc<Envelope>]) -> Vec<Arc<Envelope>> {
-        let mut previous = None;
+        let turn = self.instance.turn();
         let is_batchable = |event: &&Arc<Envelope>| {
-            let sequence = event.context.aggregate_sequence;
-            previous.replace(sequence).is_none_or(|previous| ordering::is_next(previous, sequence))
-                && !is_history(event)
-                && !is_for_another(event, &self.instance.name)
+            !turn.precedes_start(event)
+                && !self.instance.is_for_another(event)
                 && self.instance.config.accepts_producer(&event.context.producer_id)
                 && event.event_type != SKIPPED_EVENT
                 && !is_erasure(event)
-                && matches!(self.handlers.effect_mode(&self.decoder, event), Ok(EffectMode::None))
+                && matches!(self.handlers.has_effects_for(&self.decoder, event), Ok(false))
         };
         events.iter().take_while(is_batchable).cloned().collect()
     }

@@ -2,15 +2,18 @@
 
 use std::{pin::pin, time::Duration};
 
-use chrono::{DateTime, Utc};
 use futures_util::FutureExt as _;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use sea_orm::DatabaseConnection;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::{retry::outage_backoff, status::StatusReporter};
+use super::{
+    retry::{UNRESPONSIVE_AFTER, outage_backoff},
+    status::StatusReporter,
+};
 use crate::{
     backoff::Backoff,
     telemetry::chain,
-    transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError, Subscription},
 };
 
 /// An idle source does not signal its recovery, so it counts as available after this long without an error. Must exceed
@@ -22,6 +25,10 @@ pub(super) struct Reader<S> {
     consumer: ConsumerInfo,
     status: StatusReporter,
     is_connected: bool,
+    /// Whether the source may hold a share of the events, even if connecting has not succeeded.
+    has_joined: bool,
+    /// `None` while it has to be determined.
+    had_backlog: Option<bool>,
     /// A permanent error from connecting, for the next call to return.
     fatal: Option<SourceError>,
     delays: Backoff,
@@ -31,25 +38,59 @@ pub(super) struct Reader<S> {
 }
 
 impl<S: Source> Reader<S> {
-    /// Starts connecting, so that a source without a broker is ready as soon as its consumer is running.
-    pub(super) fn new(source: S, consumer: ConsumerInfo, status: StatusReporter) -> Self {
-        let delays = outage_backoff();
-        let mut reader = Self {
+    pub(super) fn new(source: S, status: StatusReporter) -> Self {
+        Self {
             source,
-            consumer,
+            consumer: ConsumerInfo::new(status.consumer()),
             status,
             is_connected: false,
+            has_joined: false,
+            had_backlog: Some(false),
             fatal: None,
-            delays,
+            delays: outage_backoff(),
             retry_at: None,
             recovered_at: None,
-        };
-        reader.fatal = reader.connect().now_or_never().and_then(Result::err);
-        reader
+        }
     }
 
-    pub(super) fn started_at(&self) -> Option<DateTime<Utc>> {
-        self.consumer.started_at
+    /// Sets the consumer and starts connecting, so that a source without a broker is ready at once. With
+    /// `checks_backlog`, connecting also determines [`had_backlog`](Self::had_backlog).
+    pub(super) async fn prepare(&mut self, consumer: ConsumerInfo, checks_backlog: bool) {
+        if self.consumer.allows_reordering && !consumer.allows_reordering && self.subscription().is_none() {
+            let _ = timeout(UNRESPONSIVE_AFTER, self.disconnect()).await;
+        }
+        if !self.is_connected {
+            (self.consumer, self.had_backlog) = (consumer, (!checks_backlog).then_some(false));
+            self.fatal = self.connect().now_or_never().and_then(Result::err);
+        }
+    }
+
+    /// Returns `None` unless the source has connected to the database transport.
+    pub(super) fn subscription(&self) -> Option<Subscription> {
+        self.consumer.subscription.get().cloned()
+    }
+
+    pub(super) fn log(&self) -> Option<DatabaseConnection> {
+        self.subscription().map(|subscription| subscription.log)
+    }
+
+    /// Returns whether a broker had events for the consumer before it was reported as connected.
+    pub(super) fn had_backlog(&self) -> bool {
+        self.had_backlog == Some(true)
+    }
+
+    async fn try_connect(&mut self) -> Result<(), SourceError> {
+        self.has_joined = true;
+        self.source.connect(&self.consumer).await?;
+        if self.had_backlog.is_none()
+            && self.subscription().is_none()
+            && let Some(request) = self.source.lag()
+        {
+            let lag = timeout(UNRESPONSIVE_AFTER, request).await.map_err(SourceError::unavailable).flatten();
+            let explain = |error| format!("cannot look for older events; set `start_from`: {}", chain(&error));
+            self.had_backlog = Some(lag.map_err(|error| SourceError::unavailable(explain(error)))?.events > 0);
+        }
+        Ok(())
     }
 
     pub(super) fn lag(&self) -> Option<LagFuture> {
@@ -66,7 +107,7 @@ impl<S: Source> Reader<S> {
                 sleep_until(retry_at).await;
                 self.retry_at = None;
             }
-            let result = self.source.connect(&self.consumer).await;
+            let result = self.try_connect().await;
             match result {
                 Ok(()) => {
                     self.is_connected = true;
@@ -87,7 +128,11 @@ impl<S: Source> Reader<S> {
     }
 
     pub(super) async fn disconnect(&mut self) {
-        self.source.disconnect().await;
+        if std::mem::take(&mut self.has_joined) {
+            self.is_connected = false;
+            self.status.set_source_unavailable(false);
+            self.source.disconnect().await;
+        }
     }
 
     /// Returns the next delivery, `None` if the source is closed, or a permanent error. Cancel safe.

@@ -51,7 +51,7 @@ pub(super) fn rejection_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(100), Duration::from_secs(30))
 }
 
-/// An error that [`Retry`] leaves to its caller, because live deliveries and replays handle it differently.
+/// An error that [`Retry`] leaves to its caller.
 #[derive(Debug)]
 pub(super) enum ProcessError {
     /// The failure has not been recorded yet. To record it, process the item again with [`PriorAttempt::Failed`].
@@ -152,11 +152,13 @@ impl<'a> Retry<'a> {
         prior: &mut PriorAttempt,
         connection: Option<ConnectionPermit<'a>>,
     ) -> Result<(), ProcessError> {
+        let is_serial = self.instance.config.is_serial();
         // A fast retry after a timeout would multiply the limit.
         let is_timeout = matches!(&error, AttemptError::Failed(failed) if failed.failure.is_timeout());
         if is_transient
             && !is_timeout
-            && let Some(delay) = self.next_conflict_delay()
+            // Parking would let later events overtake this one.
+            && let Some(delay) = self.next_conflict_delay().or_else(|| is_serial.then(|| self.outage_delays.next()))
         {
             drop(connection);
             return Ok(self.instance.sleep(delay).await?);

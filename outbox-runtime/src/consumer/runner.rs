@@ -1,47 +1,34 @@
 //! The main loop of a consumer that reads from a source.
 
-use std::{
-    mem,
-    pin::{Pin, pin},
-    time::Duration,
-};
+use std::{mem, pin::pin, time::Duration};
 
-use chrono::{DateTime, Utc};
 use futures_util::{
     FutureExt as _,
-    future::{BoxFuture, OptionFuture, join_all, join4},
+    future::{OptionFuture, join_all},
     stream::{FuturesUnordered, StreamExt as _},
 };
 use sea_orm::DbBackend;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     batching::BatchLimits,
-    config::{DEFAULT_CONCURRENCY, OrderPolicy},
     error::ConsumerError,
-    heartbeat::{self, Heartbeat},
-    inbox,
     instance::Instance,
     lag::LagMonitor,
     permits::{Permit, Permits},
     poller::Poller,
     processor::Processor,
     reader::Reader,
-    retry::{ProcessError, Retry, UNRESPONSIVE_AFTER, rejection_backoff, with_retry},
+    retry::{ProcessError, Retry, rejection_backoff},
     scheduler::{AggregateBatch, Job, Scheduler, Task, UnackedDelivery},
     throttle::Throttle,
-    types::{AggregateKey, DeliveryOrigin, Halt, Outcome, PriorAttempt, WorkItem, is_for_another},
+    types::{AggregateKey, Halt, Outcome, PriorAttempt, WorkItem},
 };
 use crate::{
-    db::dialect::millis,
     fault::{FaultPoint, reach},
-    store::inbox::{
-        ParkReason,
-        policies::{self, Policy},
-    },
-    telemetry::chain,
-    transport::{ConsumerInfo, Incoming, Source, SourceError, StartFrom},
+    store::inbox::ParkReason,
+    transport::{Incoming, Source, SourceError},
 };
 
 enum Wakeup {
@@ -49,8 +36,6 @@ enum Wakeup {
     RetriesDue(Vec<AggregateKey>),
     Received(Result<Option<Incoming>, SourceError>),
     CapacityFreed,
-    MaintenanceStopped,
-    Shutdown,
 }
 
 #[derive(Clone, Copy)]
@@ -67,100 +52,26 @@ struct JobResult {
     deferred_retry: Result<Option<AggregateKey>, Halt>,
 }
 
-/// Runs the startup checks, and describes the consumer to its source.
-fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<ConsumerInfo, Halt>> {
-    Box::pin(async move {
-        let Instance { config, db, store, status, .. } = instance;
-        let inbox_id = inbox::initialize(instance, has_effects).await?;
-        heartbeat::register(instance).await?;
-        status.set_paused(with_retry(instance, || store.parked.schedule(db)).await?.is_paused);
-        let policy = Policy {
-            is_ordered: config.is_ordered(),
-            joins_mid_stream: config.join_mid_stream,
-            retention_ms: config.retention.duration.map_or(0, |duration| millis(duration).max(1)),
-        };
-        with_retry(instance, || policies::record(db, &instance.name, policy)).await?;
-        let (start_from, started_at) = if config.start_from != StartFrom::Now {
-            (config.start_from, None)
-        } else if let Some(recorded) = with_retry(instance, || store.start.recorded(db)).await? {
-            // If the transport has lost the subscription, starting from now again would skip events.
-            (StartFrom::Beginning, Some(recorded))
-        } else {
-            // Read before subscribing, so that no event of the subscription precedes this time.
-            (StartFrom::Now, Some(with_retry(instance, || store.start.now(db)).await?))
-        };
-        let accepts_gaps = config.order == OrderPolicy::Ignore || config.join_mid_stream;
-        let allows_reordering = config.order == OrderPolicy::Ordered && !config.join_mid_stream;
-        let (name, read_ahead) = (instance.name.to_string(), config.read_ahead());
-        Ok(ConsumerInfo { name, inbox_id, allows_reordering, accepts_gaps, read_ahead, start_from, started_at })
-    })
-}
-
-/// Runs until the source closes, `shutdown` completes or a fatal error occurs, and then waits for running jobs.
-///
-/// Jobs are not spawned, so reaching the shutdown timeout or dropping this future rolls back their transactions and
-/// leaves them unacknowledged.
-pub(super) async fn run<S: Source>(
-    processor: Processor,
-    source: S,
-    shutdown: impl Future,
-) -> Result<(), ConsumerError> {
-    let instance = processor.instance();
-    let Instance { config, status, .. } = instance;
-    let mut shutdown = pin!(shutdown);
-    let mut startup = initialize(instance, processor.has_effects());
-    let initialized = tokio::select! {
-        result = &mut startup => result,
-        _ = &mut shutdown => {
-            instance.shutdown.cancel();
-            // A cancelled statement would keep its connection after the consumer has stopped.
-            let _ = timeout(UNRESPONSIVE_AFTER.min(config.shutdown_timeout), startup).await;
-            return Ok(());
-        }
-    };
-    let consumer = match initialized {
-        Ok(consumer) => consumer,
-        Err(Halt::Fatal(error)) => return Err(error),
-        Err(_) => return Ok(()),
-    };
-    warn_if_pool_is_small(instance, processor.has_effects());
-    let reader = Reader::new(source, consumer, status.clone());
-    let _running = status.running_guard();
-    // Rebound so that the source is dropped before the consumer is reported as stopped.
-    let mut reader = reader;
-    let mut heartbeat = Heartbeat::new(instance);
-    let result = work(&processor, &mut reader, &mut heartbeat, shutdown).await;
-    // Unfinished jobs have been dropped by now. They may have held the connection that the source needs.
-    let _ = timeout(UNRESPONSIVE_AFTER.min(config.shutdown_timeout), reader.disconnect()).await;
-    if let Err(error) = &result {
-        status.record_error(&chain(error));
-    }
-    heartbeat.finish(result.is_err()).await;
-    result
-}
-
-/// Reads, schedules and runs jobs until the instance has to stop.
-async fn work<S: Source>(
+/// Reads, schedules and runs jobs until the source closes or `stop` is cancelled, and then waits for running jobs.
+/// `stop` must be a child of the shutdown token.
+pub(super) async fn work<S: Source>(
     processor: &Processor,
     reader: &mut Reader<S>,
-    heartbeat: &mut Heartbeat<'_>,
-    mut shutdown: Pin<&mut impl Future>,
+    stop: &CancellationToken,
 ) -> Result<(), ConsumerError> {
     let instance = processor.instance();
     let Instance { config, status, .. } = instance;
     let parallelism = parallelism(instance);
-    // Stops the poller and maintenance. Unlike shutdown, it lets buffered deliveries finish after the source closes.
+    // Stops the poller. Unlike shutdown, it lets buffered deliveries finish after the source closes.
     let draining = CancellationToken::new();
-    let permits = Permits::new(config.concurrency.unwrap_or(DEFAULT_CONCURRENCY));
+    let permits = Permits::new(config.max_concurrency());
     let poller = Poller::new(instance, draining.clone());
     let throttle = Throttle::new(config);
     let context = JobContext { processor, poller: &poller, throttle: &throttle };
-    let mut monitor = LagMonitor::new(status.clone());
-    let mut scheduler = Scheduler::new(config.batch_key.clone());
+    let mut monitor = LagMonitor::new(status.clone(), config.is_projection);
+    let mut scheduler = Scheduler::new(config.batch_key.clone(), config.is_serial());
     let mut jobs = FuturesUnordered::new();
     let mut due = Some(poller.next_due(false, 0));
-    let heartbeats = heartbeat.run(draining.clone());
-    let mut maintenance = Some(maintenance(instance, reader.started_at(), heartbeats, draining.clone())?);
     let mut is_source_open = true;
     let mut is_paused = status.is_paused();
     let mut fatal = None;
@@ -175,7 +86,7 @@ async fn work<S: Source>(
             && is_source_open
             && !is_paused
             && fatal.is_none()
-            && !instance.shutdown.is_cancelled()
+            && !stop.is_cancelled()
             && has_capacity(instance, &scheduler, &permits)
             && let Some(received) = monitor.receive(reader, true).now_or_never()
         {
@@ -185,7 +96,7 @@ async fn work<S: Source>(
             // Jobs that retry indefinitely would otherwise keep the error from being returned.
             instance.shutdown.cancel();
         }
-        let is_stopping = instance.shutdown.is_cancelled();
+        let is_stopping = stop.is_cancelled();
         if is_stopping {
             scheduler.discard_queued();
         }
@@ -210,7 +121,7 @@ async fn work<S: Source>(
         let is_reading = is_source_open && !is_stopping;
         if !is_reading {
             draining.cancel();
-            if jobs.is_empty() && !is_throttled && maintenance.is_none() && due.is_none() {
+            if jobs.is_empty() && !is_throttled && due.is_none() {
                 break;
             }
         }
@@ -222,14 +133,11 @@ async fn work<S: Source>(
             () = permits.released() => Wakeup::CapacityFreed,
             () = async { sleep_until(next_start).await }, if is_throttled => Wakeup::CapacityFreed,
             () = instance.memory.freed(), if !can_read => Wakeup::CapacityFreed,
-            Some(()) = async { OptionFuture::from(maintenance.as_mut()).await }, if maintenance.is_some() => {
-                Wakeup::MaintenanceStopped
-            }
-            _ = &mut shutdown, if !is_stopping => Wakeup::Shutdown,
+            () = stop.cancelled(), if !is_stopping => continue,
             () = &mut deadline, if is_stopping => break,
         };
         match wakeup {
-            Wakeup::JobFinished(result) => finish_job(&mut scheduler, result, &mut fatal),
+            Wakeup::JobFinished(result) => finish_job(&mut scheduler, result, stop, &mut fatal),
             Wakeup::RetriesDue(_) if !is_reading => due = None,
             Wakeup::RetriesDue(keys) => {
                 let all_active = keys.iter().all(|key| scheduler.is_active(key));
@@ -240,41 +148,9 @@ async fn work<S: Source>(
             }
             Wakeup::Received(received) => is_source_open = enqueue(instance, &mut scheduler, received, &mut fatal),
             Wakeup::CapacityFreed => {}
-            Wakeup::MaintenanceStopped => maintenance = None,
-            Wakeup::Shutdown => instance.shutdown.cancel(),
         }
     }
     fatal.map_or(Ok(()), Err)
-}
-
-/// Returns a future that runs `heartbeats`, inbox cleanup and the timers of sagas until `stop` is cancelled.
-fn maintenance<'a>(
-    instance: &'a Instance,
-    started_at: Option<DateTime<Utc>>,
-    heartbeats: BoxFuture<'a, ()>,
-    stop: CancellationToken,
-) -> Result<BoxFuture<'a, ()>, ConsumerError> {
-    let Instance { name, config, db, quota, sagas, status, .. } = instance;
-    let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
-    Ok(Box::pin(async move {
-        let timers = join_all(sagas.iter().map(|saga| saga.run_timers(db, quota, status, &stop)));
-        join4(heartbeats, OptionFuture::from(cleanup), timers, record_start(instance, started_at, &stop)).await;
-    }))
-}
-
-/// Records that a consumer with [`StartFrom::Now`] has subscribed, as soon as its source has connected.
-///
-/// Until then, a restart asks for `Now` again, which does not affect an existing subscription.
-async fn record_start(instance: &Instance, started_at: Option<DateTime<Utc>>, stop: &CancellationToken) {
-    let Instance { name, db, store, status, .. } = instance;
-    let Some(started_at) = started_at else { return };
-    let mut status = status.subscribe();
-    stop.run_until_cancelled(async { status.wait_for(|status| status.source_connected).await.is_ok() }).await;
-    let is_connected = status.borrow().source_connected;
-    if is_connected && let Err(Halt::Fatal(error)) = with_retry(instance, || store.start.record(db, started_at)).await {
-        let (consumer, error) = (&**name, chain(&error));
-        tracing::error!(consumer, error, "cannot record the subscription; losing it would skip events");
-    }
 }
 
 /// Completes when the shutdown timeout has elapsed since the first poll.
@@ -289,10 +165,10 @@ fn parallelism(instance: &Instance) -> usize {
     if instance.db.get_database_backend() == DbBackend::Sqlite {
         return 1;
     }
-    instance.config.concurrency.unwrap_or(DEFAULT_CONCURRENCY).min(instance.quota.limit())
+    instance.config.max_concurrency().min(instance.quota.limit())
 }
 
-fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
+pub(super) fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
     let (consumer, max_connections) = (&*instance.name, instance.quota.pool_size());
     // External calls use no connection, so they can benefit from a higher concurrency.
     let concurrency = instance.config.concurrency.filter(|_| !has_effects).unwrap_or(1);
@@ -334,9 +210,15 @@ fn enqueue(
     }
 }
 
-fn finish_job(scheduler: &mut Scheduler, result: JobResult, fatal: &mut Option<ConsumerError>) {
+fn finish_job(
+    scheduler: &mut Scheduler,
+    result: JobResult,
+    stop: &CancellationToken,
+    fatal: &mut Option<ConsumerError>,
+) {
     match result.deferred_retry {
         Ok(None) | Err(Halt::Shutdown) => {}
+        Err(Halt::Superseded) => stop.cancel(),
         Ok(Some(key)) => scheduler.defer_retry(key),
         Err(Halt::Fatal(error)) => {
             fatal.get_or_insert(error);
@@ -350,7 +232,7 @@ fn finish_job(scheduler: &mut Scheduler, result: JobResult, fatal: &mut Option<C
 async fn run_job(context: JobContext<'_>, mut permit: Permit<'_>, job: Job) -> JobResult {
     match job {
         Job::Single(key, task) => {
-            let deferred_retry = run_task(context, &mut permit, &key, task).await;
+            let deferred_retry = run_task(context, &mut permit, key.clone(), task).await;
             JobResult { unprocessed: vec![AggregateBatch { key, deliveries: Vec::new() }], deferred_retry }
         }
         Job::Batch(batches) => {
@@ -364,18 +246,18 @@ async fn run_job(context: JobContext<'_>, mut permit: Permit<'_>, job: Job) -> J
 async fn run_task(
     context: JobContext<'_>,
     permit: &mut Permit<'_>,
-    key: &AggregateKey,
+    mut key: AggregateKey,
     task: Task,
 ) -> Result<Option<AggregateKey>, Halt> {
     let instance = context.processor.instance();
     // The throttle has admitted the job's first attempt.
     let mut is_admitted = matches!(task, Task::RetryParked);
     if let Task::Deliver(delivery) = task {
-        if is_for_another(&delivery.event(), &instance.name) {
+        if instance.is_for_another(&delivery.event()) {
             delivery.acknowledge(&instance.status).await;
             return Ok(None);
         }
-        let item = WorkItem::Delivery(delivery.event(), DeliveryOrigin::Source);
+        let item = WorkItem::Delivery(delivery.event());
         let outcome = process_until_committed(context, permit, &item).await?;
         if reach(FaultPoint::AfterApply).await.is_ok() {
             delivery.acknowledge(&instance.status).await;
@@ -383,6 +265,7 @@ async fn run_task(
         if !outcome.has_more_due() {
             return Ok(None);
         }
+        key = item.key();
     }
     let item = WorkItem::Parked(key.clone());
     // The aggregate's queued deliveries would fill the buffer if they waited for all parked events. They are parked in
@@ -399,7 +282,7 @@ async fn run_task(
             return Ok(None);
         }
     }
-    Ok(Some(key.clone()))
+    Ok(Some(key))
 }
 
 /// Retries `item` indefinitely. Releases the permit while waiting on a problem that affects only this aggregate.

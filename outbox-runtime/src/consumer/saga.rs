@@ -2,11 +2,10 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::OnceLock,
     time::Duration,
 };
 
-use chrono::{DateTime, SubsecRound as _, TimeDelta, Utc};
+use chrono::{SubsecRound as _, TimeDelta, Utc};
 use futures_util::future::BoxFuture;
 use sea_orm::{DatabaseConnection, DbErr};
 use tokio::time::{Instant, timeout};
@@ -23,12 +22,10 @@ use crate::{
     db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
         CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters,
-        MAX_AGGREGATE_ID, REPLAY_HEADER, TENANT_HEADER, reply_to, with_tenant_prefix,
+        MAX_AGGREGATE_ID, TENANT_HEADER, reply_to, with_tenant_prefix,
     },
     notify::signal,
-    saga::{
-        Machine, Message, Progress, Reaction, Reply, Saga, StartFn, StartPoint, Transition, TransitionError, Trigger,
-    },
+    saga::{Machine, Message, Progress, Reaction, Reply, Saga, StartFn, Transition, TransitionError, Trigger},
     store::{
         inbox::sagas::{ParkedFilter, Registration, SagaInstance, Sagas},
         outbox::append::{NewEvent, append},
@@ -59,8 +56,6 @@ pub(super) struct SagaRunner {
     upcasters: LocalUpcasters,
     older_versions: OlderVersions,
     upgrade_retry_interval: Duration,
-    /// Set by [`initialize`](Self::initialize).
-    start_point: OnceLock<DateTime<Utc>>,
 }
 
 /// Why an event caused no transition. The value is the label of a metric.
@@ -80,22 +75,12 @@ impl SagaRunner {
             upcasters: config.upcasters.clone(),
             older_versions: config.older_versions,
             upgrade_retry_interval: config.upgrade_retry_interval,
-            start_point: OnceLock::new(),
         })
     }
 
-    /// Loads or stores the start point, and registers the saga. The inner error means that another saga has its name.
+    /// Registers the saga. The inner error means that another saga has its name.
     pub(super) async fn initialize(&self, db: &DatabaseConnection) -> Result<Result<(), ConsumerError>, StoreError> {
-        let proposed = match self.saga.start_point() {
-            StartPoint::At(time) => time.trunc_subsecs(6).max(DateTime::UNIX_EPOCH),
-            StartPoint::Beginning => DateTime::UNIX_EPOCH,
-        };
-        let stored = self.store.ensure_start_point(db, proposed).await?;
-        if proposed != stored {
-            let (consumer, saga) = (&*self.consumer, self.saga.name());
-            tracing::warn!(consumer, saga, %stored, "saga already has another start point; keeping it");
-        }
-        let _ = self.start_point.set(stored);
+        self.store.create_registration(db).await?;
         let tx = Tx::open(db, read_committed(db)).await?;
         let mut registration = self.store.registration(&tx, true).await?;
         if let Err(error) = self.update(&mut registration) {
@@ -140,13 +125,6 @@ impl SagaRunner {
         Box::pin(async move {
             let result = match self.saga.trigger(event) {
                 None => return Ok(Handling::UnknownType),
-                Some(_) if event.context.headers.contains_key(REPLAY_HEADER) => return Ok(Handling::Skipped),
-                Some(Trigger::Start(_)) if self.precedes_start_point(event) => {
-                    let (saga, event_id) = (self.saga.name(), event.context.event_id);
-                    let consumer = &*self.consumer;
-                    tracing::warn!(consumer, saga, %event_id, "start event precedes the saga's start point; ignoring it");
-                    Ok(Some("before_start_point"))
-                }
                 Some(Trigger::Start(start)) => self.start(tx, start, event).await,
                 Some(Trigger::Reply(reply)) => self.reply(tx, reply, event).await,
             };
@@ -167,10 +145,6 @@ impl SagaRunner {
                 Err(failure) => Err(failure),
             }
         })
-    }
-
-    fn precedes_start_point(&self, event: &Envelope) -> bool {
-        self.start_point.get().is_none_or(|at| event.context.occurred_at < *at)
     }
 
     /// Returns whether an instance that `event` started may have finished and been deleted since.
@@ -216,7 +190,7 @@ impl SagaRunner {
         // Parking a reply without an instance would block its aggregate forever.
         let Some(key) = self.compute(|_| reply.key(event))? else { return Ok(Some("unknown_key")) };
         let mut instance = self.store.lock(tx, &key).await.map_err(failed)?;
-        if instance.is_none() && reply.is_matched_by_key && !self.precedes_start_point(event) {
+        if instance.is_none() && reply.is_matched_by_key {
             // The event may have overtaken the start event.
             self.store.insert(tx, &key, &Progress::pending(), &Headers::new(), None).await.map_err(failed)?;
             instance = self.store.lock(tx, &key).await.map_err(failed)?;
@@ -528,7 +502,7 @@ impl CatchUp {
     }
 
     fn is_complete(&mut self, status: &ConsumerStatus, now: Instant) -> bool {
-        if !status.health().ready || status.backing_off || status.paused {
+        if !status.health().ready || !status.caught_up || status.backing_off || status.paused {
             *self = Self::new(now);
         }
         let received = status.applied + status.ignored + status.duplicates + status.parked;
@@ -554,13 +528,27 @@ impl CatchUp {
 mod tests {
     use super::*;
 
+    fn live() -> ConsumerStatus {
+        ConsumerStatus { running: true, source_connected: true, caught_up: true, ..ConsumerStatus::default() }
+    }
+
+    #[test]
+    fn deadlines_wait_until_the_consumer_has_caught_up() {
+        let start = Instant::now();
+        let mut catch_up = CatchUp::new(start);
+        let mut check = |second, caught_up| {
+            catch_up.is_complete(&ConsumerStatus { caught_up, ..live() }, start + Duration::from_secs(second))
+        };
+        assert!(!check(100, false) && !check(101, true));
+        assert!(check(102, true) && !check(103, false));
+    }
+
     #[test]
     fn deadlines_wait_for_queued_replies_after_a_start_or_outage() {
         let start = Instant::now();
         let mut catch_up = CatchUp::new(start);
         let mut check = |second, source_unavailable, applied| {
-            let ready = ConsumerStatus { running: true, source_connected: true, ..ConsumerStatus::default() };
-            let status = ConsumerStatus { source_unavailable, applied, ..ready };
+            let status = ConsumerStatus { source_unavailable, applied, ..live() };
             catch_up.is_complete(&status, start + Duration::from_secs(second))
         };
         assert!(!check(1, false, 5) && !check(2, false, 9) && !check(3, false, 9));
@@ -575,8 +563,7 @@ mod tests {
         let start = Instant::now();
         let mut catch_up = CatchUp::new(start);
         let mut check = |second, paused, applied, lag| {
-            let ready = ConsumerStatus { running: true, source_connected: true, ..ConsumerStatus::default() };
-            let status = ConsumerStatus { paused, applied, lag: Some(lag), ..ready };
+            let status = ConsumerStatus { paused, applied, lag: Some(lag), ..live() };
             catch_up.is_complete(&status, start + Duration::from_secs(second))
         };
         assert!(!check(5, true, 0, 100) && !check(10, true, 0, 100) && !check(20, false, 0, 100));
@@ -589,8 +576,7 @@ mod tests {
         let start = Instant::now();
         let mut catch_up = CatchUp::new(start);
         let mut check = |second, lag| {
-            let ready = ConsumerStatus { running: true, source_connected: true, ..ConsumerStatus::default() };
-            catch_up.is_complete(&ConsumerStatus { lag: Some(lag), ..ready }, start + Duration::from_secs(second))
+            catch_up.is_complete(&ConsumerStatus { lag: Some(lag), ..live() }, start + Duration::from_secs(second))
         };
         // The lag is measured every ten seconds.
         assert!((0..100).all(|second| !check(second, 101 - second / 10 * 10)));

@@ -15,7 +15,7 @@ use super::{
     config::BatchKeyFn,
     memory::Reservation,
     status::StatusReporter,
-    types::{AggregateKey, Outcome, is_history},
+    types::{AggregateKey, Outcome},
 };
 use crate::{
     event::{Envelope, RECIPIENT_HEADER},
@@ -100,6 +100,8 @@ pub(super) struct Scheduler {
     /// The number of tasks in `ready` and `queues`.
     queued: usize,
     batch_key: Option<BatchKeyFn>,
+    /// Whether all deliveries share one queue, as if they belonged to one aggregate.
+    is_serial: bool,
     /// An aggregate of the running job that took the last ready task, and until when new deliveries wait for that job.
     latest: Option<(AggregateKey, Instant)>,
     running_batches: Vec<RunningBatch>,
@@ -113,8 +115,8 @@ struct RunningBatch {
 }
 
 impl Scheduler {
-    pub(super) fn new(batch_key: Option<BatchKeyFn>) -> Self {
-        Self { batch_key, ..Self::default() }
+    pub(super) fn new(batch_key: Option<BatchKeyFn>, is_serial: bool) -> Self {
+        Self { batch_key, is_serial, ..Self::default() }
     }
 
     /// Returns whether the aggregate is ready or running.
@@ -143,12 +145,10 @@ impl Scheduler {
             envelope = Envelope::unreadable(envelope.context.event_id, json!({ "problem": problem }), body.as_bytes());
         }
         let context = &envelope.context;
-        let key = context.ordering_key().to_string();
+        let key = if self.is_serial { String::new() } else { context.ordering_key().to_string() };
         for task in self.queues.get_mut(&key).into_iter().flatten() {
             if let Task::Deliver(original) = task
                 && original.event.context.event_id == context.event_id
-                // History does not do the work of a live copy.
-                && (is_history(&envelope) || !is_history(&original.event))
                 // The original may be addressed to another consumer, and would then be ignored.
                 && original.event.context.headers.get(RECIPIENT_HEADER) == context.headers.get(RECIPIENT_HEADER)
             {
@@ -462,7 +462,7 @@ mod tests {
     #[test]
     fn batch_keys_do_not_wait_for_each_other() {
         let key: BatchKeyFn = Arc::new(|event| Some(event.aggregate_id.len().to_string()));
-        let mut scheduler = Scheduler::new(Some(key));
+        let mut scheduler = Scheduler::new(Some(key), false);
         deliver(&mut scheduler, 0..105);
         assert_eq!(sizes(&start(&mut scheduler, FAST, Instant::now())), [10, 90, 5]);
     }

@@ -43,6 +43,9 @@ pub struct ConsumerSettings {
     pub(super) batch_size: Option<usize>,
     pub(super) start_from: Option<StartFrom>,
     pub(super) join_mid_stream: Option<bool>,
+    pub(super) accept_partial_history: Option<bool>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) lease: Option<Duration>,
     pub(super) accept_foreign_events: Option<bool>,
     pub(super) accept_producers: Option<Vec<String>>,
     #[serde(deserialize_with = "optional_duration")]

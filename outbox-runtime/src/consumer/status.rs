@@ -1,30 +1,31 @@
 //! Status, metrics and log output of a consumer.
 
 use std::{
+    collections::BTreeSet,
     mem,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
 };
 
 use tokio::{sync::watch, time::Instant};
-use uuid::Uuid;
 
 use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
     db::StoreError,
     event::FOREIGN_PRODUCER,
     store::{
-        inbox::{ParkReason, effects::EffectState},
+        inbox::{
+            ParkReason, effects::EffectState, instances::ConsumerState, record::ConsumerProgress, registry::Entry,
+        },
         quarantine::redacted_error,
     },
     telemetry::{Health, chain, metrics},
     transport::Lag,
 };
 
-const REBUILD_WARNING_INTERVAL: Duration = Duration::from_mins(1);
+const MAX_PRODUCERS: usize = 10_000;
 const MAX_ERROR_CHARS: usize = 1_000;
 
 /// The state and counters of one consumer instance. See [`Consumer::status`](crate::Consumer::status).
@@ -52,9 +53,14 @@ pub struct ConsumerStatus {
     pub paused: bool,
     /// Events wait because a dependency is [unavailable](crate::consumer::unavailable). Readiness is unaffected.
     pub backing_off: bool,
-    /// The rebuild that causes events to be parked instead of applied. An interrupted rebuild blocks the consumer until
-    /// it is resumed or replaced. See [`Replay::rebuild`](crate::replay::Replay::rebuild).
-    pub blocked_by_rebuild: Option<Uuid>,
+    /// The instance is reading earlier events from its logs. It stays ready.
+    pub catching_up: bool,
+    /// Another instance, or a rebuild, holds the [lease](crate::consumer::ConsumerBuilder::lease). This one stays ready.
+    pub standby: bool,
+    /// The consumer needs a start, or events that its logs lack. It stays ready, and logs the reason.
+    pub waiting: bool,
+    /// The result of [`Projection::is_caught_up`](crate::Projection::is_caught_up), delayed by up to about a second.
+    pub caught_up: bool,
     /// The latest measurement of [`Lag::events`], which covers all instances. `None` if the source does not know it.
     pub lag: Option<u64>,
     /// Events that were handled and committed.
@@ -66,7 +72,8 @@ pub struct ConsumerStatus {
     /// Aggregates whose first events were skipped because of
     /// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream).
     pub joined_mid_stream: u64,
-    /// Deliveries that were dropped because they precede a join, or are history that the consumer has passed.
+    /// Deliveries that were dropped because they precede the start or a join, or repeat an event whose inbox row
+    /// may have expired.
     pub omitted: u64,
     /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
@@ -93,10 +100,14 @@ pub struct ConsumerStatus {
 }
 
 impl ConsumerStatus {
+    pub(super) fn processed(&self) -> u64 {
+        self.applied + self.ignored + self.duplicates + self.omitted
+    }
+
     /// Returns the result for liveness and readiness probes.
     ///
     /// A consumer is live until it ends. It is ready while it is running, its database and source are available and no
-    /// handler or rebuild blocks it.
+    /// handler blocks it.
     pub fn health(&self) -> Health {
         if self.ended {
             Health::terminated("the consumer has stopped", None)
@@ -109,10 +120,8 @@ impl ConsumerStatus {
         } else if self.source_unavailable && !(self.paused && self.source_connected) {
             // A paused instance does not read, so it would not notice a recovery.
             Health::not_ready("the source is unavailable", None)
-        } else if !self.source_connected {
+        } else if !self.source_connected && !self.standby {
             Health::not_ready("the source has not connected yet", None)
-        } else if let Some(rebuild) = self.blocked_by_rebuild {
-            Health::not_ready("the consumer is blocked by a rebuild", Some(&rebuild.to_string()))
         } else {
             Health::healthy()
         }
@@ -128,6 +137,16 @@ pub(super) struct Incidents {
     shows_loss: bool,
 }
 
+/// What an instance has seen of its progress.
+#[derive(Debug, Default)]
+struct Observed {
+    /// The lag in this turn: `None` until it is measured, and 0 if the source cannot measure it.
+    lag: Option<u64>,
+    producers: BTreeSet<String>,
+    /// The problem that was logged last.
+    problem: Option<String>,
+}
+
 /// Publishes a consumer's status and emits the corresponding metrics and log events.
 #[derive(Clone, Debug)]
 pub(super) struct StatusReporter {
@@ -139,7 +158,7 @@ pub(super) struct StatusReporter {
     outages: Arc<AtomicUsize>,
     /// Like `outages`, for `blocked_by_handler`.
     stalls: Arc<AtomicUsize>,
-    last_rebuild_warning: Arc<Mutex<Option<Instant>>>,
+    observed: Arc<Mutex<Observed>>,
     incidents: Arc<Mutex<Incidents>>,
 }
 
@@ -152,7 +171,7 @@ impl StatusReporter {
             status,
             outages: Arc::default(),
             stalls: Arc::default(),
-            last_rebuild_warning: Arc::default(),
+            observed: Arc::default(),
             incidents: Arc::default(),
         }
     }
@@ -266,40 +285,60 @@ impl StatusReporter {
         self.status.send_if_modified(|status| mem::replace(&mut status.backing_off, backing_off) != backing_off);
     }
 
-    pub(super) fn is_blocked_by_rebuild(&self) -> bool {
-        self.status.borrow().blocked_by_rebuild.is_some()
+    fn observed(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the blocking rebuild. Warns periodically, because an abandoned rebuild blocks the consumer indefinitely.
-    pub(super) fn set_blocked_by_rebuild(&self, rebuild: Option<&str>) {
-        let id: Option<Uuid> = rebuild.and_then(|id| id.parse().ok());
-        if self.status.borrow().blocked_by_rebuild != id {
-            self.status.send_modify(|status| status.blocked_by_rebuild = id);
+    pub(super) fn measured_lag(&self) -> Option<u64> {
+        self.observed().lag
+    }
+
+    pub(super) fn set_measured_lag(&self, lag: Option<u64>) {
+        self.observed().lag = lag;
+    }
+
+    /// Returns the producers of the events that were applied or follow a gap.
+    pub(super) fn producers(&self) -> BTreeSet<String> {
+        self.observed().producers.clone()
+    }
+
+    /// Reports what this instance does, and the progress of the consumer.
+    pub(super) fn set_state(&self, state: ConsumerState, entry: &Entry) {
+        let (consumer, progress, record) = (&*self.consumer, entry.progress(), &entry.record);
+        // While deliveries run, the poller must be the one to notice a pause, because it wakes their loop.
+        if matches!(state, ConsumerState::Standby | ConsumerState::Waiting) {
+            self.set_paused(entry.is_paused);
         }
-        let Some(rebuild) = rebuild else { return };
-        let mut last_warning = self.last_rebuild_warning.lock().unwrap_or_else(PoisonError::into_inner);
-        if last_warning.is_none_or(|at| at.elapsed() >= REBUILD_WARNING_INTERVAL) {
-            *last_warning = Some(Instant::now());
-            tracing::warn!(
-                consumer = &*self.consumer,
-                rebuild,
-                "parking events until the rebuild completes; if it was interrupted, resume or replace it"
-            );
+        let is_changed = self.status.send_if_modified(|status| {
+            let before = *status;
+            (status.catching_up, status.standby) =
+                (state == ConsumerState::CatchingUp, state == ConsumerState::Standby);
+            (status.waiting, status.caught_up) = (record.waiting.is_some(), progress == ConsumerProgress::CaughtUp);
+            status.lag = status.lag.filter(|_| state == ConsumerState::Running);
+            *status != before
+        });
+        let problem = record.waiting.as_ref().or(record.needs_rebuild.values().next()).or(record.unknown.as_ref());
+        if mem::replace(&mut self.observed().problem, problem.cloned()).as_ref() != problem && problem.is_some() {
+            tracing::warn!(consumer, "{progress}");
+        } else if is_changed {
+            tracing::info!(consumer, %state, "{progress}");
         }
     }
 
     pub(super) fn record(&self, outcome: &Outcome) {
         if let Outcome::Applied { info, .. } = outcome
             && let Some(occurred_at) = info.occurred_at
+            && !self.status.borrow().catching_up
         {
             let lag = metrics::elapsed_since(occurred_at);
             metrics::record_consumer_lag(&self.database(), &self.consumer, lag);
         }
-        self.record_without_lag(outcome);
-    }
-
-    /// Records the outcome of a replayed event, whose age does not indicate consumer lag.
-    pub(super) fn record_without_lag(&self, outcome: &Outcome) {
+        if let Outcome::Applied { info, .. } | Outcome::Parked { info, reason: ParkReason::Gap, .. } = outcome {
+            let producers = &mut self.observed().producers;
+            if producers.len() < MAX_PRODUCERS && !producers.contains(&info.producer_id) {
+                producers.insert(info.producer_id.clone());
+            }
+        }
         self.status.send_modify(|status| match outcome {
             Outcome::Applied { continuity, .. } => {
                 status.applied += 1;
@@ -310,7 +349,7 @@ impl StatusReporter {
                 status.ignored += 1;
                 status.joined_mid_stream += u64::from(*continuity == Continuity::Joined);
             }
-            Outcome::Omitted { .. } => status.omitted += 1,
+            Outcome::Omitted(_) => status.omitted += 1,
             Outcome::Duplicate { .. } => status.duplicates += 1,
             Outcome::Parked { reason, is_new, is_failure, .. } => {
                 status.parked += u64::from(*is_new);
@@ -325,7 +364,7 @@ impl StatusReporter {
                 status.overdue_gaps += 1;
             }
             Outcome::GapOverdue(_) => status.overdue_gaps += 1,
-            Outcome::Unchanged | Outcome::Stale | Outcome::MissingPredecessor(_) | Outcome::Superseded => {}
+            Outcome::Unchanged => {}
         });
         self.emit_metrics(outcome);
         self.log(outcome);
@@ -343,12 +382,10 @@ impl StatusReporter {
                     "no handler for event type or version; skipping event"
                 );
             }
-            // History has no timestamp here, and omitting it loses no effects.
-            Outcome::Omitted { info, .. } if info.occurred_at.is_some() => {
-                let AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. } = info;
-                tracing::warn!(
+            Outcome::Omitted(AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }) => {
+                tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                    "the consumer joined this aggregate at a later event; omitting event"
+                    "the consumer started after this event, or has passed it; omitting event"
                 );
             }
             Outcome::GapOverdue(AttemptInfo {
@@ -374,7 +411,7 @@ impl StatusReporter {
         match outcome {
             Outcome::Applied { .. } => count(metrics::CONSUMER_APPLIED),
             Outcome::Ignored { .. } => count(metrics::CONSUMER_IGNORED),
-            Outcome::Omitted { .. } => count(metrics::CONSUMER_OMITTED),
+            Outcome::Omitted(_) => count(metrics::CONSUMER_OMITTED),
             Outcome::Duplicate { .. } => count(metrics::CONSUMER_DUPLICATES),
             Outcome::Parked { reason, is_failure, .. } => {
                 if *is_failure {
@@ -392,7 +429,7 @@ impl StatusReporter {
                 count(metrics::CONSUMER_GAPS);
             }
             Outcome::GapOverdue(_) => count(metrics::CONSUMER_GAPS),
-            Outcome::Unchanged | Outcome::Stale | Outcome::MissingPredecessor(_) | Outcome::Superseded => {}
+            Outcome::Unchanged => {}
         }
     }
 

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay};
 use crate::{
     db::StoreError,
-    event::{BoxError, DecodeError, Envelope, EventContext, RECIPIENT_HEADER, REPLAY_HEADER},
+    event::{BoxError, DecodeError, Envelope},
     store::{
         inbox::{ParkReason, ParkedEntry},
         quarantine::handler_error,
@@ -23,35 +23,10 @@ pub(super) fn key_of(event: &Envelope) -> AggregateKey {
     event.context.ordering_key().to_string()
 }
 
-/// Returns whether this copy of an event is history, as opposed to a live delivery or a redelivery.
-pub(super) fn is_history(event: &Envelope) -> bool {
-    event.context.headers.contains_key(REPLAY_HEADER)
-}
-
-/// Returns whether this copy of an event is addressed to a consumer other than `consumer`.
-pub(super) fn is_for_another(event: &Envelope, consumer: &str) -> bool {
-    event.context.headers.get(RECIPIENT_HEADER).is_some_and(|recipient| recipient != consumer)
-}
-
-/// The work that a consumer performs for a copy of an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
-    /// Run the effects, handlers and sagas.
-    Live,
-    /// Run the handlers, and withhold the events that they emit until the live delivery.
-    History,
-    /// Run the handlers, and discard the events that they emit, because the live delivery has stored them.
-    Repeat,
-    /// Run the effects and sagas, and store the events that were withheld. History has run the handlers.
-    Completion,
-    /// Nothing.
-    Duplicate,
-}
-
 /// The work of one transaction.
 #[derive(Debug)]
 pub(super) enum WorkItem {
-    Delivery(Arc<Envelope>, DeliveryOrigin),
+    Delivery(Arc<Envelope>),
     /// The next parked event of an aggregate.
     Parked(AggregateKey),
 }
@@ -59,36 +34,10 @@ pub(super) enum WorkItem {
 impl WorkItem {
     pub(super) fn key(&self) -> AggregateKey {
         match self {
-            Self::Delivery(event, _) => key_of(event),
+            Self::Delivery(event) => key_of(event),
             Self::Parked(key) => key.clone(),
         }
     }
-}
-
-/// Where a delivery came from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DeliveryOrigin {
-    Source,
-    /// A replay of events that the consumer may have missed. With `accept_gaps`, an unknown aggregate may start at any
-    /// sequence.
-    Redelivery {
-        accept_gaps: bool,
-    },
-    /// A rebuild. With `accept_gaps`, events that are missing from the log are skipped.
-    Rebuild {
-        id: Uuid,
-        accept_gaps: bool,
-        pass: RebuildPass,
-    },
-}
-
-/// Which events a rebuild is applying.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RebuildPass {
-    Log,
-    ParkedHistory,
-    /// Parked live events too, because failing history may depend on them.
-    AllParked,
 }
 
 /// Identifies an event and an attempt to apply it.
@@ -100,7 +49,7 @@ pub(super) struct AttemptInfo {
     pub(super) aggregate_id: String,
     pub(super) sequence: i64,
     pub(super) attempt: u32,
-    /// `None` for a replayed event, whose age does not indicate consumer lag.
+    /// `None` if a parked envelope is corrupt.
     pub(super) occurred_at: Option<DateTime<Utc>>,
     /// The event's content, to detect that a repair has replaced it. `None` if only the parked row was examined.
     event: Option<Arc<Envelope>>,
@@ -116,7 +65,7 @@ impl AttemptInfo {
             aggregate_id: context.aggregate_id.clone(),
             sequence: context.aggregate_sequence,
             attempt,
-            occurred_at: live_timestamp(context),
+            occurred_at: Some(context.occurred_at),
             event: Some(Arc::clone(event)),
         }
     }
@@ -130,7 +79,7 @@ impl AttemptInfo {
             aggregate_id: entry.aggregate_id.clone(),
             sequence: entry.sequence,
             attempt,
-            occurred_at: context.and_then(live_timestamp),
+            occurred_at: context.map(|context| context.occurred_at),
             event: None,
         }
     }
@@ -146,10 +95,6 @@ impl AttemptInfo {
             && self.event_id == event.context.event_id
             && self.event.as_deref().is_none_or(|attempted| attempted == event)
     }
-}
-
-fn live_timestamp(context: &EventContext) -> Option<DateTime<Utc>> {
-    (!context.headers.contains_key(REPLAY_HEADER)).then_some(context.occurred_at)
 }
 
 /// Whether an event set accepts an event.
@@ -189,11 +134,8 @@ pub(super) enum Outcome {
     Duplicate {
         more_due: bool,
     },
-    /// The event precedes the consumer's join, or is history that it has passed. It is not recorded.
-    Omitted {
-        info: AttemptInfo,
-        more_due: bool,
-    },
+    /// The event precedes the consumer's start or join, or is repeated after its inbox row has expired.
+    Omitted(AttemptInfo),
     /// `is_new` is false if the event was already parked. `is_failure` means that an attempt was used up.
     Parked {
         info: AttemptInfo,
@@ -212,12 +154,6 @@ pub(super) enum Outcome {
     GapOverdue(AttemptInfo),
     /// No parked event could make progress.
     Unchanged,
-    /// A redelivered event is at or below the position but not in the inbox. Its row expired, or it was skipped.
-    Stale,
-    /// A rebuild needs the event with this sequence first.
-    MissingPredecessor(i64),
-    /// Another rebuild has taken over the consumer.
-    Superseded,
 }
 
 impl Outcome {
@@ -226,10 +162,7 @@ impl Outcome {
 
     pub(super) fn has_more_due(&self) -> bool {
         match self {
-            Self::Applied { more_due, .. }
-            | Self::Ignored { more_due, .. }
-            | Self::Omitted { more_due, .. }
-            | Self::Duplicate { more_due } => *more_due,
+            Self::Applied { more_due, .. } | Self::Ignored { more_due, .. } | Self::Duplicate { more_due } => *more_due,
             _ => false,
         }
     }
@@ -369,5 +302,7 @@ impl<E: Into<StoreError>> From<E> for AttemptError {
 #[derive(Debug)]
 pub(crate) enum Halt {
     Shutdown,
+    /// A rebuild or a takeover has started another generation, which only ends the turn.
+    Superseded,
     Fatal(ConsumerError),
 }

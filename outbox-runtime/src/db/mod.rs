@@ -30,6 +30,6 @@ pub(crate) use transaction::{
     locks::Locks,
     session::Session,
     spawn_on_drop::SpawnOnDrop,
-    tx::{HistoryScope, Scope},
+    tx::Scope,
 };
 pub use transaction::{connection::ConnectionRef, tx::Tx};

@@ -48,15 +48,7 @@ pub const MAX_EVENT_TYPE: usize = 128;
 /// The maximum length of an aggregate ID (the encoded primary key), in characters.
 pub const MAX_AGGREGATE_ID: usize = 255;
 
-/// The header that marks an event as history, which runs no external effects and emits no events. Its value is the ID
-/// of the replay, or `backfill` for the history that the database transport sends to a new subscription.
-pub const REPLAY_HEADER: &str = "outbox-replay";
-
-/// The value of [`REPLAY_HEADER`] in a backfill.
-#[cfg(feature = "_database")]
-pub(crate) const BACKFILL: &str = "backfill";
-
-/// The header with the replay ID on events that are published again to replace lost messages. They are not history.
+/// The header with the replay ID on events that a replay publishes again.
 pub const REDELIVERY_HEADER: &str = "outbox-redelivery";
 
 /// The header with the name of the only consumer that a replayed event is meant for. All others must acknowledge the
@@ -220,7 +212,7 @@ impl Envelope {
     /// replay as a duplicate of the original.
     pub fn deduplication_id(&self) -> String {
         let id = self.context.event_id;
-        match self.context.headers.get(REPLAY_HEADER).or_else(|| self.context.headers.get(REDELIVERY_HEADER)) {
+        match self.context.headers.get(REDELIVERY_HEADER) {
             Some(replay) => format!("{id}:{replay}"),
             None => id.to_string(),
         }

@@ -207,7 +207,7 @@ mod tests {
         for name in ["", "a b", "ä", "n".repeat(65).as_str()] {
             assert!(matches!(check(name, ""), Err(HeaderError::InvalidName { .. })), "{name}");
         }
-        for name in ["id", "Sequence", "correlationId", "CompatibleVersion", "traceparent", "outbox-replay"] {
+        for name in ["id", "Sequence", "correlationId", "CompatibleVersion", "traceparent", "outbox-redelivery"] {
             assert!(matches!(check(name, ""), Err(HeaderError::Reserved { .. })), "{name}");
         }
         assert!(matches!(check("a", &"ä".repeat(513)), Err(HeaderError::ValueTooLarge { bytes: 1026, .. })));

@@ -37,13 +37,11 @@ pub use descriptor::{EventDescriptor, Redaction};
 pub(crate) use descriptor::{check_decodable, reset_compatible_version};
 pub use emitted::DuplicateEventError;
 pub(crate) use emitted::check_emitted_events;
-#[cfg(feature = "_database")]
-pub(crate) use envelope::BACKFILL;
 #[cfg(feature = "transport")]
 pub(crate) use envelope::SPLIT_HEADER;
 pub use envelope::{
     COMPATIBLE_VERSION_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
-    MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
+    MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
 };
 pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
 #[cfg(feature = "_database")]

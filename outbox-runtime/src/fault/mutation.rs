@@ -31,10 +31,10 @@ pub enum Mutation {
     NoScanInvalidation,
     /// Admits rows from a read that predates the eviction or loss of their lane.
     AcceptStaleScan,
-    /// Runs the external effects of history.
-    HistoryRunsEffects,
-    /// Stores the events that handlers emit for history.
-    HistoryEmitsEvents,
+    /// Omits the last event of each page in a catch-up.
+    CatchUpDropsEvents,
+    /// Keeps a projection's inbox and positions in a rebuild.
+    ResetKeepsProgress,
 }
 
 #[cfg(test)]

@@ -41,10 +41,10 @@ pub enum FaultPoint {
     AfterInbox,
     /// A consumer's transaction has committed, but the delivery has not been acknowledged.
     AfterApply,
-    /// The database transport has committed a subscription, but has not prepared its backfill.
+    /// The database transport has committed a subscription, but its consumer has not recorded that.
     AfterSubscription,
-    /// The database transport is about to save the progress of a backfill.
-    DuringBackfill,
+    /// A consumer is about to save the checkpoint of a catch-up.
+    DuringCatchUp,
     /// The database transport is about to delete acknowledged deliveries.
     BeforeDequeue,
 }
@@ -70,7 +70,7 @@ impl FaultPoint {
         Self::AfterInbox,
         Self::AfterApply,
         Self::AfterSubscription,
-        Self::DuringBackfill,
+        Self::DuringCatchUp,
         Self::BeforeDequeue,
     ];
 }
@@ -96,7 +96,7 @@ impl fmt::Display for FaultPoint {
             Self::AfterInbox => "after_inbox",
             Self::AfterApply => "after_apply",
             Self::AfterSubscription => "after_subscription",
-            Self::DuringBackfill => "during_backfill",
+            Self::DuringCatchUp => "during_catch_up",
             Self::BeforeDequeue => "before_dequeue",
         })
     }

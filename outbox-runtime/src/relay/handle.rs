@@ -314,7 +314,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// milliseconds and 1.5 seconds.
     ///
     /// Commits in the same process wake the relay immediately, as do notifications if it [listens](Self::listen). With
-    /// the defaults, an idle relay sends about 1.9 statements per second to PostgreSQL.
+    /// the defaults, an idle relay sends about 1.8 statements per second to PostgreSQL.
     pub fn poll(mut self, min: Duration, max: Duration) -> Self {
         self.config.poll_min = min;
         self.config.poll_max = max.max(min);

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use uuid::Uuid;
+use super::outcome::ReplayProgress;
+
+type ProgressCallback = Box<dyn Fn(&ReplayProgress) + Send + Sync>;
 
 /// The policy for selected events that have been deleted from the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -10,15 +12,15 @@ use uuid::Uuid;
 pub enum Gaps {
     /// Fails with [`ReplayError::HistoryGap`](super::ReplayError::HistoryGap).
     ///
-    /// A gap at the start of an aggregate is detected before anything is sent. Other gaps are detected when the replay
-    /// reaches them.
+    /// The selected sequences are checked whenever the replay starts or resumes, including the events that it has
+    /// already sent. With a start time, each sequence is checked from its first selected event that is in the log.
     #[default]
     Reject,
     /// Replays the remaining events.
     Accept,
 }
 
-/// The policy for events that cannot be decoded or that the target rejects.
+/// The policy for events that cannot be decoded or that the publisher rejects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnBadEvent {
@@ -33,14 +35,11 @@ pub enum OnBadEvent {
 }
 
 /// The settings of one run. They are not stored, so a resumed replay may use different ones.
-#[derive(Clone, Copy, Debug)]
 pub(super) struct ReplayConfig {
     pub(super) gaps: Gaps,
     pub(super) on_undecodable: OnBadEvent,
     pub(super) on_rejected: OnBadEvent,
-    /// The unfinished rebuild that this one replaces.
-    pub(super) replaces: Option<Uuid>,
-    pub(super) accepts_lost_events: bool,
+    pub(super) on_progress: Option<ProgressCallback>,
     pub(super) events_per_second: Option<u32>,
     pub(super) max_buffer_bytes: usize,
     pub(super) lease: Duration,
@@ -55,8 +54,7 @@ impl Default for ReplayConfig {
             gaps: Gaps::default(),
             on_undecodable: OnBadEvent::default(),
             on_rejected: OnBadEvent::default(),
-            replaces: None,
-            accepts_lost_events: false,
+            on_progress: None,
             events_per_second: None,
             max_buffer_bytes: 16 * 1024 * 1024,
             lease: Duration::from_mins(1),

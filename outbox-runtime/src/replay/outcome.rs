@@ -4,43 +4,40 @@ use std::fmt;
 
 use uuid::Uuid;
 
+use crate::event::Envelope;
+
 /// The progress of a replay. Counts include earlier runs of a resumed replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayProgress {
     /// The ID of the replay.
     pub replay_id: Uuid,
-    /// The number of events that the target accepted. Events resent after an interruption may be counted twice.
+    /// The number of events that the publisher accepted.
     pub sent: u64,
     /// The number of events that could not be decoded.
     pub undecodable: u64,
-    /// The number of events that the publisher rejected or that a handler failed on.
+    /// The number of events that the publisher rejected.
     pub rejected: u64,
-    /// 0 during the initial scan of the log, then incremented for each pass over aggregates with pending events.
-    pub pass: u64,
     /// The publisher's error, while it is unavailable and the replay is retrying.
     pub publisher_error: Option<String>,
 }
 
 /// The result of a replay that completed or was stopped.
 ///
-/// Counts include earlier runs of a resumed replay. Lists cover only this run.
+/// Includes earlier runs of a resumed replay, except in `bad_events`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Outcome {
     /// The ID of the replay.
     pub replay_id: Uuid,
-    /// The number of events that the target accepted.
+    /// The number of events that the publisher accepted.
     pub sent: u64,
     /// The number of events that could not be decoded.
     pub undecodable: u64,
-    /// The number of events that the publisher rejected or that a handler failed on.
+    /// The number of events that the publisher rejected.
     pub rejected: u64,
     /// The first 1,000 undecodable or rejected events.
     pub bad_events: Vec<ReportedEvent>,
-    /// The first 1,000 events that were not applied because the consumer's position is past them, although they are
-    /// not in its inbox. See [`Replay::redeliver`](super::Replay::redeliver).
-    pub stale_events: Vec<ReportedEvent>,
     /// Aggregates left incomplete because an event is quarantined or has been failing for five minutes.
     ///
     /// Each entry holds the aggregate type, the aggregate ID and the first sequence number that was not sent.
@@ -69,6 +66,21 @@ pub struct ReportedEvent {
     pub path: Option<String>,
     /// A description of the problem.
     pub problem: String,
+}
+
+impl ReportedEvent {
+    pub(super) fn new(event: &Envelope, problem: String) -> Self {
+        Self {
+            event_id: event.context.event_id,
+            aggregate_type: event.context.aggregate_type.clone(),
+            aggregate_id: event.context.aggregate_id.clone(),
+            aggregate_sequence: event.context.aggregate_sequence,
+            event_type: event.event_type.clone(),
+            schema_version: event.schema_version.into(),
+            path: None,
+            problem,
+        }
+    }
 }
 
 impl fmt::Display for ReportedEvent {

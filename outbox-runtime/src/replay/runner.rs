@@ -1,268 +1,301 @@
-//! Runs a replay in two phases.
-//!
-//! The initial scan reads the selection page by page and defers each sequence at its first pending event. Later
-//! passes revisit the deferred sequences until each is complete or held.
-//!
-//! A rebuild from several logs runs both phases for each log. The scan also defers a sequence that skips a number, and
-//! the later passes read the missing events from the other logs. The consumer ignores events that it receives twice.
+//! Reads the selected events page by page and publishes them, while renewing the replay's lease.
 
 use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
-use tokio::time::Instant;
+use tokio::{
+    task::coop::consume_budget,
+    time::{Instant, sleep_until},
+};
+use tokio_util::sync::CancellationToken;
 
 use super::{
-    config::ReplayConfig,
+    config::{OnBadEvent, ReplayConfig},
     error::{Interrupt, ReplayError},
-    gaps::{self, GapDetector, SequenceCheck},
-    lease::ReplayLease,
-    outcome::{Outcome, ReplayProgress},
-    selection::Selection,
-    sender::{EventSender, Reports},
-    target::{ReplayTarget, RunInfo},
+    outcome::{Outcome, ReplayProgress, ReportedEvent},
 };
 use crate::{
     backoff::Backoff,
-    store::outbox::replays::{self, Checkpoint, DeferralChange, LogPosition, LogRow, ReadScope, ReplayState},
+    db::{Dialect, StoreError},
+    event::{self, DecodeError, Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER, SKIPPED_EVENT, UpcasterError},
+    fault::{FaultPoint, reach},
+    rate_limiter::RateLimiter,
+    store::{
+        outbox::{
+            history::{self, LogRow},
+            replays::{self, Checkpoint, Progress, ReplayState},
+        },
+        quarantine::redacted_error,
+    },
+    telemetry,
+    transport::{PublishError, Publisher, publish_with_timeout},
 };
 
-const PAGE_SIZE: u16 = 200;
+const PAGE_SIZE: usize = 200;
+const MAX_REPORTED_EVENTS: usize = 1_000;
+/// Upper bound on the retry delay that a publisher can request.
+const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
+/// Number of retryable rejections after which an event is treated as permanently rejected.
+const MAX_REJECTIONS: u32 = 8;
 
-/// The state of a deferred sequence after a pass.
-enum SequenceState {
-    Complete,
-    /// The next event is waiting for the relay.
-    Pending,
-    /// The next event may never be published, so the replay does not wait for it. Contains an entry of
-    /// [`Outcome::held`].
-    Held((String, String, i64)),
-}
-
-pub(super) struct Runner<T> {
-    logs: Vec<DatabaseConnection>,
-    target: T,
+pub(super) struct Runner<P> {
+    db: DatabaseConnection,
+    publisher: P,
     config: ReplayConfig,
-    lease: ReplayLease,
-    sender: EventSender,
-    /// The sequences found to be held in the latest pass over each log.
-    held: Vec<(String, String, i64)>,
+    checkpoint: Checkpoint,
+    /// Measured from before the request, so it is never later than the lease's expiry in the database.
+    expires_at: Instant,
+    shutdown: CancellationToken,
+    rate_limiter: RateLimiter,
+    publisher_error: Option<String>,
+    bad_events: Vec<ReportedEvent>,
 }
 
-impl<T: ReplayTarget> Runner<T> {
-    pub(super) fn new(logs: Vec<DatabaseConnection>, target: T, config: ReplayConfig, lease: ReplayLease) -> Self {
-        Self { logs, target, config, lease, sender: EventSender::new(config), held: Vec::new() }
+impl<P: Publisher> Runner<P> {
+    pub(super) fn new(
+        db: DatabaseConnection,
+        publisher: P,
+        config: ReplayConfig,
+        checkpoint: Checkpoint,
+        expires_at: Instant,
+        shutdown: CancellationToken,
+    ) -> Self {
+        let (rate_limiter, bad_events) = (RateLimiter::new(config.events_per_second), Vec::new());
+        Self {
+            db,
+            publisher,
+            config,
+            checkpoint,
+            expires_at,
+            shutdown,
+            rate_limiter,
+            publisher_error: None,
+            bad_events,
+        }
     }
 
     /// Runs the replay and stores its final state.
     pub(super) async fn run(mut self) -> Result<Outcome, ReplayError> {
-        let (state, result) = match self.run_phases().await {
+        let (state, result) = match self.send_pages().await {
             Ok(()) => (ReplayState::Done, Ok(())),
             Err(Interrupt::Stopped) => (ReplayState::Stopped, Ok(())),
-            Err(Interrupt::Error(error @ ReplayError::TakenOver(_))) => return Err(error),
             Err(Interrupt::Error(error)) => (ReplayState::Failed, Err(error)),
         };
-        let saved = self.lease.save(state).await;
-        // If both failed, the replay's own error is the more useful one.
-        result.and(saved)?;
-
-        let ReplayProgress { replay_id, sent, undecodable, rejected, .. } = self.lease.progress();
-        let Reports { bad_events, stale_events } = self.sender.into_reports();
+        // If both fail, the replay's own error is the more useful one.
+        result.and(self.save(state).await)?;
+        let Progress { sent, undecodable, rejected, held, .. } = self.checkpoint.progress;
+        let (replay_id, held) = (self.checkpoint.id, held.into_values().collect());
         let was_stopped = matches!(state, ReplayState::Stopped);
-        Ok(Outcome { replay_id, sent, undecodable, rejected, bad_events, stale_events, held: self.held, was_stopped })
+        Ok(Outcome { replay_id, sent, undecodable, rejected, bad_events: self.bad_events, held, was_stopped })
     }
 
-    async fn run_phases(&mut self) -> Result<(), Interrupt> {
-        let checkpoint = self.lease.checkpoint();
-        let (id, selection) = (checkpoint.id, Selection(checkpoint.spec.clone()));
-        let (logs, config, has_progress) = (self.logs.clone(), self.config, self.lease.has_progress());
-        let run = RunInfo { id, logs: &logs, selection: &selection, has_progress, config: &config };
-        if !self.lease.renew_during(self.target.begin(run)).await? {
-            // An earlier run completed but failed to store its final state.
-            return Ok(());
-        }
-        // A rebuild has just cleared everything applied so far, including events committed since the replay was
-        // created, so the bound must include them. Events committed from now on arrive through the consumer's source.
-        for _ in &logs {
-            if !has_progress && !replays::refresh_bound(self.lease.db(), self.lease.checkpoint()).await? {
-                return Err(ReplayError::TakenOver(id).into());
-            }
-            self.lease.next_log();
-        }
-        self.lease.renew_during(self.target.discard_lost(run)).await?;
-        for _ in &logs {
-            if self.lease.checkpoint().pass == 0 {
-                self.scan_log().await?;
-                self.start_next_pass().await?;
-            }
-            self.drain_deferred().await?;
-            self.lease.next_log();
-        }
-        if logs.len() > 1 {
-            // A held event is also reported for each log that has later events of its aggregate.
-            self.held.sort_unstable();
-            self.held.dedup();
-        }
-        // More lost events may have been parked in the meantime.
-        self.lease.renew_during(self.target.discard_lost(run)).await?;
-        self.sender.retry_deferred(&self.target, &mut self.lease).await?;
-        self.lease.renew_during(self.target.end(id)).await
-    }
-
-    async fn start_next_pass(&mut self) -> Result<(), ReplayError> {
-        self.lease.checkpoint_mut().pass += 1;
-        self.lease.save(ReplayState::Running).await
-    }
-
-    /// Sends the events of every selected sequence up to its first pending event.
-    async fn scan_log(&mut self) -> Result<(), Interrupt> {
-        let spec = &self.lease.checkpoint().spec;
-        let first_sequence = gaps::expected_start(spec);
-        let mut detector = GapDetector::new(spec, self.config.gaps);
-        'pages: loop {
-            let checkpoint = self.lease.checkpoint();
-            let (rows, is_last_page) =
-                read_page(self.lease.db(), checkpoint, &checkpoint.cursor, ReadScope::All, &self.config).await?;
-            for row in rows {
-                let position = row.position.clone();
-                let cursor = &self.lease.checkpoint().cursor;
-                let expected = if !cursor.is_same_sequence(&position) {
-                    first_sequence.unwrap_or(position.sequence)
-                } else if cursor.sequence == i64::MAX {
-                    // The sequence was deferred earlier in this page.
-                    continue;
-                } else {
-                    cursor.sequence + 1
-                };
-                let is_split = self.logs.len() > 1 && position.sequence != expected;
-                if !is_split && detector.check(expected, &position)? == SequenceCheck::Reread {
-                    continue 'pages;
-                }
-                if row.is_pending || is_split {
-                    // Move past the whole sequence. Its later events may no longer be pending when the next page is
-                    // read, and would then overtake this one.
-                    let checkpoint = self.lease.checkpoint_mut();
-                    checkpoint.cursor = LogPosition { sequence: i64::MAX, ..position.clone() };
-                    let sequence = if is_split { expected } else { position.sequence };
-                    checkpoint.deferrals.push(DeferralChange::Set(LogPosition { sequence, ..position }));
-                } else {
-                    self.sender.send(&self.target, &mut self.lease, row).await?;
-                    self.lease.checkpoint_mut().cursor = position;
-                }
-            }
-            self.lease.save(ReplayState::Running).await?;
-            if is_last_page {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Revisits the deferred sequences until each is complete or held.
-    async fn drain_deferred(&mut self) -> Result<(), Interrupt> {
-        let (id, held_in_earlier_logs) = (self.lease.checkpoint().id, self.held.len());
-        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+    async fn send_pages(&mut self) -> Result<(), Interrupt> {
         loop {
-            self.held.truncate(held_in_earlier_logs);
-            let (mut has_pending, mut after) = (false, LogPosition::default());
-            loop {
-                let deferred = replays::list_deferred(self.lease.db(), id, &after, PAGE_SIZE.into()).await?;
-                let Some(last) = deferred.last() else { break };
-                after = last.clone();
-                for position in deferred {
-                    match self.resume_sequence(position).await? {
-                        SequenceState::Complete => {}
-                        SequenceState::Pending => has_pending = true,
-                        SequenceState::Held(event) => self.held.push(event),
-                    }
-                    // There may be thousands of deferred sequences. If this one made no progress, only check for a
-                    // stop request and renew the lease if necessary.
-                    if self.lease.checkpoint().deferrals.is_empty() {
-                        self.lease.wait_until(Instant::now()).await?;
-                    } else {
-                        self.lease.save(ReplayState::Running).await?;
-                    }
+            let mut rows = self.read_page().await?;
+            let Some(end) = rows.last().map(|row| row.cursor) else { return Ok(()) };
+            history::sort_sequences(&mut rows);
+            for LogRow { event_id, event, .. } in rows {
+                if self.checkpoint.progress.finished.contains(&event_id) {
+                    continue;
+                }
+                let event = event.map_err(|error| StoreError::Corrupt {
+                    table: "outbox_events",
+                    found: format!("event {event_id}: {}", redacted_error(None, &telemetry::chain(&error))),
+                })?;
+                // A sequence stays omitted after its release, or its later events would follow a gap.
+                let key = event.context.ordering_key();
+                let held = self.checkpoint.progress.held.get(&format!("{}/{}", key.name, key.id));
+                if held.is_none_or(|(_, _, first)| event.context.aggregate_sequence < *first) {
+                    self.send(event).await?;
+                    self.checkpoint.progress.finished.insert(event_id);
                 }
             }
-            if !has_pending {
+            self.checkpoint.progress.range.after = end;
+            self.checkpoint.progress.finished.clear();
+            self.save(ReplayState::Running).await?;
+        }
+    }
+
+    /// Returns the next page once each of its events is published or held, and records the held ones.
+    async fn read_page(&mut self) -> Result<Vec<LogRow>, Interrupt> {
+        let (range, filter) = (self.checkpoint.progress.range, self.checkpoint.spec.filter(Dialect::of(&self.db)?));
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+        let (mut previous, mut read_at) = (Vec::new(), Instant::now());
+        loop {
+            self.wait_until(read_at).await?;
+            let rows = history::read(&self.db, range, &filter, PAGE_SIZE, self.config.max_buffer_bytes).await?;
+            let ids: Vec<_> = rows.iter().map(|row| row.event_id).collect();
+            let states = replays::relay_states(&self.db, &ids).await?;
+            if states.iter().any(|(_, state)| state.is_pending && !state.is_held) {
+                self.save(ReplayState::Running).await?;
+                read_at = Instant::now() + backoff.next();
+            } else if states == previous {
+                // The states were the same before the read, so no repair has outdated the rows.
+                let progress = &mut self.checkpoint.progress;
+                for (id, state) in states.into_iter().filter(|(_, state)| state.is_pending) {
+                    let first = (state.aggregate_type, state.aggregate_id, state.aggregate_sequence);
+                    progress.held.entry(format!("{}/{}", state.sequence_name, state.sequence_id)).or_insert(first);
+                    progress.finished.insert(id);
+                }
+                return Ok(rows);
+            }
+            previous = states;
+        }
+    }
+
+    /// Publishes an event, applies the policies for bad events and updates the counts.
+    async fn send(&mut self, mut event: Envelope) -> Result<(), Interrupt> {
+        if let Err(error) = check_payload(&event) {
+            let mut report = ReportedEvent::new(&event, telemetry::chain(&error));
+            if let DecodeError::Payload { path, .. } = error {
+                report.path = Some(path);
+            }
+            if self.config.on_undecodable == OnBadEvent::Stop {
+                return Err(ReplayError::Undecodable { event: Box::new(report) }.into());
+            }
+            self.checkpoint.progress.undecodable += 1;
+            self.report_bad_event(report);
+        }
+        event.context.headers.insert(REDELIVERY_HEADER.to_owned(), self.checkpoint.id.to_string());
+        if let Some(recipient) = &self.checkpoint.spec.recipient {
+            event.context.headers.insert(RECIPIENT_HEADER.to_owned(), recipient.clone());
+        }
+        if let Err(source) = self.publish(&event).await? {
+            let report = ReportedEvent::new(&event, telemetry::chain(&source));
+            if self.config.on_rejected == OnBadEvent::Stop {
+                return Err(ReplayError::Rejected { event: Box::new(report), source }.into());
+            }
+            self.checkpoint.progress.rejected += 1;
+            self.report_bad_event(report);
+        } else {
+            self.checkpoint.progress.sent += 1;
+            if self.checkpoint.progress.sent == 1 {
+                self.report_progress();
+            }
+        }
+        Ok(())
+    }
+
+    /// Retries until the publisher accepts the event or rejects it permanently.
+    async fn publish(&mut self, event: &Envelope) -> Result<Result<(), PublishError>, Interrupt> {
+        let mut backoff = Backoff::new(self.config.initial_backoff, self.config.max_backoff);
+        let (mut send_at, mut rejections) = (self.rate_limiter.reserve(Instant::now()), 0);
+        loop {
+            self.wait_until(send_at).await?;
+            let attempt = async { (0, self.publisher.publish(event).await) };
+            let (_, result) = publish_with_timeout(self.config.publish_timeout, attempt).await;
+            self.set_publisher_error(match &result {
+                Err(error @ PublishError::Unavailable { .. }) => Some(telemetry::chain(error)),
+                _ => None,
+            });
+            let delay = match result {
+                Err(PublishError::Unavailable { retry_after, .. }) => retry_after,
+                Err(PublishError::Rejected { retryable: true, retry_after, .. }) if rejections + 1 < MAX_REJECTIONS => {
+                    rejections += 1;
+                    retry_after
+                }
+                result => return Ok(result),
+            };
+            send_at = Instant::now() + backoff.next().max(delay.unwrap_or_default().min(MAX_RETRY_AFTER));
+        }
+    }
+
+    /// Writes the checkpoint, renews the lease and reports progress.
+    async fn save(&mut self, state: ReplayState) -> Result<(), ReplayError> {
+        let expires_at = Instant::now() + self.config.lease;
+        reach(FaultPoint::DuringReplay).await.map_err(StoreError::from)?;
+        if !replays::save(&self.db, &self.checkpoint, state, self.config.lease).await? {
+            return Err(ReplayError::TakenOver(self.checkpoint.id));
+        }
+        self.expires_at = expires_at;
+        self.report_progress();
+        Ok(())
+    }
+
+    /// Waits until `deadline` while renewing the lease. On success, the remaining lease outlasts one publish attempt.
+    ///
+    /// Returns [`Interrupt::Stopped`] if a stop was requested, even if `deadline` has already passed.
+    async fn wait_until(&mut self, deadline: Instant) -> Result<(), Interrupt> {
+        let margin = self.config.publish_timeout + self.config.publish_timeout / 2;
+        loop {
+            if self.expires_at < Instant::now() + margin {
+                self.save(ReplayState::Running).await?;
+            }
+            let renew_at = self.expires_at.checked_sub(margin).unwrap_or(deadline);
+            sleep(deadline.min(renew_at), &self.shutdown).await?;
+            let now = Instant::now();
+            if deadline <= now && self.expires_at > now + self.config.publish_timeout {
                 return Ok(());
             }
-            self.start_next_pass().await?;
-            self.lease.wait_until(Instant::now() + backoff.next()).await?;
         }
     }
 
-    /// Sends a deferred sequence's events from `next` up to its first pending event. The caller must save the
-    /// progress of the final page.
-    async fn resume_sequence(&mut self, mut next: LogPosition) -> Result<SequenceState, Interrupt> {
-        let mut detector = GapDetector::new(&self.lease.checkpoint().spec, self.config.gaps);
-        let others = self.lease.other_dbs();
-        'pages: loop {
-            let (db, checkpoint) = (self.lease.db(), self.lease.checkpoint());
-            let (rows, is_last_page) = read_sequence(db, &others, checkpoint, &next, &self.config).await?;
-            if rows.is_empty() {
-                gaps::check_not_deleted(db, &others, &checkpoint.spec, self.config.gaps, &next).await?;
-            }
-            for row in rows {
-                if detector.check(next.sequence, &row.position)? == SequenceCheck::Reread {
-                    continue 'pages;
-                }
-                if row.is_pending {
-                    let event = (row.aggregate_type, row.aggregate_id, row.position.sequence);
-                    return Ok(if row.is_held { SequenceState::Held(event) } else { SequenceState::Pending });
-                }
-                next = LogPosition { sequence: row.position.sequence + 1, ..row.position.clone() };
-                self.sender.send(&self.target, &mut self.lease, row).await?;
-                // Any save must write the position along with the counters, or a resumed run would count events twice.
-                self.lease.checkpoint_mut().deferrals = vec![DeferralChange::Set(next.clone())];
-            }
-            if is_last_page {
-                self.lease.checkpoint_mut().deferrals = vec![DeferralChange::Remove(next)];
-                return Ok(SequenceState::Complete);
-            }
-            self.lease.save(ReplayState::Running).await?;
+    /// Sets or clears the reason that the publisher is unavailable, and reports a change.
+    fn set_publisher_error(&mut self, error: Option<String>) {
+        if self.publisher_error == error {
+            return;
+        }
+        if let Some(error) = error.as_deref() {
+            tracing::warn!(replay = %self.checkpoint.id, error, "replay target unavailable; retrying");
+        }
+        self.publisher_error = error;
+        self.report_progress();
+    }
+
+    fn report_progress(&self) {
+        if let Some(callback) = &self.config.on_progress {
+            let Progress { sent, undecodable, rejected, .. } = self.checkpoint.progress;
+            let (replay_id, publisher_error) = (self.checkpoint.id, self.publisher_error.clone());
+            callback(&ReplayProgress { replay_id, sent, undecodable, rejected, publisher_error });
+        }
+    }
+
+    fn report_bad_event(&mut self, event: ReportedEvent) {
+        let problem = redacted_error(Some(&event.event_type), &event.problem);
+        tracing::warn!(replay = %self.checkpoint.id, %event, problem, "event failed; continuing replay");
+        if self.bad_events.len() < MAX_REPORTED_EVENTS {
+            self.bad_events.push(event);
         }
     }
 }
 
-/// Returns the next page of a sequence, starting at `next`, and whether it is the last one. Events that are missing
-/// before an event in `db` are read from the `others`.
-async fn read_sequence(
-    db: &DatabaseConnection,
-    others: &[DatabaseConnection],
-    checkpoint: &Checkpoint,
-    next: &LogPosition,
-    config: &ReplayConfig,
-) -> Result<(Vec<LogRow>, bool), ReplayError> {
-    let after = LogPosition { sequence: next.sequence - 1, ..next.clone() };
-    let (mut rows, mut is_last) = read_page(db, checkpoint, &after, ReadScope::Sequence, config).await?;
-    let Some(own) = rows.first().filter(|_| !others.is_empty()) else { return Ok((rows, is_last)) };
-    let (producer_id, mut first) = (own.producer_id.clone(), own.position.sequence);
-    let own_first = first;
-    for other in others {
-        if first == next.sequence {
-            break;
-        }
-        let (mut earlier, _) = read_page(other, checkpoint, &after, ReadScope::Predecessors, config).await?;
-        earlier.retain(|row| row.producer_id == producer_id && row.position.sequence < own_first);
-        if let Some(number) = earlier.first().map(|row| row.position.sequence).filter(|number| *number < first) {
-            (rows, first, is_last) = (earlier, number, false);
-        }
+async fn sleep(deadline: Instant, shutdown: &CancellationToken) -> Result<(), Interrupt> {
+    tokio::select! {
+        biased;
+        () = shutdown.cancelled() => Err(Interrupt::Stopped),
+        // A timer rounds even an elapsed deadline up to the next millisecond, which would limit the event rate.
+        () = consume_budget(), if deadline <= Instant::now() => Ok(()),
+        () = sleep_until(deadline) => Ok(()),
     }
-    // End the page at a skipped number, which another log may have.
-    let consecutive = rows.iter().zip(first..).take_while(|(row, number)| row.position.sequence == *number).count();
-    is_last &= consecutive == rows.len();
-    rows.truncate(consecutive);
-    Ok((rows, is_last))
 }
 
-/// Returns the page that follows `after`, and whether it is the last one.
-async fn read_page(
-    db: &DatabaseConnection,
-    checkpoint: &Checkpoint,
-    after: &LogPosition,
-    scope: ReadScope,
-    config: &ReplayConfig,
-) -> Result<(Vec<LogRow>, bool), ReplayError> {
-    let page = replays::read(db, checkpoint, after, scope, PAGE_SIZE, config.max_buffer_bytes).await?;
-    let is_last = !page.is_truncated && page.rows.len() < usize::from(PAGE_SIZE);
-    Ok((page.rows, is_last))
+/// Checks that the payload decodes, if its type and version are linked into this binary.
+fn check_payload(event: &Envelope) -> Result<(), DecodeError> {
+    if event.event_type == SKIPPED_EVENT {
+        return Ok(());
+    }
+    match event::check_decodable(event) {
+        // Another binary wrote the event, and its consumers may be able to decode it.
+        Err(DecodeError::NewerVersion { .. } | DecodeError::OlderVersion { .. } | DecodeError::UnknownType { .. }) => {
+            Ok(())
+        }
+        // Only the consumers may have the upcaster.
+        Err(error) if matches!(UpcasterError::cause_of(&error), Some(UpcasterError::Missing { .. })) => Ok(()),
+        result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn elapsed_deadline_does_not_wait_for_a_timer() {
+        let shutdown = CancellationToken::new();
+        assert!(matches!(sleep(Instant::now(), &shutdown).now_or_never(), Some(Ok(()))));
+        shutdown.cancel();
+        assert!(matches!(sleep(Instant::now(), &shutdown).now_or_never(), Some(Err(Interrupt::Stopped))));
+    }
 }

@@ -77,7 +77,7 @@ impl Selection {
     }
 
     /// Keeps the events that a relay has published at or after `from`, by the database clock, however long they were
-    /// held or queued. Use this for a redelivery.
+    /// held or queued. Use this to replace lost messages.
     ///
     /// Only late publications are recorded, so this also keeps the published events that were saved up to five minutes
     /// before `from`. Debezium records no publications.
@@ -90,8 +90,7 @@ impl Selection {
     /// [`RECIPIENT_HEADER`](crate::event::RECIPIENT_HEADER). Every other consumer acknowledges them without processing
     /// or recording them. A resumed replay keeps its recipient.
     ///
-    /// The name is not checked, because the consumer may use another database. This has no effect on a rebuild or a
-    /// direct redelivery, which reach only one consumer anyway.
+    /// The name is not checked, because the consumer may use another database.
     pub fn recipient(mut self, consumer: impl Into<String>) -> Self {
         self.0.recipient = Some(consumer.into());
         self

@@ -5,9 +5,7 @@ use std::{collections::HashSet, fmt, marker::PhantomData, sync::Arc, time::Durat
 use uuid::Uuid;
 
 use super::{
-    definition::{
-        Action, Definition, Message, Reply, StartPoint, Step, Subscription, TransitionError, Trigger, Undo, UpdateFn,
-    },
+    definition::{Action, Definition, Message, Reply, Step, Subscription, TransitionError, Trigger, Undo, UpdateFn},
     progress::{Cause, Phase, StoredState},
 };
 use crate::event::{
@@ -44,10 +42,9 @@ impl Saga {
     ///
     /// Consumers that share a database can run the same saga. One whose saga has the name of another consumer's, but
     /// none of its start events or none of its steps, fails to start.
-    pub fn builder<S: DomainEvent, K: fmt::Display>(name: &'static str, start_point: StartPoint) -> SagaBuilder<S, K> {
+    pub fn builder<S: DomainEvent, K: fmt::Display>(name: &'static str) -> SagaBuilder<S, K> {
         let mut definition = Definition {
             name,
-            start_point,
             retention: None,
             steps: Vec::new(),
             subscriptions: Vec::new(),
@@ -69,10 +66,6 @@ impl Saga {
     /// Repairs and late replies, which leave the `stuck` state, are not shown.
     pub fn to_mermaid(&self) -> String {
         self.0.to_mermaid()
-    }
-
-    pub(crate) fn start_point(&self) -> StartPoint {
-        self.0.start_point
     }
 
     pub(crate) fn retention(&self) -> Option<Duration> {
@@ -125,7 +118,7 @@ impl fmt::Debug for Saga {
 ///
 /// ```
 /// use std::time::Duration;
-/// use outbox_runtime::{prelude::*, saga::{Saga, StartPoint}};
+/// use outbox_runtime::{prelude::*, saga::Saga};
 /// # macro_rules! events { ($($name:ident $type:literal)*) => {$(
 /// #     #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #     #[event(type = $type, version = 1)]
@@ -135,7 +128,7 @@ impl fmt::Debug for Saga {
 /// #     Full "hotel.full" Release "room.release" Released "room.released" Issue "ticket.issue" Issued "ticket.issued");
 ///
 /// let minute = Duration::from_mins(1);
-/// let booking = Saga::builder("booking", StartPoint::Beginning)
+/// let booking = Saga::builder("booking")
 ///     .starts_on(|event: Requested| (event.trip, Booking { trip: event.trip }))
 ///     .step("hotel", 5 * minute, |state| Reserve { trip: state.trip })
 ///     .done_on(|event: &Reserved| event.trip)

@@ -2,7 +2,6 @@
 
 use std::{fmt::Write as _, time::Duration};
 
-use chrono::{DateTime, Utc};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -11,21 +10,6 @@ use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, Payloa
 
 /// The number of early outside events that an instance keeps.
 pub(super) const MAX_EARLY_EVENTS: usize = 16;
-
-/// Which live start events start a saga. Replayed history never does.
-///
-/// The first consumer that runs the saga stores the start point in its database. Changing the definition afterwards has
-/// no effect on it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum StartPoint {
-    /// Those whose `occurred_at` is at or after this time. The others are ignored with a warning, however late they
-    /// arrive. Use this to take over from other code, which must handle those.
-    At(DateTime<Utc>),
-    /// All that the consumer receives, **including old ones that the broker has retained**. To leave those out, set
-    /// `ConsumerBuilder::start_from` to `StartFrom::Now`.
-    Beginning,
-}
 
 /// Why a transition cannot be computed.
 #[derive(Debug, thiserror::Error)]
@@ -144,7 +128,6 @@ pub(super) struct Subscription {
 
 pub(super) struct Definition {
     pub(super) name: &'static str,
-    pub(super) start_point: StartPoint,
     pub(super) retention: Option<Duration>,
     pub(super) steps: Vec<Step>,
     pub(super) subscriptions: Vec<Subscription>,

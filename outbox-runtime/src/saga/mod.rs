@@ -23,7 +23,6 @@ mod machine;
 mod progress;
 
 pub use builder::{DefinitionError, Saga, SagaBuilder};
-pub use definition::StartPoint;
 pub(crate) use definition::{Message, Reply, StartFn, TransitionError, Trigger};
 pub(crate) use machine::{Machine, Reaction, Transition};
 pub use progress::{Cause, HistoryChange, HistoryEntry, Phase, Progress, Repair};

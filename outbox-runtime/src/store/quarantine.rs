@@ -15,11 +15,6 @@ use crate::{
     event::{SKIPPED_EVENT, UNREADABLE_EVENT, is_sensitive},
 };
 
-/// The error of a live event that handlers have applied as history with a different result.
-pub(crate) const INCOMPLETE_HISTORY: &str = "a handler applied this event as history, without an effect's response or \
-                                             the list of timers, or without its erasure; rebuild the consumer, or \
-                                             skip the event to keep that result and emit nothing";
-
 /// A short number after one of these words is a status or error code, not an ID.
 const PRECEDE_A_CODE: [&str; 11] = [
     "http",
@@ -71,7 +66,7 @@ pub fn redacted_error(event_type: Option<&str>, error: &str) -> String {
 
 /// Returns the text to store for a handler's error, which must not pass for one of the library's explanations.
 pub(crate) fn handler_error(text: String) -> String {
-    if is_library_error(&text) && text != INCOMPLETE_HISTORY { format!("the handler failed: {text}") } else { text }
+    if is_library_error(&text) { format!("the handler failed: {text}") } else { text }
 }
 
 /// Recognizes the library's explanations. One that is missing here is merely hidden.
@@ -91,7 +86,6 @@ fn is_library_error(error: &str) -> bool {
     let problem = after_version.and_then(|rest| rest.split_once(' ')).map_or("", |(_, problem)| problem);
     STARTS.iter().any(|start| error.starts_with(*start))
         || DECODING.iter().any(|start| problem.starts_with(*start))
-        || error == INCOMPLETE_HISTORY
         || (error.starts_with("event ")
             && error.ends_with(" is parked and may be the reply; see `outbox quarantine list`"))
 }

@@ -104,7 +104,7 @@ define_metrics! {
         "Aggregates that the consumer joined after their first event.";
 
     CONSUMER_OMITTED: Counter("outbox_consumer_omitted_events_total", ["database", "consumer"]),
-        "Deliveries dropped because they precede a join, or are history that the consumer has passed.";
+        "Deliveries dropped because they precede a start or join, or repeat an event that the consumer has passed.";
 
     CONSUMER_CONFLICTS: Counter("outbox_consumer_sequence_conflicts_total", ["database", "consumer"]),
         "Events at or below the consumer's position that are not in its inbox.";
@@ -126,7 +126,7 @@ define_metrics! {
     CONSUMER_EFFECTS: Counter("outbox_consumer_effects_total", ["database", "consumer", "state"]),
         "Completed attempts of external effects, by result.";
 
-    /// `reason` is `before_start_point`, `already_started`, `unknown_key` or `late_reply`. An event whose transaction
+    /// `reason` is `already_started`, `unknown_key`, `unrelated_reply` or `late_reply`. An event whose transaction
     /// is retried can be counted more than once.
     SAGA_IGNORED: Counter("outbox_saga_ignored_events_total", ["database", "saga", "reason"]),
         "Start events and replies that caused no transition.";
@@ -183,12 +183,15 @@ define_metrics! {
     CONSUMER_READY_INSTANCES: Gauge("outbox_consumer_ready_instances", ["database", "consumer"]),
         "Instances that are ready.";
 
-    /// 0 while the consumer is running, and after it is retired.
+    /// 0 while the consumer is running, and after it is removed.
     CONSUMER_STOPPED_SECONDS: Gauge("outbox_consumer_stopped_seconds", ["database", "consumer"]),
         "Time since the last heartbeat of a stopped consumer.";
 
     CONSUMER_PAUSED: Gauge("outbox_consumer_paused", ["database", "consumer"]),
         "1 if an operator has paused the consumer, otherwise 0.";
+
+    CONSUMER_NEEDS_ATTENTION: Gauge("outbox_consumer_needs_attention", ["database", "consumer"]),
+        "1 if the consumer waits for a start or for expired events, or needs a rebuild, otherwise 0.";
 
     CONSUMER_STALLED: Gauge("outbox_consumer_stalled", ["database", "consumer"]),
         "1 if the consumer has had unread events for five minutes without progress, otherwise 0.";

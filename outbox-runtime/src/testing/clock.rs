@@ -2,25 +2,27 @@
 
 use std::time::Duration;
 
+use chrono::TimeDelta;
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     db::{Dialect, StoreError, autocommit},
     notify::signal,
+    store::inbox::registry::{self, Entry, Registry},
     timers::fire_due,
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
 const TIMESTAMP_COLUMNS: [(&str, &[&str]); 10] = [
     ("outbox_events", &["recorded_at"]),
+    ("outbox_expired", &["expired_until"]),
     ("outbox_timers", &["due_at", "fire_at"]),
     ("outbox_holds", &["retry_at", "since"]),
     ("outbox_published", &["published_at"]),
     ("outbox_idempotency_keys", &["recorded_at"]),
-    ("processed_events", &["processed_at"]),
+    ("consumer_processed", &["processed_at"]),
     ("consumer_parked", &["retry_at", "since"]),
-    ("consumer_policies", &["since"]),
     ("consumer_effects", &["started_at", "ended_at"]),
     ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
 ];
@@ -31,7 +33,8 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 10] = [
 ///
 /// These depend on the database clock, which a test cannot set, so this moves the stored timestamps into the past
 /// instead. Leases are unchanged because their owners are still running. Relays in this process check their holds
-/// immediately, and consumers poll within a second.
+/// immediately, and consumers poll within a second. Do not call this during a catch-up or a replay, whose position in
+/// the log does not move.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -73,6 +76,17 @@ pub async fn advance_clock(db: &DatabaseConnection, duration: Duration) -> Resul
         let assignments: Vec<_> = columns.iter().map(|column| format!("{column} = {column} - {interval}")).collect();
         let sql = format!("UPDATE {table} SET {}", assignments.join(", "));
         autocommit::execute(db, &dialect.statement(sql, [micros.into()])).await?;
+    }
+    if autocommit::query_one(db, &dialect.table_exists("consumer_registry")).await?.is_some() {
+        // These times are compared with `recorded_at`.
+        let shift = |Entry { record, .. }: &mut Entry| {
+            for time in record.event_types.values_mut().chain(&mut record.policy.joined_at) {
+                *time = time.checked_sub_signed(TimeDelta::microseconds(micros)).unwrap_or_default();
+            }
+        };
+        for entry in registry::list(db).await? {
+            Registry::of(db, &entry.name)?.update(db, &shift).await?;
+        }
     }
     if autocommit::query_one(db, &dialect.table_exists("outbox_timers")).await?.is_some() {
         Box::pin(fire_due(db, &CancellationToken::new())).await?;

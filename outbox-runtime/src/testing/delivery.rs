@@ -72,7 +72,7 @@ impl DeliveryBuilder {
         self
     }
 
-    /// Adds a header. [`REPLAY_HEADER`](crate::event::REPLAY_HEADER) marks the event as replayed.
+    /// Adds a header.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.event.context.headers.insert(name.into(), value.into());
         self

@@ -6,6 +6,7 @@
 //! | Code that saves or appends on a `MockDatabase` | [`MockOutbox`] |
 //! | A handler, by calling it | [`DeliveryBuilder`] |
 //! | The effect of a request on consumers | [`deliver_pending`] |
+//! | That a rebuild reproduces a projection's tables | [`check_rebuild`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
 //! | Relays and consumers that are connected in memory | [`LocalBus`] |
 //! | Retries, timers and retention | [`advance_clock`] |
@@ -21,6 +22,7 @@ mod emitted;
 mod local;
 mod mock;
 mod pending;
+mod rebuild;
 mod recording;
 mod saga;
 
@@ -31,6 +33,7 @@ pub use emitted::Emitted;
 pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use mock::MockOutbox;
 pub use pending::{DeliverError, deliver_pending};
+pub use rebuild::{RebuildCheckError, TableDifference, check_rebuild};
 pub use recording::RecordingPublisher;
 pub use saga::SagaTest;
 

@@ -43,9 +43,9 @@ use crate::{
 #[doc(alias("drain", "flush"))]
 pub async fn deliver_pending(
     db: &DatabaseConnection,
-    consumers: impl IntoIterator<Item = ConsumerBuilder>,
+    consumers: impl IntoIterator<Item = impl Into<ConsumerBuilder>>,
 ) -> Result<usize, DeliverError> {
-    let consumers = consumers.into_iter().map(|consumer| consumer.into_replay(CancellationToken::new()));
+    let consumers = consumers.into_iter().map(|consumer| consumer.into().into_direct());
     let consumers = consumers.collect::<Result<Vec<_>, _>>()?;
     let mut names = HashSet::new();
     for consumer in &consumers {

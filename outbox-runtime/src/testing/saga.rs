@@ -17,7 +17,7 @@ use crate::{
 
 /// Tests a [`Saga`] without a database, a broker or real time. It computes the same transitions as a consumer.
 ///
-/// The start point and retention are ignored, and only `#[upcaster]` functions supply external steps. The guide's
+/// Retention is ignored, and only `#[upcaster]` functions supply external steps. The guide's
 /// chapter on sagas has an example.
 #[derive(Debug)]
 pub struct SagaTest {

@@ -25,3 +25,5 @@ pub(crate) use timeout::publish_with_timeout;
 
 #[cfg(feature = "_database")]
 pub use crate::bus::{DatabaseBus, DatabaseBusError, DatabaseSource};
+#[cfg(feature = "_database")]
+pub(crate) use source::Subscription;

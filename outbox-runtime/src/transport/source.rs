@@ -71,7 +71,9 @@ pub trait Source: Send {
     ///
     /// A consumer awaits one measurement before its first read, which could hide that messages were dropped. It then
     /// measures every 10 seconds while it reads. It cancels a measurement after 5 seconds, and treats an error as an
-    /// unknown lag. The default returns `None`, so a wrapper should forward the call.
+    /// unknown lag. The default returns `None`, so a wrapper must forward the call.
+    ///
+    /// A new consumer without a start measures right after connecting, and waits if older events exist.
     fn lag(&self) -> Option<LagFuture> {
         None
     }
@@ -84,8 +86,9 @@ pub trait Source: Send {
 
     /// Stores outstanding acknowledgements and hands the source's share of the events to other instances.
     ///
-    /// A consumer calls this last when it stops, and waits a few seconds at most. No guarantee may depend on the call.
-    /// The default does nothing, so a wrapper should forward it.
+    /// A consumer calls this when it stops, and waits a few seconds at most. A projection also calls it to stand by,
+    /// and may then [`connect`](Self::connect) again. A source that keeps its share delays those events until then.
+    /// The default does nothing, so a wrapper must forward the call.
     fn disconnect(&mut self) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
@@ -110,7 +113,7 @@ impl Lag {
 }
 
 /// Describes the consumer that reads a [`Source`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ConsumerInfo {
     /// The consumer's name, which all of its instances share.
@@ -124,31 +127,59 @@ pub struct ConsumerInfo {
     /// A consumer allows this if it parks every early event, which it does with
     /// [`OrderPolicy::Ordered`](crate::consumer::OrderPolicy::Ordered) unless it joins mid-stream.
     pub allows_reordering: bool,
-    /// Whether the consumer can start although the first events of an aggregate are no longer available.
-    pub accepts_gaps: bool,
     /// The number of deliveries that the consumer queues, which is larger if it batches them. A source that limits its
     /// unacknowledged deliveries should allow at least this many, or the batches stay small.
     pub read_ahead: usize,
     /// The starting point if the source creates the consumer's subscription. An existing subscription continues.
+    /// A consumer passes only `Beginning` or `Now`.
     pub start_from: StartFrom,
-    /// When the consumer first started, by its database's clock, if it is configured with [`StartFrom::Now`].
+    /// The time before which the consumer needs no events, because they precede its start or come from its logs.
     ///
-    /// Once such a consumer has subscribed, `start_from` is [`StartFrom::Beginning`]. A source that has to recreate the
-    /// subscription should start at the first event published since this time. Otherwise the consumer runs the effects
-    /// of the retained events that it had skipped.
+    /// With [`StartFrom::Beginning`], a source that creates or recreates the subscription should start at the first
+    /// event published since this time. The consumer omits earlier events, but would have to read them.
     pub started_at: Option<DateTime<Utc>>,
+    /// Set by the database transport. Unlike a method of [`Source`], this passes through every wrapper.
+    #[cfg(feature = "_database")]
+    pub(crate) subscription: std::sync::Arc<std::sync::OnceLock<Subscription>>,
 }
 
-/// The starting point of a new subscription.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+/// What the database transport has found when it subscribed.
+#[cfg(feature = "_database")]
+#[derive(Clone, Debug)]
+pub(crate) struct Subscription {
+    pub(crate) log: sea_orm::DatabaseConnection,
+    pub(crate) id: i64,
+    /// When the oldest event that was published before the call was recorded.
+    pub(crate) oldest_published: Option<DateTime<Utc>>,
+    /// Whether the call has created the subscription, and no event can have been published before.
+    pub(crate) is_complete: bool,
+}
+
+/// Where a new consumer starts. See [`ConsumerBuilder::start_from`](crate::consumer::ConsumerBuilder::start_from).
+///
+/// Deserializes from `"beginning"`, `"now"` or an RFC 3339 time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum StartFrom {
-    /// The oldest event that the transport retains.
-    #[default]
+    /// The oldest event in the consumer's logs, or else the oldest that its broker retains.
     Beginning,
-    /// The first event that is published after the subscription is created.
+    /// The time at which the start is stored, by the clock of the consumer's database.
     Now,
+    /// Each aggregate's first event that occurred at or after this time, by its producer's clock.
+    #[serde(untagged)]
+    At(DateTime<Utc>),
+}
+
+#[cfg(feature = "_database")]
+impl StartFrom {
+    pub(crate) fn resolve(self, now: DateTime<Utc>) -> DateTime<Utc> {
+        match self {
+            Self::Beginning => DateTime::UNIX_EPOCH,
+            Self::Now => now,
+            Self::At(time) => time,
+        }
+    }
 }
 
 impl ConsumerInfo {
@@ -159,10 +190,11 @@ impl ConsumerInfo {
             name: name.into(),
             inbox_id: String::new(),
             allows_reordering: false,
-            accepts_gaps: false,
             read_ahead: 1,
-            start_from: StartFrom::default(),
+            start_from: StartFrom::Beginning,
             started_at: None,
+            #[cfg(feature = "_database")]
+            subscription: std::sync::Arc::default(),
         }
     }
 }

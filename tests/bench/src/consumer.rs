@@ -57,7 +57,7 @@ enum Workload {
 }
 
 /// The tables that a consumer fills.
-pub(crate) const TABLES: &[&str] = &["bench_effects", "processed_events", "consumer_positions", "consumer_parked"];
+pub(crate) const TABLES: &[&str] = &["bench_effects", "consumer_processed", "consumer_positions", "consumer_parked"];
 /// Creates the table that the handler writes to.
 pub(crate) const CREATE_EFFECTS: &str = "CREATE TABLE bench_effects (event_id uuid PRIMARY KEY, by_cents bigint)";
 const INSERT_EFFECT: &str = "INSERT INTO bench_effects (event_id, by_cents) VALUES ($1, $2)";

@@ -21,6 +21,7 @@ mod order;
 mod overhead;
 mod peers;
 mod producer;
+mod projection;
 mod proxy;
 mod relay;
 mod report;
@@ -62,6 +63,11 @@ enum Suite {
     Cdc(cdc::CdcArguments),
     /// Measures consumer throughput with and without batching.
     Consumer(consumer::ConsumerArguments),
+    /// Compares a projection's catch-up with its live throughput, and measures its peak memory use.
+    Projection(projection::ProjectionArguments),
+    /// Child process of `projection`. Prints its peak memory use in kB.
+    #[command(hide = true)]
+    ProjectionChild { url: String, events: u32, batch_size: usize },
     /// Measures the rate of saga transitions, also with many waiting sagas.
     Saga(saga::SagaArguments),
     /// Child process of `saga`. Prints its peak memory use in kB.
@@ -129,6 +135,7 @@ impl Suite {
             Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Cdc(arguments) => (postgres, arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
+            Self::Projection(arguments) => (postgres, arguments.options.json),
             Self::Dashboard(arguments) => (postgres, arguments.options.json),
             Self::Verify(arguments) => (postgres, arguments.options.json),
             Self::Stream(arguments) => (postgres, arguments.options.json),
@@ -146,6 +153,7 @@ impl Suite {
             Self::Memory(arguments) => (postgres, arguments.options.json),
             Self::Soak(_) => (postgres, false),
             Self::SoakChild(_)
+            | Self::ProjectionChild { .. }
             | Self::SagaChild { .. }
             | Self::DatabaseBusChild { .. }
             | Self::LatencyChild { .. }
@@ -190,6 +198,10 @@ async fn main() -> anyhow::Result<()> {
         Suite::Latency(arguments) => Box::pin(latency::run(&arguments)).await,
         Suite::Cdc(arguments) => Box::pin(cdc::run(&arguments)).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
+        Suite::Projection(arguments) => Box::pin(projection::run(&arguments)).await,
+        Suite::ProjectionChild { url, events, batch_size } => {
+            Box::pin(projection::run_child(&url, events, batch_size)).await
+        }
         Suite::Dashboard(arguments) => Box::pin(dashboard::run(&arguments)).await,
         Suite::Verify(arguments) => Box::pin(verify::run(&arguments)).await,
         Suite::Stream(arguments) => Box::pin(stream::run(&arguments)).await,

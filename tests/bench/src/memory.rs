@@ -57,7 +57,7 @@ pub(crate) async fn run(arguments: &MemoryArguments) -> Result<()> {
         let name = format!("{role}, {events} events of 500 kB");
         let mut case = Case::pair("memory", name, "peak RSS in MiB", "default settings", "limit", Goal::AtMost(1.0));
         for _ in 0..options.round_count {
-            database.clear(&["bench_effects", "processed_events", "consumer_positions"]).await?;
+            database.clear(&["bench_effects", "consumer_processed", "consumer_positions"]).await?;
             if role == "relay" {
                 database.fill_queue().await?;
             }
@@ -97,7 +97,7 @@ pub(crate) async fn run_child(role: Role, url: &str, events: u32) -> Result<()> 
             relay.stop().await?;
         }
         Role::Replay => {
-            let _outcome = Box::pin(Replay::publish_history(db, Selection::all(), broker(1)).run()).await?;
+            let _outcome = Box::pin(Replay::publish(db, Selection::all(), broker(1)).run()).await?;
         }
         Role::Consumer => done.store(consume(&db, events).await?, Ordering::Relaxed),
     }

@@ -6,13 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{
-    Envelope,
-    event::CAUSATION_HEADER,
-    prelude::*,
-    saga::{Saga, StartPoint},
-    transport::Incoming,
-};
+use outbox_runtime::{Envelope, event::CAUSATION_HEADER, prelude::*, saga::Saga, transport::Incoming};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement};
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -67,7 +61,7 @@ enum Variant {
 
 fn saga() -> Result<Saga> {
     let (day, work) = (Duration::from_hours(24), |state: &State| Work { id: state.id });
-    let builder = Saga::builder("job", StartPoint::Beginning)
+    let builder = Saga::builder("job")
         .starts_on(|event: Started| (event.id, State { id: event.id }))
         .step("first", day, work)
         .done_on(|event: &FirstDone| event.id)
@@ -186,7 +180,9 @@ async fn start(db: &DatabaseConnection, ids: &[Uuid]) -> Result<()> {
 }
 
 fn consumer(db: &DatabaseConnection) -> ConsumerBuilder {
-    Consumer::builder(db.clone(), "bench").concurrency(CONCURRENCY as usize)
+    Consumer::builder(db.clone(), "bench")
+        .start_from(outbox_runtime::transport::StartFrom::Beginning)
+        .concurrency(CONCURRENCY as usize)
 }
 
 /// Returns one event per job.

@@ -35,7 +35,7 @@ pub(crate) async fn run(VerifyArguments { sequences, options }: &VerifyArguments
          FROM outbox_meta, generate_series(1, {sequences}) n;
          INSERT INTO consumer_positions SELECT 'bench', producer_id || '/order/' || sequence_id, last_sequence
          FROM outbox_sequences;
-         INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ('bench')"
+         INSERT INTO consumer_registry (consumer_name, record) VALUES ('bench', '{{\"stage\":\"live\"}}')"
     );
     db.execute_unprepared(&fill).await?;
     db.execute_unprepared("VACUUM ANALYZE").await?;

@@ -51,5 +51,5 @@ macro_rules! cases {
 // `Case::Batch` applies only to publishers that send several events of one aggregate together.
 cases!(
     order: Order, acknowledgement: Acknowledgement, duplicate: Duplicate, text: Text, headers: Headers,
-    too_large: TooLarge, outage: Outage, slow_consumer: SlowConsumer
+    too_large: TooLarge, outage: Outage, slow_consumer: SlowConsumer, reconnect: Reconnect
 );

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::prelude::*;
+use outbox_runtime::{prelude::*, transport::StartFrom};
 use sea_orm::{
     ConnectOptions, ConnectionTrait, Database, DatabaseConnection, DbBackend, DbErr, Statement, Value,
     sqlx::sqlite::{SqliteJournalMode, SqliteSynchronous},
@@ -42,6 +42,11 @@ pub async fn record(event: PurchaseMade, delivery: Delivery, tx: &Tx) -> Result<
     ];
     tx.execute_raw(Statement::from_sql_and_values(DbBackend::Sqlite, sql, values)).await?;
     Ok(())
+}
+
+/// Returns a consumer that also processes the events queued before it connects.
+pub fn from_beginning(db: DatabaseConnection) -> ConsumerBuilder {
+    Consumer::builder(db, GROUP).start_from(StartFrom::Beginning)
 }
 
 pub async fn connect(url: &str) -> DatabaseConnection {
@@ -97,7 +102,7 @@ impl Db {
     }
 
     pub async fn start_consumer(&self, account: &Account) -> Consumer {
-        Consumer::builder(self.conn.clone(), GROUP).on(record).start(account.new_source()).await.unwrap()
+        from_beginning(self.conn.clone()).on(record).start(account.new_source()).await.unwrap()
     }
 
     /// Checks the total, and that each consumer applied each customer's events once and in order.

@@ -75,12 +75,11 @@ mod program {
     use std::{env, future::pending};
 
     use outbox_brokers::aws_config_loader;
-    use outbox_runtime::{Consumer, Delivery, HandlerError, Tx};
+    use outbox_runtime::{Delivery, HandlerError, Tx};
 
     use crate::{
-        GROUP,
         account::new_source,
-        database::{PurchaseMade, connect, count, record},
+        database::{PurchaseMade, connect, count, from_beginning, record},
     };
 
     async fn record_until_limit(event: PurchaseMade, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
@@ -99,6 +98,6 @@ mod program {
         let Ok(arn) = env::var("OUTBOX_CHILD_ARN") else { return };
         let db = connect(&env::var("OUTBOX_CHILD_URL").unwrap()).await;
         let source = new_source(&Box::pin(aws_config_loader().load()).await, &arn);
-        Consumer::builder(db, GROUP).on(record_until_limit).run(source).await.unwrap();
+        from_beginning(db).on(record_until_limit).run(source).await.unwrap();
     }
 }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use outbox_brokers::{AwsTransport, SqsSource};
-use outbox_runtime::{Consumer, Service};
+use outbox_runtime::{Projection, Service, Tx};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use crate::{
     GROUP,
     account::{Account, KINDS, Kind},
-    database::{Db, PurchaseMade, backlog, record},
+    database::{Db, PurchaseMade, backlog, from_beginning, record},
     input, until,
 };
 
@@ -27,7 +27,7 @@ async fn backlog_needs_few_api_calls() {
         until("the outbox is empty", async || db.count("outbox_pending").await == 0).await;
         relay.stop().await.unwrap();
         let source = SqsSource::new(&account.config, &account.arn).unwrap();
-        let consumer = Consumer::builder(db.conn.clone(), GROUP).on(record).start(source).await.unwrap();
+        let consumer = from_beginning(db.conn.clone()).on(record).start(source).await.unwrap();
         until("all events are applied", async || consumer.status().borrow().applied >= 2_000).await;
         consumer.stop().await.unwrap();
 
@@ -44,6 +44,50 @@ async fn backlog_needs_few_api_calls() {
         assert_eq!(account.depth(GROUP).await, (0, 0));
         db.assert_applied(2_000).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires moto"]
+async fn late_projection_catches_up_hands_over_and_rebuilds() {
+    let (account, db) = (Account::start(Kind::Topic).await, Db::new().await);
+    // The first events go only to another consumer's queue.
+    account.subscribe("mail").await;
+    db.append(&backlog(10, 2)).await;
+    let relay = db.start_relay(&account).await;
+    until("the outbox is empty", async || db.count("outbox_pending").await == 0).await;
+    account.subscribe(GROUP).await;
+    let projection = || Projection::builder(db.conn.clone(), GROUP).log(db.conn.clone()).on(record);
+    let round = backlog(10, 1);
+    let append_and_expect = async |events: i64| {
+        db.append(&round).await;
+        until("all events are applied", async || db.count("applied").await >= events).await;
+        db.assert_applied(events).await;
+    };
+
+    let first = projection().start(account.new_source()).await.unwrap();
+    until("the projection has caught up", async || first.status().borrow().caught_up).await;
+    let second = projection().start(account.new_source()).await.unwrap();
+    until("the second instance stands by", async || second.status().borrow().standby).await;
+    append_and_expect(30).await;
+    first.stop().await.unwrap();
+    append_and_expect(40).await;
+
+    db.conn.execute_unprepared("UPDATE applied SET sequence = 0").await.unwrap();
+    let rebuilding = projection().rebuild(async |tx: &Tx| {
+        tx.execute_unprepared("DELETE FROM applied").await?;
+        Ok(())
+    });
+    let traffic = async {
+        for _ in 0..5 {
+            db.append(&round).await;
+        }
+    };
+    let (rebuilt, ()) = tokio::join!(rebuilding, traffic);
+    rebuilt.unwrap();
+    append_and_expect(100).await;
+    until("the rebuild has caught up", async || Projection::is_caught_up(&db.conn, GROUP).await.unwrap()).await;
+    second.stop().await.unwrap();
+    relay.stop().await.unwrap();
 }
 
 /// Returns the amount that `consumer` recorded for each customer.

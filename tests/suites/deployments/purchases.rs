@@ -1,7 +1,7 @@
 //! Saves the quickstart's purchases and checks their results.
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::prelude::*;
+use outbox_runtime::{prelude::*, transport::StartFrom};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement};
 
 use crate::quickstart::{
@@ -13,6 +13,11 @@ use crate::quickstart::{
     },
     input::Purchase,
 };
+
+/// Makes a consumer process and journal every purchase, including those that precede its first start.
+pub fn configure(consumer: ConsumerBuilder) -> ConsumerBuilder {
+    journal::attach(consumer).start_from(StartFrom::Beginning)
+}
 
 pub async fn count(db: &DatabaseConnection, sql: &str) -> Result<i64> {
     let row = db.query_one_raw(Statement::from_string(DbBackend::Postgres, sql)).await?;

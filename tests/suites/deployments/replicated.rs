@@ -25,10 +25,10 @@ use tokio::{
 
 use crate::{
     process::Process,
-    purchases::{compare, count, expected_effects, save},
+    purchases::{compare, configure, count, expected_effects, save},
     quickstart::{
         domain::{loyalty, revenue, tiers},
-        harness::{database, journal},
+        harness::database,
         input::{self, Purchase},
     },
 };
@@ -276,9 +276,9 @@ fn kafka_config(servers: &str) -> ClientConfig {
 async fn serve<T: Transport>(url: &str, transport: impl FnOnce(DatabaseConnection) -> T) -> Result<()> {
     let db = database::open(url, false).await?;
     let service = Service::builder(db.clone(), transport(db))
-        .consumer(loyalty::NAME, |consumer| journal::attach(consumer.on(loyalty::handle)))
-        .consumer(revenue::NAME, |consumer| journal::attach(consumer.on(revenue::handle)))
-        .consumer(tiers::NAME, |consumer| journal::attach(consumer.on(tiers::handle)));
+        .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)))
+        .consumer(revenue::NAME, |consumer| configure(consumer.on(revenue::handle)))
+        .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)));
     Box::pin(service.start().await?.run_until(pending::<()>())).await?;
     Ok(())
 }

@@ -17,10 +17,10 @@ use tokio::{
 use uuid::Uuid;
 
 use crate::{
-    purchases::{compare, count, expected_effects, save},
+    purchases::{compare, configure, count, expected_effects, save},
     quickstart::{
         domain::{loyalty, revenue, tiers},
-        harness::{database, journal},
+        harness::database,
         input,
     },
 };
@@ -154,10 +154,10 @@ async fn serve(url: &str, index: i32, release: &str) -> Result<()> {
     let db = database::open(url, false).await?;
     let mut builder = Service::builder(db.clone(), DatabaseBus::new(db.clone()).lease(LEASE))
         .relay(|relay| relay.lease(LEASE).publish_timeout(LEASE / 2))
-        .consumer(loyalty::NAME, |consumer| journal::attach(consumer.on(loyalty::handle)))
-        .consumer(tiers::NAME, |consumer| journal::attach(consumer.on(tiers::handle)));
+        .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)).lease(LEASE))
+        .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)).lease(LEASE));
     if release == NEW {
-        builder = builder.consumer(revenue::NAME, |consumer| journal::attach(consumer.on(revenue::handle)));
+        builder = builder.consumer(revenue::NAME, |consumer| configure(consumer.on(revenue::handle)).lease(LEASE));
     }
     let service = builder.start().await?;
     let work = async {

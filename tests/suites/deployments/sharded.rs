@@ -25,13 +25,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     process::Process,
-    purchases::{compare, count, expected_effects, save},
+    purchases::{compare, configure, count, expected_effects, save},
     quickstart::{
         domain::{
             customer::{self, Customer},
             loyalty, revenue, tiers,
         },
-        harness::{database, journal},
+        harness::database,
         input::{self, Purchase},
     },
 };
@@ -242,9 +242,9 @@ async fn serve(server: &str, name: &str, node: &str) -> Result<()> {
     let mut builder = Service::builder(open(server, name).await?, nats);
     if name == CENTRAL {
         builder = builder
-            .consumer(loyalty::NAME, |consumer| journal::attach(consumer.on(loyalty::handle)))
-            .consumer(revenue::NAME, |consumer| journal::attach(consumer.on(revenue::handle)))
-            .consumer(tiers::NAME, |consumer| journal::attach(consumer.on(tiers::handle)));
+            .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)))
+            .consumer(revenue::NAME, |consumer| configure(consumer.on(revenue::handle)))
+            .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)));
     }
     let service = builder.start().await?;
     Box::pin(service.run_until(pending::<()>())).await?;

@@ -45,6 +45,7 @@ mod drill;
 mod end_to_end;
 mod event;
 mod notify;
+mod projection;
 mod relay;
 mod released;
 mod replay;

@@ -4,7 +4,7 @@
 #![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
 use orders_contracts::BillWritten;
-use outbox_runtime::prelude::*;
+use outbox_runtime::{prelude::*, transport::StartFrom};
 use sea_orm::{Set, entity::prelude::*};
 
 #[aggregate(root = Bill, name = "bill", events(BillWritten))]
@@ -55,5 +55,7 @@ async fn bill(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerE
 /// # Errors
 /// Returns an error if the database is unavailable or has not been migrated.
 pub async fn start(db: DatabaseConnection, transport: impl Transport) -> Result<Service, BoxError> {
-    Ok(Service::builder(db, transport).consumer("billing", |consumer| consumer.on(bill)).start().await?)
+    // Orders may have been placed before this service first starts.
+    let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(bill);
+    Ok(Service::builder(db, transport).consumer("billing", configure).start().await?)
 }

@@ -4,7 +4,7 @@
 #![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
 use orders_contracts::{ITEMS, OrderPlaced, StockReserved};
-use outbox_runtime::prelude::*;
+use outbox_runtime::{prelude::*, transport::StartFrom};
 use sea_orm::{Set, entity::prelude::*};
 
 const INITIAL_STOCK: i32 = 10_000;
@@ -56,5 +56,7 @@ pub async fn start(db: DatabaseConnection, transport: impl Transport) -> Result<
         express_orders: Set(0),
     });
     Entity::insert_many(rows).on_conflict_do_nothing().exec_without_returning(&db).await?;
-    Ok(Service::builder(db, transport).consumer("inventory", |consumer| consumer.on(reserve)).start().await?)
+    // Orders may have been placed before this service first starts.
+    let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(reserve);
+    Ok(Service::builder(db, transport).consumer("inventory", configure).start().await?)
 }

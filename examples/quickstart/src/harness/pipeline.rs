@@ -10,6 +10,7 @@ use outbox_runtime::{
     consumer::ConsumerStatus,
     prelude::*,
     relay::{DEFAULT_LANES, RelayStatus},
+    transport::StartFrom,
 };
 use sea_orm::DatabaseConnection;
 use tokio::{
@@ -54,7 +55,9 @@ pub async fn run(
     bar: &ProgressBar,
 ) -> Result<()> {
     let bus = DatabaseBus::new(db.clone()).lease(LEASE);
-    let service = domain::service(db, bus, |consumer| journal::attach(consumer).batch_size(batch_size))
+    let configure =
+        |consumer| journal::attach(consumer).start_from(StartFrom::Beginning).lease(LEASE).batch_size(batch_size);
+    let service = domain::service(db, bus, configure)
         .relay(|relay| relay.lease(LEASE).publish_timeout(PUBLISH_TIMEOUT))
         .start()
         .await?;

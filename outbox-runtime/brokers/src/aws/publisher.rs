@@ -187,7 +187,7 @@ impl Publisher for AwsPublisher {
     }
 
     fn routes(&self) -> Routes {
-        Routes::broker(if self.resource.is_topic() { "SNS" } else { "SQS" }, Some(self.resource.arn().as_str()))
+        Routes::broker(if self.resource.is_topic() { "SNS" } else { "SQS" }, Some(&self.resource.to_string()))
     }
 }
 

@@ -49,8 +49,8 @@ pub(super) struct Reception {
     pub(super) queue: Queue,
     pub(super) consumer: String,
     pub(super) visibility_seconds: u16,
-    /// Dropped when all messages are settled.
-    pub(super) guard: watch::Receiver<()>,
+    /// Has a receiver from the response until all of its messages are settled.
+    pub(super) unsettled: watch::Sender<()>,
 }
 
 impl Reception {
@@ -64,7 +64,8 @@ impl Reception {
             handles.push(handle.clone());
             deliveries.push(Incoming::new(envelope, Receipt { handle, is_acknowledged: false, task: task.clone() }));
         }
-        tokio::spawn(self.settle(handles, settled, Instant::now() + MAX_INVISIBLE));
+        let guard = self.unsettled.subscribe();
+        tokio::spawn(self.settle(handles, settled, Instant::now() + MAX_INVISIBLE, guard));
         Ok(deliveries)
     }
 
@@ -74,6 +75,7 @@ impl Reception {
         mut held: Vec<String>,
         mut settled: mpsc::UnboundedReceiver<(String, bool)>,
         expires_at: Instant,
+        guard: watch::Receiver<()>,
     ) {
         let interval = Duration::from_secs(self.visibility_seconds.into()) / 3;
         let mut extend_at = Instant::now() + interval;
@@ -97,7 +99,7 @@ impl Reception {
                 self.report(self.queue.set_visibility(&held, self.visibility_seconds.into()).await);
             }
         }
-        drop(self.guard);
+        drop(guard);
     }
 
     /// Logs a failure. It needs no retry, because it can only cause a duplicate or a delay.

@@ -51,7 +51,7 @@ pub struct SqsSource {
     /// At most one receive. It is a task, so that its messages stay invisible if the consumer stops reading meanwhile.
     receiving: JoinSet<Result<Vec<Incoming>, RequestError>>,
     buffer: VecDeque<Incoming>,
-    /// Has one receiver for each unfinished [`Reception`].
+    /// Has one receiver for each [`Reception`] that holds messages.
     receptions: watch::Sender<()>,
 }
 
@@ -124,8 +124,8 @@ impl Source for SqsSource {
         while self.buffer.is_empty() {
             if self.receiving.is_empty() {
                 let queue = self.ensure_open().await?;
-                let (consumer, guard) = (self.group.consumer().to_owned(), self.receptions.subscribe());
-                let reception = Reception { queue, consumer, visibility_seconds: self.visibility_seconds, guard };
+                let (consumer, unsettled) = (self.group.consumer().to_owned(), self.receptions.clone());
+                let reception = Reception { queue, consumer, visibility_seconds: self.visibility_seconds, unsettled };
                 self.receiving.spawn(reception.receive());
             }
             match self.receiving.join_next().await {
@@ -143,7 +143,8 @@ impl Source for SqsSource {
     }
 
     async fn disconnect(&mut self) {
-        self.receiving.shutdown().await;
+        // SQS may still answer an aborted receive, and hide those messages. A detached one releases them.
+        self.receiving.detach_all();
         self.buffer.clear();
         self.receptions.closed().await;
     }

@@ -92,8 +92,11 @@ impl KafkaSource {
     ///
     /// With [`StartFrom::Now`], the source is unavailable until a topic exists, because it must commit its starting
     /// offsets. Partitions that are added later are read from their oldest event. If the offsets are missing at a
-    /// later start or after a pause, the group resumes at [`ConsumerInfo::started_at`], or the source is unavailable if
+    /// later start or after a pause, the group resumes at [`ConsumerInfo::started_at`], or at the oldest message if
     /// the broker cannot look up timestamps.
+    ///
+    /// If a topic is a pattern, the lag counts only partitions with a committed offset. A new consumer then cannot
+    /// detect older events, so give it a start.
     ///
     /// # Errors
     /// Returns [`BrokerError::InvalidConfig`] if `group.id` is set or `auto.offset.reset` is not `earliest`, and
@@ -368,7 +371,8 @@ impl Client {
 
     /// Compares the committed offsets with the first and last offsets of their partitions. Blocks.
     fn lag(&self, selection: &Selection) -> Result<Lag, KafkaError> {
-        let partitions = self.committed_offsets(selection)?;
+        // Assigned partitions may not exist yet, and then have no watermarks.
+        let partitions = self.committed_offsets(&Selection::Topics(selection.topics().to_vec()))?;
         if partitions.count() == 0 {
             return Ok(Lag::default());
         }
@@ -440,7 +444,7 @@ impl Client {
         Ok(())
     }
 
-    /// Replaces lost offsets with those of the first messages published since `started_at`. Blocks.
+    /// Sets missing offsets to those of the first messages published since `started_at`. Blocks.
     fn resume_at(&self, selection: &Selection, started_at: DateTime<Utc>) -> Result<(), BoxError> {
         let (consumer, offsets) = (self.consumer()?, self.committed_offsets(selection)?);
         let mut missing = offsets.elements();
@@ -460,16 +464,9 @@ impl Client {
             }
             let next = match self.offset_at(topic, partition, started_at.timestamp_millis())? {
                 Some(next) => next,
-                // A broker without a time index finds nothing for any time.
+                // A broker without a time index finds nothing for any time. The consumer then omits the older events.
                 None if self.offset_at(topic, partition, 0)?.is_some() => end,
-                None => {
-                    return Err(format!(
-                        "cannot resume partition {partition} of `{topic}` at {started_at}: the group has no offset, \
-                         and the broker cannot look up timestamps; set the group's offsets, or use \
-                         `StartFrom::Beginning` to process all retained events"
-                    )
-                    .into());
-                }
+                None => first,
             };
             if next > first {
                 let mut position = starts.add_partition(topic, partition);

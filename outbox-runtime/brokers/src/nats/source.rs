@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, mem,
     pin::Pin,
     sync::{Arc, Mutex, PoisonError},
     task::{Context, Poll},
@@ -31,7 +31,7 @@ use outbox_runtime::{
 use tokio::{
     runtime::Handle,
     sync::watch,
-    task::coop::unconstrained,
+    task::{JoinHandle, coop::unconstrained},
     time::{Instant, timeout, timeout_at},
 };
 
@@ -60,8 +60,7 @@ use crate::{
 /// A new group starts at the consumer's [`StartFrom`]. Limits on the stream's age, length or size can delete unread
 /// events; interest and work-queue retention wait for acknowledgement.
 ///
-/// A lost group resumes at [`ConsumerInfo::started_at`]. Older servers, such as 2.9.10, then reject changes to its
-/// settings with "start time can not be updated". Delete its JetStream consumers to apply them.
+/// A lost group resumes at [`ConsumerInfo::started_at`].
 ///
 /// Reading fails with [`SourceError::Fatal`] if the group already exists with a different subject.
 ///
@@ -90,7 +89,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Dropped deliveries to negatively acknowledge (NAK) after unsubscribing. An earlier NAK would let the server
-/// redeliver them to this source. `None` once the dropped source has unsubscribed.
+/// redeliver them to this source. `None` once the source has unsubscribed.
 type DeferredNaks = Arc<Mutex<Option<Vec<Acker>>>>;
 
 type Messages = SelectAll<PartitionMessages>;
@@ -240,6 +239,21 @@ impl NatsSource {
         }
         Ok(())
     }
+
+    /// Leaves the group and returns the unprocessed messages to the server, in a task that survives cancellation.
+    fn release(&mut self) -> Option<JoinHandle<()>> {
+        let (client, subscription) = (self.config.client.clone(), self.subscription.take());
+        let deferred_naks = mem::replace(&mut self.deferred_naks, Arc::new(Mutex::new(Some(Vec::new()))));
+        self.subscribing = ResumableFuture::default();
+        Some(Handle::try_current().ok()?.spawn(async move {
+            let (messages, _membership) = subscription.map(|open| (open.messages, open.share)).unzip();
+            let prefetched = unsubscribe(messages.unwrap_or_default()).await;
+            let dropped = deferred_naks.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let mut unprocessed = dropped.unwrap_or_default();
+            unprocessed.extend(prefetched);
+            nak_all(&client, unprocessed).await;
+        }))
+    }
 }
 
 impl SubscriptionConfig {
@@ -255,11 +269,12 @@ impl SubscriptionConfig {
         if let Some(stream) = &self.lazy_stream {
             stream.ensure_exists(&self.client).await.map_err(SourceError::unavailable)?;
         }
+        let Self { client, group, stream, subject, .. } = &self;
+        let opened = &jetstream::new(client.clone()).get_stream(stream).await.map_err(SourceError::unavailable)?;
         let deliver_policy = match self.group.started_at() {
             _ if self.start_from == StartFrom::Now => DeliverPolicy::New,
-            Some(at) => {
-                DeliverPolicy::ByStartTime { start_time: parse_rfc3339(&at.to_rfc3339()).map_err(SourceError::fatal)? }
-            }
+            // Reading older messages is only slower.
+            Some(at) => Box::pin(policy_since(opened, at)).await.unwrap_or(DeliverPolicy::All),
             None => DeliverPolicy::All,
         };
         let config = |name: String, filter_subject: String, max_ack_pending: i64| pull::Config {
@@ -272,7 +287,6 @@ impl SubscriptionConfig {
             max_ack_pending,
             ..Default::default()
         };
-        let Self { client, group, stream, subject, .. } = &self;
         let is_divided = self.is_partitioned && self.allows_reordering;
         let configs: Vec<pull::Config> = if self.is_partitioned {
             let in_flight = if is_divided { i64::from(group.in_flight_per_partition()) } else { 1 };
@@ -282,7 +296,6 @@ impl SubscriptionConfig {
         } else {
             vec![config(group.to_string(), subject.clone(), PARTITIONS.into())]
         };
-        let opened = &jetstream::new(client.clone()).get_stream(stream).await.map_err(SourceError::unavailable)?;
         let consumers = try_join_all(configs.into_iter().map(|config| open_consumer(opened, group, config))).await?;
         let share = if is_divided {
             let joining = members::join(client.clone(), format!("_OUTBOX.members.{stream}.{group}"), self.idle.clone());
@@ -360,6 +373,14 @@ async fn open_consumer(
     stream.create_consumer(config).await.map_err(SourceError::unavailable)
 }
 
+/// Converts a time to a sequence, because servers such as 2.9.10 cannot update a consumer that began at a time.
+async fn policy_since(stream: &jetstream::stream::Stream, at: chrono::DateTime<chrono::Utc>) -> Option<DeliverPolicy> {
+    let deliver_policy = DeliverPolicy::ByStartTime { start_time: parse_rfc3339(&at.to_rfc3339()).ok()? };
+    let probe = stream.create_consumer(pull::Config { deliver_policy, ..Default::default() }).await.ok()?;
+    let _ = stream.delete_consumer(&probe.cached_info().name).await;
+    Some(DeliverPolicy::ByStartSequence { start_sequence: probe.cached_info().delivered.stream_sequence + 1 })
+}
+
 /// Fails if the description of a JetStream consumer names another owner.
 fn check_owner(group: &Group, ours: Option<&str>, existing: Option<&str>) -> Result<(), SourceError> {
     match existing.filter(|existing| existing.starts_with(OWNER_PREFIX)) {
@@ -372,6 +393,10 @@ fn check_owner(group: &Group, ours: Option<&str>, existing: Option<&str>) -> Res
 
 impl Source for NatsSource {
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        if self.config.allows_reordering && !consumer.allows_reordering {
+            // A cancelled call would otherwise resume with its old settings.
+            self.disconnect().await;
+        }
         self.config.group.set_consumer(consumer);
         self.config.allows_reordering = consumer.allows_reordering;
         self.config.start_from = consumer.start_from;
@@ -432,6 +457,12 @@ impl Source for NatsSource {
             return Err(SourceError::unavailable(error));
         }
     }
+
+    async fn disconnect(&mut self) {
+        if let Some(releasing) = self.release() {
+            let _ = releasing.await;
+        }
+    }
 }
 
 fn to_envelope(message: &Message) -> Envelope {
@@ -452,17 +483,7 @@ fn to_envelope(message: &Message) -> Envelope {
 
 impl Drop for NatsSource {
     fn drop(&mut self) {
-        let (client, deferred_naks) = (self.config.client.clone(), Arc::clone(&self.deferred_naks));
-        let subscription = self.subscription.take();
-        let Ok(runtime) = Handle::try_current() else { return };
-        runtime.spawn(async move {
-            let (messages, _membership) = subscription.map(|open| (open.messages, open.share)).unzip();
-            let prefetched = unsubscribe(messages.unwrap_or_default()).await;
-            let dropped = deferred_naks.lock().unwrap_or_else(PoisonError::into_inner).take();
-            let mut unprocessed = dropped.unwrap_or_default();
-            unprocessed.extend(prefetched);
-            nak_all(&client, unprocessed).await;
-        });
+        drop(self.release());
     }
 }
 

@@ -82,6 +82,8 @@ struct Subscription {
     channels: BTreeMap<u16, (Channel, AbortHandle)>,
     /// The channel for measuring the lag. A failed request closes its channel, so it has no consumer.
     monitor: Option<Channel>,
+    /// The number of messages that were queued before subscribing, which prefetching hides. 0 after the first read.
+    backlog: u64,
     /// Yields a `None` item when the server cancels a queue's consumer because the queue was deleted or its node
     /// failed.
     deliveries: SelectAll<PartitionStream>,
@@ -108,8 +110,7 @@ impl Subscription {
     /// Hands over the active partitions that exceed this instance's share.
     async fn rebalance(mut self) -> lapin::Result<Self> {
         let Some((&partition, (channel, _))) = self.channels.first_key_value() else { return Ok(self) };
-        let passive = QueueDeclareOptions { passive: true, ..DURABLE };
-        let queue = channel.queue_declare(self.config.queue_name(partition), passive, FieldTable::default());
+        let queue = channel.queue_declare(self.config.queue_name(partition), PASSIVE, FieldTable::default());
         let instances = with_timeout(queue).await?.consumer_count().max(1);
         let share = usize::try_from(u32::from(PARTITIONS).div_ceil(instances)).unwrap_or(usize::MAX);
         while self.active.len() > share
@@ -207,6 +208,7 @@ impl RabbitSource {
 
 const DURABLE: QueueDeclareOptions =
     QueueDeclareOptions { passive: false, durable: true, exclusive: false, auto_delete: false, nowait: false };
+const PASSIVE: QueueDeclareOptions = QueueDeclareOptions { passive: true, ..DURABLE };
 
 impl SubscriptionConfig {
     /// Rejects names that AMQP cannot represent. Truncating them would make partitions or groups share a queue.
@@ -311,6 +313,7 @@ impl SubscriptionConfig {
             config: self.clone(),
             channels: BTreeMap::new(),
             monitor: None,
+            backlog: 0,
             deliveries: SelectAll::new(),
             active: BTreeSet::new(),
             rebalance_at: Instant::now() + REBALANCE_INTERVAL,
@@ -323,7 +326,10 @@ impl SubscriptionConfig {
         let channel = with_timeout(subscription.connection.create_channel()).await?;
         subscription.monitor = Some(channel.clone());
         if let Some(queue) = &self.plain_queue {
-            with_timeout(subscription.consume(0, ShortString::truncated(queue.as_str()))).await?;
+            let name = ShortString::truncated(queue.as_str());
+            let found = with_timeout(channel.queue_declare(name.clone(), PASSIVE, FieldTable::default())).await;
+            subscription.backlog = found.map_or(0, |queue| u64::from(queue.message_count()));
+            with_timeout(subscription.consume(0, name)).await?;
             return Ok(subscription);
         }
         let exchange = ShortString::truncated(&*self.exchange);
@@ -334,7 +340,8 @@ impl SubscriptionConfig {
         for partition in 0..PARTITIONS {
             let name = self.queue_name(partition);
             let subscribing = async {
-                channel.queue_declare(name.clone(), DURABLE, arguments.clone()).await?;
+                let queue = channel.queue_declare(name.clone(), DURABLE, arguments.clone()).await?;
+                subscription.backlog += u64::from(queue.message_count());
                 let routing_key = ShortString::truncated(partition.to_string());
                 let (options, no_arguments) = (QueueBindOptions::default(), FieldTable::default());
                 channel.queue_bind(name.clone(), exchange.clone(), routing_key, options, no_arguments).await?;
@@ -355,12 +362,13 @@ impl Source for RabbitSource {
 
     /// Excludes prefetched messages. RabbitMQ does not show whether it has dropped any.
     fn lag(&self) -> Option<LagFuture> {
-        let channel = self.subscription.as_ref()?.monitor.clone()?;
+        let subscription = self.subscription.as_ref()?;
+        let channel = subscription.monitor.clone()?;
         let queues: Vec<_> = match &self.config.plain_queue {
             Some(queue) => vec![ShortString::truncated(queue.as_str())],
             None => (0..PARTITIONS).map(|partition| self.config.queue_name(partition)).collect(),
         };
-        Some(Box::pin(measure_lag(channel, queues)))
+        Some(Box::pin(measure_lag(channel, queues, subscription.backlog)))
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
@@ -372,6 +380,7 @@ impl Source for RabbitSource {
             self.subscription = Some(rebalanced.await?);
         }
         let subscription = self.subscription.as_mut().ok_or_else(|| SourceError::unavailable("not subscribed"))?;
+        subscription.backlog = 0;
         match subscription.deliveries.next().await {
             Some(Some((partition, Ok(delivery)))) => {
                 subscription.active.insert(partition);
@@ -395,16 +404,24 @@ impl Source for RabbitSource {
             }
         }
     }
+
+    /// Closes the connection, which requeues the unacknowledged messages.
+    async fn disconnect(&mut self) {
+        self.subscribing = ResumableFuture::default();
+        if let Some(subscription) = self.subscription.take() {
+            let closing = subscription.connection.close(200, "consumer disconnected".into());
+            let _ = with_timeout(closing).await;
+        }
+    }
 }
 
-async fn measure_lag(channel: Channel, queues: Vec<ShortString>) -> Result<Lag, SourceError> {
+async fn measure_lag(channel: Channel, queues: Vec<ShortString>, backlog: u64) -> Result<Lag, SourceError> {
     let mut events = 0;
     for name in queues {
-        let passive = QueueDeclareOptions { passive: true, ..DURABLE };
-        let queue = channel.queue_declare(name, passive, FieldTable::default()).await;
+        let queue = channel.queue_declare(name, PASSIVE, FieldTable::default()).await;
         events += u64::from(queue.map_err(SourceError::unavailable)?.message_count());
     }
-    Ok(Lag::new(events, false))
+    Ok(Lag::new(backlog.max(events), false))
 }
 
 /// Converts a header to the string form of an attribute. The AMQP binding also allows native types.

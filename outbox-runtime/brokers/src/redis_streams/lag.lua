@@ -31,6 +31,8 @@ for _, key in ipairs(KEYS) do
         count = count + math.max(math.min(added - read, stream.length), 0)
         local first = stream['first-entry']
         if added - read > stream.length and (not first or precedes(position, first[1])) then lost = 1 end
+      elseif position == '0-0' then
+        count = count + stream.length
       else
         is_known = false
       end

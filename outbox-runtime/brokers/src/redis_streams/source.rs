@@ -174,6 +174,16 @@ impl Source for RedisSource {
             self.buffered.extend(entries);
         }
     }
+
+    /// The next owner of each stream reads its pending entries first, which include the buffered ones.
+    async fn disconnect(&mut self) {
+        (self.reader, self.reading) = (None, ResumableFuture::default());
+        self.buffered.clear();
+        if let Some(connection) = self.connection.take() {
+            // If this fails, the lease expires.
+            let _ = leave_group(self.keys.clone(), self.member.clone(), connection).await;
+        }
+    }
 }
 
 async fn measure_lag(keys: GroupKeys, mut connection: Connection) -> Result<Lag, SourceError> {

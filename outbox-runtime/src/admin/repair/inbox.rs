@@ -9,7 +9,7 @@ use crate::{
     admin::error::AdminError,
     event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, is_erasure, reset_compatible_version},
     store::{
-        inbox::repair::{NotRepairable, ParkedRepair, ParkedRow},
+        inbox::repair::{ParkedRepair, ParkedRow},
         outbox::repair::SKIP_MARKER_VERSION,
     },
 };
@@ -37,10 +37,7 @@ pub(super) async fn apply(
         Change::Replace(replacement) => replace(tx, replacement, audit).await,
         Change::Skip => skip(tx, audit).await,
         Change::AcceptGap => Ok(tx.accept_gap(audit.actor, audit.reason).await?),
-        Change::Discard => {
-            let marker = skip_marker(tx.row(), audit.reason);
-            Ok(tx.discard("discard", Some(&marker), audit.actor, audit.reason).await?)
-        }
+        Change::Discard => Ok(tx.discard("discard", audit.actor, audit.reason).await?),
     }
 }
 
@@ -56,25 +53,14 @@ async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) 
 
 async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
     let marker = skip_marker(tx.row(), audit.reason);
-    // A foreign event has no sequence to fill, and advancing its position would prevent rebuilds.
+    // A foreign event has no sequence to fill.
     if marker.context.is_foreign()
         || tx.row().aggregate_sequence <= tx.position()
         || tx.has_duplicate_sequence().await?
     {
-        // Skipping a late duplicate must not remove the event from a rebuild.
-        let marker = (!may_be_duplicate(&tx)).then_some(&marker);
-        return Ok(tx.discard("skip", marker, audit.actor, audit.reason).await?);
+        return Ok(tx.discard("skip", audit.actor, audit.reason).await?);
     }
     Ok(tx.replace("skip", &marker, audit.actor, audit.reason).await?)
-}
-
-/// Returns whether the event was parked without an attempt because the consumer had passed its sequence.
-fn may_be_duplicate(tx: &ParkedRepair) -> bool {
-    let row = tx.row();
-    row.aggregate_sequence <= tx.position()
-        && row.attempts == 0
-        && row.envelope.is_ok()
-        && matches!(Reason::from_stored(&row.reason), Reason::SequenceConflict | Reason::Quarantined)
 }
 
 /// Locks the aggregate's position and checks that the event's state allows `change`.
@@ -85,10 +71,8 @@ async fn begin(
     change: &Change,
 ) -> Result<ParkedRepair, AdminError> {
     let event_id = request.event_id;
-    let tx = ParkedRepair::begin(db, consumer, event_id).await?.map_err(|cause| match cause {
-        NotRepairable::NotParked => AdminError::NotParked { consumer: consumer.to_owned(), event_id },
-        NotRepairable::BeingRebuilt => AdminError::BeingRebuilt { consumer: consumer.to_owned() },
-    })?;
+    let tx = ParkedRepair::begin(db, consumer, event_id).await?;
+    let tx = tx.ok_or_else(|| AdminError::NotParked { consumer: consumer.to_owned(), event_id })?;
     let result = match change {
         Change::Retry => check_applicable(&tx),
         Change::Replace(replacement) => check_applicable(&tx)

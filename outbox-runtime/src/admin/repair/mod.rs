@@ -7,7 +7,7 @@
 //!   three seconds. The log keeps the original. If an attempt is in flight during the repair, the broker may receive
 //!   the original followed by the repaired event.
 //! - [`Target::Consumer`]: the consumer picks up the repair within a second. Other consumers are not affected.
-//!   `consumer_repairs` keeps the original, and a rebuild of the consumer applies the same repairs again.
+//!   `consumer_repairs` keeps the original. A rebuild of a projection does not repeat the repair.
 //!
 //! ```
 //! use outbox_runtime::admin::{AdminError, repair::{self, Audit, RepairFilter, Target}};
@@ -154,7 +154,6 @@ pub async fn envelope(
 ///
 /// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the change needs a quarantined event,
 /// - [`AdminError::Changed`] if the revision differs,
-/// - [`AdminError::BeingRebuilt`] during a rebuild of the consumer,
 /// - [`AdminError::InvalidAudit`] if the [`Audit`] is invalid,
 /// - [`AdminError::Store`] if a database operation fails.
 ///
@@ -250,7 +249,7 @@ pub async fn retry_all(
 ///
 /// # Errors
 /// Returns [`AdminError::InvalidAudit`], [`AdminError::CountChanged`] or [`AdminError::Store`] before skipping any
-/// event. The report has all later errors. A database error or a rebuild ends the operation.
+/// event. The report has all later errors. A database error ends the operation.
 pub async fn skip_all(
     db: &DatabaseConnection,
     target: Target<'_>,
@@ -269,7 +268,7 @@ pub async fn skip_all(
     for (event_id, revision) in events {
         match Box::pin(apply(db, target, event_id, Some(revision), Change::Skip, audit)).await {
             Ok(()) => skipped += 1,
-            Err(error @ (AdminError::Store(_) | AdminError::BeingRebuilt { .. })) => {
+            Err(error @ AdminError::Store(_)) => {
                 errors.push((event_id, error));
                 break;
             }

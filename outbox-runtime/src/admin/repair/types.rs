@@ -78,7 +78,7 @@ pub enum Change {
     AcceptGap,
     /// Removes a parked event without moving the consumer's position, for a message whose sequence is wrong.
     ///
-    /// The event counts as processed, also after a rebuild. Later events still wait for one with its sequence.
+    /// The event counts as processed. Later events still wait for one with its sequence.
     ///
     /// Fails with [`AdminError::NotDiscardable`] for the outbox, and with [`AdminError::BlockedByGap`] for an erasure
     /// that follows an event which is not applied yet.

@@ -19,12 +19,11 @@ use crate::{
     db::{StoreError, dialect::millis},
     event::FOREIGN_PRODUCER,
     store::{
-        inbox::policies,
+        inbox::registry::{self, Entry},
         migrations::Schema,
         outbox::{completion::LATE_AFTER_MS, debezium, names, producer},
         stats::{
             database,
-            names::consumers,
             slots::{self, SlotState},
             subscriptions, verify as store,
         },
@@ -38,8 +37,7 @@ type ProgressCallback = Box<dyn Fn(VerifyProgress) + Send + Sync>;
 /// Configures and runs a verification of one consumer. See the [module documentation](super).
 ///
 /// An ordered consumer's position accounts for all earlier events, including gaps that were accepted. If the consumer
-/// has ever been unordered or joined mid-stream, or has applied events only as history, every event is looked up in
-/// the inbox instead, which takes longer.
+/// has ever been unordered or joined mid-stream, every event is looked up in the inbox instead, which takes longer.
 #[must_use = "a verification does nothing until `run` is called"]
 #[doc(alias("reconcile", "completeness", "lost events"))]
 pub struct Verify {
@@ -73,7 +71,7 @@ impl Verify {
     }
 
     /// Adds an outbox, and sends its [missing](EventState::Missing) events to `publisher` as a
-    /// [redelivery](crate::replay::Replay::publish_redelivery), which other consumers ignore.
+    /// [redelivery](crate::replay::Replay::publish), which other consumers ignore.
     pub fn repair_outbox(mut self, db: DatabaseConnection, publisher: impl Publisher) -> Self {
         self.outboxes.push((db, Some(publisher.boxed())));
         self
@@ -112,27 +110,26 @@ impl Verify {
     /// # Errors
     /// Returns [`VerifyError`] if a name is unknown, a query fails, or a repair cannot send an event.
     pub async fn run(self) -> Result<Report, VerifyError> {
-        // Box the large future so that it does not inflate the caller's.
-        let report = Box::pin(self.run_inner()).await?;
+        // Box the large futures so that they do not inflate the caller's.
+        let subject = Box::pin(self.subject()).await?;
+        let report = Box::pin(self.run_inner(&subject)).await?;
         // A rebuild must not clear an alert.
-        if !report.is_rebuilding {
+        if report.progress.is_none() {
             let label = Box::pin(database::label(&self.db)).await?;
             for state in EventState::ALL {
-                metrics::set_verified(&label, &self.consumer, &state.to_string(), report.count(state));
+                metrics::set_verified(&label, &subject.name, &state.to_string(), report.count(state));
             }
         }
         Ok(report)
     }
 
-    async fn run_inner(&self) -> Result<Report, VerifyError> {
-        Schema::Inbox.check(&self.db).await?;
-        Schema::Inbox.check_settings(&self.db).await?;
-        let origins = self.origins().await?;
-        let Some(subject) = self.subject().await? else {
-            return Ok(Report { is_rebuilding: true, ..Report::default() });
-        };
+    async fn run_inner(&self, subject: &Subject) -> Result<Report, VerifyError> {
+        let origins = self.origins(&subject.name).await?;
+        if let progress @ Some(_) = subject.obstacle().await? {
+            return Ok(Report { progress, ..Report::default() });
+        }
         let mut report = Report::default();
-        let selected = self.select(&origins, &mut report).await?;
+        let selected = self.select(&subject.name, &origins, &mut report).await?;
         let mut total = 0;
         for prefix in &selected {
             total += origins.iter().filter_map(|origin| origin.stored.get(prefix)).sum::<u64>();
@@ -143,15 +140,15 @@ impl Verify {
             }
         };
         for prefix in &selected {
-            Box::pin(Scan::new(&subject, &origins, prefix, &mut report).run(&on_page)).await?;
+            Box::pin(Scan::new(subject, &origins, prefix, &mut report).run(&on_page)).await?;
         }
-        if subject.was_rebuilt().await? {
-            return Ok(Report { is_rebuilding: true, redelivered: report.redelivered, ..Report::default() });
+        if let progress @ Some(_) = subject.obstacle().await? {
+            return Ok(Report { progress, redelivered: report.redelivered, ..Report::default() });
         }
         Ok(report)
     }
 
-    async fn origins(&self) -> Result<Vec<Origin>, VerifyError> {
+    async fn origins(&self, consumer: &str) -> Result<Vec<Origin>, VerifyError> {
         let mut origins: Vec<Origin> = Vec::new();
         for (db, publisher) in &self.outboxes {
             Schema::Outbox.check(db).await?;
@@ -160,7 +157,7 @@ impl Verify {
             if origins.iter().any(|origin| origin.producer_id == producer_id) {
                 return Err(VerifyError::DuplicateProducer(producer_id));
             }
-            let transit = self.transit(db).await?;
+            let transit = self.transit(db, consumer).await?;
             let mut stored = BTreeMap::new();
             for name in names::sequence_names(db).await? {
                 let mut counts = store::count_sequences(db, &name).await?;
@@ -176,45 +173,46 @@ impl Verify {
     }
 
     /// Must precede all reads of positions: an event that has left the queue by now has been committed there.
-    async fn transit(&self, db: &DatabaseConnection) -> Result<Transit, StoreError> {
+    async fn transit(&self, db: &DatabaseConnection, consumer: &str) -> Result<Transit, StoreError> {
         let now = store::now(db).await?;
-        let subscription = subscriptions::list(db).await?.into_iter().find(|found| found.consumer == self.consumer);
+        let subscription = subscriptions::list(db).await?.into_iter().find(|found| found.consumer == consumer);
         let uses_broker = subscription.is_none();
-        let is_backfilling = subscription.as_ref().is_some_and(|found| found.is_backfilling);
         let queued_ms = subscription.map_or(0, |found| millis(found.oldest.unwrap_or_default()) + LATE_AFTER_MS);
         let transit_ms = millis(self.grace).max(queued_ms);
-        let mut is_interrupted = uses_broker && store::is_held_back(&self.db, &self.consumer).await?;
+        let mut is_interrupted = uses_broker && store::is_held_back(&self.db, consumer).await?;
         if let Some(name) = debezium::slot(db).await? {
             let slots = slots::list(db, Some(&name)).await?;
             is_interrupted |= !slots.iter().any(|slot| slot.name == name && slot.state == SlotState::Active);
         }
         Ok(Transit {
             horizon: now.checked_sub_signed(TimeDelta::milliseconds(transit_ms)).unwrap_or_default(),
-            is_backfilling,
             outlasts_log: store::has_retention_below(db, transit_ms).await?,
             is_interrupted,
         })
     }
 
-    /// Returns `None` during a rebuild.
-    async fn subject(&self) -> Result<Option<Subject>, VerifyError> {
+    async fn subject(&self) -> Result<Subject, VerifyError> {
         let Self { db, consumer, .. } = self;
-        if !consumers(db).await?.contains(consumer) {
-            return Err(VerifyError::UnknownConsumer(consumer.clone()));
-        }
-        let Some(last_rebuild) = store::last_rebuild(db, consumer).await? else { return Ok(None) };
-        let reader = Reader::new(&policies::list(db, consumer).await?);
-        let trusts_positions =
-            reader.is_ordered && reader.joined_at.is_none() && !store::has_history(db, consumer).await?;
-        Ok(Some(Subject { db: db.clone(), name: consumer.clone(), reader, trusts_positions, last_rebuild }))
+        Schema::Inbox.check(db).await?;
+        Schema::Inbox.check_settings(db).await?;
+        let found = registry::find(db, consumer).await?;
+        let Entry { name, record, .. } = found.ok_or_else(|| VerifyError::UnknownConsumer(consumer.clone()))?;
+        let reader = Reader::new(&record);
+        let trusts_positions = reader.is_ordered && !reader.may_join;
+        Ok(Subject { db: db.clone(), name, reader, trusts_positions, caught_up_at: record.catch_up.finished_at })
     }
 
     /// Returns the producer IDs and sequence names to verify, and reports what that omits.
-    async fn select(&self, origins: &[Origin], report: &mut Report) -> Result<BTreeSet<Prefix>, VerifyError> {
+    async fn select(
+        &self,
+        consumer: &str,
+        origins: &[Origin],
+        report: &mut Report,
+    ) -> Result<BTreeSet<Prefix>, VerifyError> {
         let stored: BTreeSet<Prefix> = origins.iter().flat_map(|origin| origin.stored.keys().cloned()).collect();
         // A restored outbox may lack a name that the consumer has.
         let (mut read, mut others) = (BTreeSet::new(), BTreeSet::new());
-        for (id, name) in store::received_names(&self.db, &self.consumer).await? {
+        for (id, name) in store::received_names(&self.db, consumer).await? {
             if origins.iter().any(|origin| origin.producer_id == id) || stored.iter().any(|(known, _)| *known == id) {
                 read.insert((id, name));
             } else if id != FOREIGN_PRODUCER {

@@ -3,28 +3,35 @@
 use chrono::{DateTime, TimeDelta, Utc};
 
 use super::report::EventState;
-use crate::store::{inbox::policies::Policy, stats::verify::Logged};
+use crate::store::{inbox::record::Record, stats::verify::Logged};
 
 /// The time that a new consumer gets to subscribe, including any difference between the databases' clocks.
 const START_MARGIN: TimeDelta = TimeDelta::minutes(1);
 
-/// The weakest guarantees of all policies that a consumer has run with.
+/// The weakest guarantees that a consumer has run with.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader {
     pub(super) is_ordered: bool,
-    started_at: Option<DateTime<Utc>>,
-    pub(super) joined_at: Option<DateTime<Utc>>,
+    /// Whether it may begin an aggregate after its first event.
+    pub(super) may_join: bool,
+    start: Option<DateTime<Utc>>,
+    /// It does not need the events that were published before this time, even if they follow its start.
+    joined_at: Option<DateTime<Utc>>,
     pub(super) retention_ms: Option<i64>,
 }
 
 impl Reader {
-    /// `policies` must be ordered by time.
-    pub(super) fn new(policies: &[(Policy, DateTime<Utc>)]) -> Self {
+    pub(super) fn new(record: &Record) -> Self {
+        let Record { policy, start, created_at, .. } = *record;
+        let is_partial = record.accepts_partial_history || (record.is_projection && record.catch_up.logs.is_empty());
+        // A join that a catch-up has caused is dated at the start.
+        let joined_at = policy.joined_at.map(|at| if Some(at) == start { at.max(created_at) } else { at });
         Self {
-            is_ordered: policies.iter().all(|(policy, _)| policy.is_ordered),
-            started_at: policies.first().map(|(_, since)| *since),
-            joined_at: policies.iter().find(|(policy, _)| policy.joins_mid_stream).map(|(_, since)| *since),
-            retention_ms: policies.iter().map(|(policy, _)| policy.retention_ms).filter(|millis| *millis > 0).min(),
+            is_ordered: !policy.is_unordered,
+            may_join: policy.joined_at.is_some(),
+            start,
+            joined_at: joined_at.filter(|_| is_partial),
+            retention_ms: policy.retention_ms,
         }
     }
 }
@@ -34,7 +41,6 @@ impl Reader {
 pub(super) struct Transit {
     /// Events that were published after this time.
     pub(super) horizon: DateTime<Utc>,
-    pub(super) is_backfilling: bool,
     /// Whether the log may lack events that are still on their way.
     pub(super) outlasts_log: bool,
     /// Whether events of any age may be on their way, because Debezium or the consumer is not reading them.
@@ -47,8 +53,7 @@ pub(super) struct Evidence {
     pub(super) sequence: i64,
     pub(super) position: i64,
     pub(super) logged: Option<Logged>,
-    /// `None` without an inbox row. Otherwise whether the event was applied only as history.
-    pub(super) is_history: Option<bool>,
+    pub(super) is_processed: bool,
     /// The number at which the consumer has joined the sequence, or 1.
     pub(super) first: i64,
     /// Inbox rows from before this time may have been deleted.
@@ -57,10 +62,10 @@ pub(super) struct Evidence {
 
 /// Returns `None` if the event counts as applied.
 pub(super) fn classify(reader: &Reader, transit: &Transit, evidence: &Evidence) -> Option<EventState> {
-    let Evidence { sequence, position, logged, is_history, first, inbox_cutoff } = *evidence;
+    let Evidence { sequence, position, logged, is_processed, first, inbox_cutoff } = *evidence;
     let is_passed = sequence <= position;
     // An ordered consumer needs every event after its first one of the aggregate, however old.
-    let may_skip = reader.joined_at.is_some() && (position == 0 || is_passed || !reader.is_ordered);
+    let may_skip = reader.may_join && (position == 0 || is_passed || !reader.is_ordered);
     let Some(event) = logged else {
         return if is_passed {
             (!reader.is_ordered).then_some(EventState::Unverified)
@@ -70,19 +75,25 @@ pub(super) fn classify(reader: &Reader, transit: &Transit, evidence: &Evidence) 
             Some(EventState::Unrecoverable)
         };
     };
-    let predates = |start: Option<DateTime<Utc>>| start.is_none_or(|at| event.published_at - at < START_MARGIN);
+    // Without an inbox row, the row has expired, or an operator or a reconciler has accepted the gap.
+    if is_processed || (is_passed && reader.is_ordered && (sequence >= first || !may_skip)) {
+        return None;
+    }
+    let is_early = reader.start.is_some_and(|start| event.occurred_at < start)
+        || reader.joined_at.is_some_and(|at| event.published_at - at < START_MARGIN);
     let may_have_expired = is_passed && inbox_cutoff.is_some_and(|cutoff| event.recorded_at < cutoff);
-    let is_in_transit = event.is_pending || event.published_at > transit.horizon || transit.is_backfilling;
-    Some(match is_history {
-        Some(false) => return None,
-        Some(true) if predates(reader.started_at) => EventState::BeforeStart,
-        // The inbox row has expired, or an operator or a reconciler has accepted the gap.
-        None if is_passed && reader.is_ordered && (sequence >= first || !may_skip) => return None,
-        _ if may_skip && predates(reader.joined_at) => EventState::BeforeStart,
-        None if may_have_expired => EventState::Unverified,
-        None if is_passed && reader.is_ordered => EventState::Passed,
-        _ if is_in_transit => EventState::Waiting,
-        _ if transit.is_interrupted => EventState::Unverified,
-        _ => EventState::Missing,
+    let is_in_transit = event.is_pending || event.published_at > transit.horizon;
+    Some(if may_skip && is_early {
+        EventState::BeforeStart
+    } else if may_have_expired {
+        EventState::Unverified
+    } else if is_passed && reader.is_ordered {
+        EventState::Passed
+    } else if is_in_transit {
+        EventState::Waiting
+    } else if transit.is_interrupted {
+        EventState::Unverified
+    } else {
+        EventState::Missing
     })
 }

@@ -27,7 +27,7 @@ pub(super) async fn redeliver(
     let (sent, mut progress) = watch::channel(0_u64);
     let selection = Selection::ranges(name, ranges).recipient(consumer);
     // Like the relay, this leaves it to consumers to reject a payload.
-    let replay = Replay::publish_redelivery(db.clone(), selection, publisher.clone())
+    let replay = Replay::publish(db.clone(), selection, publisher.clone())
         .gaps(Gaps::Accept)
         .on_undecodable(OnBadEvent::Continue)
         .on_progress(move |progress| {

@@ -5,6 +5,8 @@ use std::{
     fmt,
 };
 
+use crate::store::inbox::record::ConsumerProgress;
+
 /// The maximum length of [`Report::ranges`].
 const MAX_RANGES: usize = 1_000;
 
@@ -12,11 +14,11 @@ const MAX_RANGES: usize = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum EventState {
-    /// It was published, but has had no live delivery. A repair sends it.
+    /// It was published, but the consumer has not received it. A repair sends it.
     Missing,
     /// It is missing, and has been deleted from the log.
     Unrecoverable,
-    /// It was lost, and the consumer has joined its aggregate at a later event. Only a rebuild can apply it.
+    /// It was lost, and the consumer has joined its aggregate at a later event. A projection needs a rebuild.
     Passed,
     /// The consumer has applied a sequence number that the outbox has not assigned, usually because of a restore.
     Ahead,
@@ -29,7 +31,7 @@ pub enum EventState {
     Parked,
     /// It is unpublished or recent, or may be queued in the database transport.
     Waiting,
-    /// It is older than the consumer, which has skipped it or applied it as history.
+    /// It precedes the consumer's start, or the time since which it joins mid-stream.
     BeforeStart,
 }
 
@@ -111,8 +113,9 @@ pub struct Report {
     /// The producers whose events the consumer has received, but whose outboxes were not added. Empty if aggregate
     /// types were added, because they define what to verify.
     pub other_producers: BTreeSet<String>,
-    /// Whether nothing was verified because the consumer was being rebuilt.
-    pub is_rebuilding: bool,
+    /// The consumer's progress, if nothing was verified because it is waiting, needs a rebuild, or was catching up
+    /// during the verification.
+    pub progress: Option<ConsumerProgress>,
     /// The number of events that a repair has sent.
     pub redelivered: u64,
 }
@@ -127,7 +130,7 @@ impl Report {
     pub fn verdict(&self) -> Verdict {
         if self.events.keys().any(|state| state.is_problem()) {
             Verdict::Problems
-        } else if self.is_rebuilding
+        } else if self.progress.is_some()
             || !self.unread_types.is_empty()
             || !self.other_producers.is_empty()
             || self.count(EventState::Unverified) > 0

@@ -11,7 +11,7 @@ use std::{
     mem,
 };
 
-use chrono::TimeDelta;
+use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::DatabaseConnection;
 
 use super::{
@@ -21,7 +21,13 @@ use super::{
     report::{EventState, Report},
 };
 use crate::{
-    store::stats::verify::{self as store, Logged, Numbered, PAGE_ROWS},
+    store::{
+        inbox::{
+            record::{ConsumerProgress, Stage},
+            registry::Registry,
+        },
+        stats::verify::{self as store, Logged, Numbered, PAGE_ROWS},
+    },
     transport::BoxPublisher,
 };
 
@@ -33,15 +39,23 @@ pub(super) struct Subject {
     pub(super) db: DatabaseConnection,
     pub(super) name: String,
     pub(super) reader: Reader,
-    /// Whether the consumer has had a live delivery of every event up to its position, or has given it up.
+    /// Whether the consumer has processed every event up to its position, or has given it up.
     pub(super) trusts_positions: bool,
-    pub(super) last_rebuild: String,
+    /// When the last catch-up before the verification ended.
+    pub(super) caught_up_at: Option<DateTime<Utc>>,
 }
 
 impl Subject {
-    /// Returns whether a rebuild has begun since the verification did.
-    pub(super) async fn was_rebuilt(&self) -> Result<bool, VerifyError> {
-        Ok(store::last_rebuild(&self.db, &self.name).await?.as_ref() != Some(&self.last_rebuild))
+    /// Returns the consumer's progress if that prevents a verification, or if it has had another catch-up.
+    pub(super) async fn obstacle(&self) -> Result<Option<ConsumerProgress>, VerifyError> {
+        let entry = Registry::of(&self.db, &self.name)?.load(&self.db).await?;
+        let record = &entry.record;
+        // A consumer that only runs in `deliver_pending` never subscribes.
+        let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.subscription.is_some())
+            || record.waiting.is_some()
+            || !record.needs_rebuild.is_empty()
+            || record.catch_up.finished_at != self.caught_up_at;
+        Ok(is_blocked.then(|| entry.progress()))
     }
 }
 
@@ -215,9 +229,9 @@ impl<'a> Scan<'a> {
             let (index, logged) = logged.unzip();
             let (origins, weakest) = (self.origins, self.weakest_holder());
             let Some(origin) = index.and_then(|index| origins.get(index)).or(weakest) else { continue };
-            let is_history = logged.and_then(|event| processed.get(&event.event_id).copied());
+            let is_processed = logged.is_some_and(|event| processed.contains(&event.event_id));
             let (first, position) = span.unwrap_or((1, 0));
-            let evidence = Evidence { sequence, position, logged, is_history, first, inbox_cutoff };
+            let evidence = Evidence { sequence, position, logged, is_processed, first, inbox_cutoff };
             let state = if is_parked { Some(EventState::Parked) } else { classify(reader, &origin.transit, &evidence) };
             let Some(state) = state else { continue };
             self.report.add(state, &key, sequence, sequence);
@@ -249,7 +263,7 @@ impl<'a> Scan<'a> {
         for (index, ranges) in mem::take(&mut self.missing) {
             let Some(Origin { db, publisher: Some(publisher), .. }) = origins.get(index) else { continue };
             // A rebuild clears the positions, after which every event appears to be missing.
-            if !ranges.is_empty() && !self.subject.was_rebuilt().await? {
+            if !ranges.is_empty() && self.subject.obstacle().await?.is_none() {
                 let sent = Box::pin(repair::redeliver(db, publisher, &self.subject.name, self.name, ranges)).await?;
                 self.report.redelivered += sent;
             }

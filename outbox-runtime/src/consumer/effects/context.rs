@@ -340,8 +340,7 @@ impl EffectContext {
 /// Takes the position lock, and returns whether `event` precedes a recorded erasure.
 async fn lock_and_find_erasure(instance: &Instance, tx: &Tx, event: &Envelope) -> Result<bool, StoreError> {
     let store = &instance.store;
-    // This sets the transaction's timeouts. A rebuild does not stop effects that have begun.
-    store.rebuild_lock.try_share(tx).await?;
+    store.set_timeouts(tx).await?;
     store.positions.lock(tx, &key_of(event)).await?;
     Ok(store.erasures.erased_copy(tx, event).await?.is_some())
 }

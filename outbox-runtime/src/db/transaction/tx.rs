@@ -20,7 +20,6 @@ use sea_orm::{
     Statement, TransactionError, TransactionOptions, TransactionSession, TransactionTrait,
 };
 use tokio::sync::mpsc;
-use uuid::Uuid;
 
 use super::{
     connection::ConnectionRef,
@@ -107,13 +106,6 @@ impl Scope {
     }
 }
 
-/// The event that a transaction applies as history. Events that are saved in the transaction are not stored.
-#[derive(Clone, Debug)]
-pub(crate) struct HistoryScope {
-    pub(crate) consumer: Arc<str>,
-    pub(crate) event_id: Uuid,
-}
-
 /// The state of one transaction or savepoint.
 #[derive(Debug, Default)]
 struct State {
@@ -132,7 +124,7 @@ struct State {
     open_savepoints: AtomicUsize,
     on_commit: OnceLock<fn()>,
     /// Inherited by savepoints.
-    history: OnceLock<HistoryScope>,
+    refuses_appends: AtomicBool,
     /// Inherited by savepoints.
     refuses_calls: bool,
     /// The number of [`Locks`] that the transaction held when this savepoint was created.
@@ -313,13 +305,13 @@ impl Tx {
         let _ = self.state.on_commit.set(callback);
     }
 
-    /// Makes saves in this transaction and its later savepoints withhold their events.
-    pub(crate) fn enter_history(&self, scope: HistoryScope) {
-        let _ = self.state.history.set(scope);
+    /// Forbids events, timer changes and erasures in this transaction and its later savepoints.
+    pub(crate) fn refuse_appends(&self) {
+        self.state.refuses_appends.store(true, Ordering::Release);
     }
 
-    pub(crate) fn history(&self) -> Option<&HistoryScope> {
-        self.state.history.get()
+    pub(crate) fn refuses_appends(&self) -> bool {
+        self.state.refuses_appends.load(Ordering::Acquire)
     }
 
     pub(crate) fn has_commit_callback(&self) -> bool {
@@ -515,7 +507,7 @@ impl Tx {
         self.state.open_savepoints.fetch_add(1, Ordering::AcqRel);
         let state = Arc::new(State {
             streaming: Arc::clone(&self.state.streaming),
-            history: self.state.history.clone(),
+            refuses_appends: AtomicBool::new(self.refuses_appends()),
             refuses_calls: self.state.refuses_calls,
             inherited_locks: self.locks.len(),
             ..State::default()

@@ -1,4 +1,4 @@
-//! Deletes a consumer's expired inbox rows, together with their recorded effects and withheld events.
+//! Deletes a consumer's expired inbox rows, together with their recorded effects.
 //!
 //! In every statement `$1` is the consumer, which also names the cleanup task, and `$2` the retention in milliseconds.
 
@@ -11,8 +11,9 @@ use super::{
 };
 use crate::db::{Dialect, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed};
 
-/// The tables whose rows expire with their event's inbox row.
-const DEPENDENT_TABLES: [&str; 2] = ["consumer_effects", "consumer_history"];
+/// Does not lock the row, which a waiting deletion would keep from the consumer's instances and from a rebuild.
+const HAS_LEASE: &str =
+    "EXISTS (SELECT 1 FROM consumer_registry d WHERE d.consumer_name = $1 AND d.owner = $4 AND d.fence = $5)";
 
 const NOT_PARKED: &str =
     "NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id)";
@@ -36,19 +37,19 @@ pub(crate) async fn scan(
         // the events of a batch, which share a time, so the scan reads the last batch completely.
         Dialect::Postgres => format!(
             "SELECT event_id, processed_at FROM (
-               SELECT event_id, processed_at FROM processed_events
+               SELECT event_id, processed_at FROM consumer_processed
                WHERE consumer_name = $1 AND processed_at < (SELECT {cutoff}) AND (processed_at, event_id) > ($3, $4)
                ORDER BY processed_at FETCH FIRST ($5) ROWS WITH TIES) oldest
              ORDER BY processed_at, event_id LIMIT $5"
         ),
         Dialect::MySql => format!(
-            "SELECT event_id, processed_at FROM processed_events FORCE INDEX (processed_events_age)
+            "SELECT event_id, processed_at FROM consumer_processed FORCE INDEX (consumer_processed_age)
              WHERE consumer_name = $1 AND processed_at < {cutoff}
                AND (processed_at > $3 OR (processed_at = $3 AND event_id > $4))
              ORDER BY processed_at, event_id LIMIT $5"
         ),
         Dialect::Sqlite => format!(
-            "SELECT event_id, processed_at, rowid AS row_id FROM processed_events
+            "SELECT event_id, processed_at, rowid AS row_id FROM consumer_processed
              WHERE consumer_name = $1 AND processed_at < {cutoff} AND (processed_at, rowid) > ($3, $4)
              ORDER BY processed_at, rowid LIMIT $5"
         ),
@@ -79,28 +80,26 @@ pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[U
     // `COALESCE` makes the age index inapplicable, so that the rows are found by their IDs.
     let deletable = format!(
         "e.consumer_name = $1 AND {is_candidate} AND COALESCE(e.processed_at < {cutoff}, false) AND {NOT_PARKED}
-         AND EXISTS (SELECT 1 FROM consumer_cleanup_leases d WHERE d.task = $1 AND d.owner = $4 AND d.fence = $5)"
+         AND {HAS_LEASE}"
     );
     let [consumer, owner, fence] = lease.values();
     let values: [Value; 5] = [consumer, retention_ms.into(), dialect.uuids(ids), owner, fence];
     // After a crash between the statements, these rows could not be found without their inbox row.
-    for table in DEPENDENT_TABLES {
-        let sql = format!(
-            "DELETE FROM {table}
-             WHERE consumer_name = $1 AND event_id IN (SELECT e.event_id FROM processed_events e WHERE {deletable})"
-        );
-        autocommit::execute(db, &dialect.statement(sql, values.clone())).await?;
-    }
-    let sql = format!("DELETE FROM processed_events AS e WHERE {deletable}");
+    let sql = format!(
+        "DELETE FROM consumer_effects
+         WHERE consumer_name = $1 AND event_id IN (SELECT e.event_id FROM consumer_processed e WHERE {deletable})"
+    );
+    autocommit::execute(db, &dialect.statement(sql, values.clone())).await?;
+    let sql = format!("DELETE FROM consumer_processed AS e WHERE {deletable}");
     autocommit::execute(db, &dialect.statement(sql, values)).await
 }
 
-/// Records how far the inbox is about to become incomplete, so that a rebuild knows when a missing row is significant.
+/// Records how far the inbox is about to become incomplete, so that a missing row is not mistaken for a new event.
 async fn record_expiry(lease: &CleanupLease<'_>, retention_ms: i64) -> Result<(), StoreError> {
     let cutoff = cutoff(lease.dialect());
     let sql = format!(
-        "UPDATE consumer_cleanup_leases SET expired_before = {cutoff}
-         WHERE task = $1 AND (expired_before IS NULL OR expired_before < {cutoff})"
+        "UPDATE consumer_registry SET expired_before = {cutoff}
+         WHERE consumer_name = $1 AND (expired_before IS NULL OR expired_before < {cutoff})"
     );
     let values: [Value; 2] = [lease.task_name().into(), retention_ms.into()];
     autocommit::execute(lease.db(), &lease.dialect().statement(sql, values)).await.map(drop)
@@ -110,37 +109,29 @@ async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid])
     let (db, dialect) = (lease.db(), Dialect::MySql);
     let (cutoff, keys) = (cutoff(dialect), mysql::uuid_table("$3"));
     let statement = |sql: String, ids: &[Uuid]| {
-        dialect.statement(sql, [lease.task_name().into(), retention_ms.into(), dialect.uuids(ids)])
+        let [consumer, owner, fence] = lease.values();
+        dialect.statement(sql, [consumer, retention_ms.into(), dialect.uuids(ids), owner, fence])
     };
     let tx = begin(db, read_committed(db)).await?;
     let mut deleted = 0;
-    if lease.lock(&tx).await? {
-        let sql = format!(
-            "SELECT e.event_id FROM {keys} j
-             STRAIGHT_JOIN processed_events e ON e.consumer_name = $1 AND e.event_id = j.event_id
-             WHERE e.processed_at < {cutoff} AND {NOT_PARKED}"
-        );
-        let confirmed = event_ids(dialect, &tx.query_all_raw(statement(sql, ids)).await?)?;
-        if !confirmed.is_empty() {
-            for table in DEPENDENT_TABLES {
-                // The second join skips events whose rows a rebuild has cleared or replaced since the read.
-                let sql = format!(
-                    "DELETE f FROM {keys} j STRAIGHT_JOIN {table} f FORCE INDEX (PRIMARY)
-                       ON f.consumer_name = $1 AND f.event_id = j.event_id
-                     STRAIGHT_JOIN processed_events e FORCE INDEX (PRIMARY)
-                       ON e.consumer_name = $1 AND e.event_id = j.event_id
-                     WHERE e.processed_at < {cutoff}"
-                );
-                tx.execute_raw(statement(sql, &confirmed)).await?;
-            }
-            // Check the age again: a rebuild may have replaced the row since the read.
+    let sql = format!(
+        "SELECT e.event_id FROM {keys} j
+         STRAIGHT_JOIN consumer_processed e ON e.consumer_name = $1 AND e.event_id = j.event_id
+         WHERE e.processed_at < {cutoff} AND {NOT_PARKED} AND {HAS_LEASE}"
+    );
+    let confirmed = event_ids(dialect, &tx.query_all_raw(statement(sql, ids)).await?)?;
+    if !confirmed.is_empty() {
+        let delete_from = |table: &str, filter: &str| {
             let sql = format!(
-                "DELETE e FROM {keys} j STRAIGHT_JOIN processed_events e FORCE INDEX (PRIMARY)
-                   ON e.consumer_name = $1 AND e.event_id = j.event_id
-                 WHERE e.processed_at < {cutoff}"
+                "DELETE e FROM {keys} j STRAIGHT_JOIN {table} e FORCE INDEX (PRIMARY)
+                   ON e.consumer_name = $1 AND e.event_id = j.event_id {filter}"
             );
-            deleted = tx.execute_raw(statement(sql, &confirmed)).await?.rows_affected();
-        }
+            statement(sql, &confirmed)
+        };
+        tx.execute_raw(delete_from("consumer_effects", "")).await?;
+        // Check the age again: a rebuild may have replaced the row since the read.
+        let is_expired = format!("WHERE e.processed_at < {cutoff}");
+        deleted = tx.execute_raw(delete_from("consumer_processed", &is_expired)).await?.rows_affected();
     }
     tx.commit().await.map_err(TxError::from_commit)?;
     Ok(deleted)

@@ -9,7 +9,7 @@ use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
 use crate::db::{Dialect, StoreError, autocommit, dialect::millis};
 
 const LOG_TABLE: &str = "outbox_cleanup_leases";
-const INBOX_TABLE: &str = "consumer_cleanup_leases";
+const INBOX_TABLE: &str = "consumer_registry";
 
 /// Name of the task that cleans the event log. Inbox tasks are named after their consumer.
 const LOG_TASK: &str = "cleanup";
@@ -17,7 +17,7 @@ const LOG_TASK: &str = "cleanup";
 /// Consumer instances have no heartbeat, so they cannot be counted.
 const ASSUMED_CONSUMER_INSTANCES: i64 = 8;
 
-/// One process's handle to a row in a cleanup lease table.
+/// One process's handle to the row that stores a cleanup lease.
 #[derive(Debug)]
 pub(crate) struct CleanupTask {
     db: DatabaseConnection,
@@ -60,6 +60,11 @@ impl CleanupTask {
         Ok(Self { db: db.clone(), dialect: Dialect::of(db)?, table: INBOX_TABLE, name: consumer.into(), owner, ttl })
     }
 
+    /// Returns the column that contains the task's name.
+    fn key(&self) -> &'static str {
+        if self.table == LOG_TABLE { "task" } else { "consumer_name" }
+    }
+
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
@@ -69,22 +74,17 @@ impl CleanupTask {
         &self.owner
     }
 
-    /// Reads the task's row, creating it on first use.
+    /// Reads the task's row. Creates that of the log on first use; a consumer registers its own.
     pub(crate) async fn load_or_create(&self) -> Result<TaskState, StoreError> {
         if let Some(state) = self.load().await? {
             return Ok(state);
         }
         let table = self.table;
-        let on_conflict = match self.dialect {
-            Dialect::MySql => "ON DUPLICATE KEY UPDATE task = task",
-            Dialect::Postgres | Dialect::Sqlite => "ON CONFLICT DO NOTHING",
-        };
-        let sql = format!("INSERT INTO {table} (task) VALUES ($1) {on_conflict}");
-        autocommit::execute(&self.db, &self.dialect.statement(sql, [self.name().into()])).await?;
-        self.load().await?.ok_or_else(|| StoreError::Corrupt {
-            table,
-            found: format!("lease row `{}` is missing after insertion", self.name),
-        })
+        if table == LOG_TABLE {
+            let sql = format!("INSERT INTO {table} (task) VALUES ($1) {}", self.dialect.upsert("task", &["task"]));
+            autocommit::execute(&self.db, &self.dialect.statement(sql, [self.name().into()])).await?;
+        }
+        self.load().await?.ok_or(StoreError::RowMissing { table })
     }
 
     async fn load(&self) -> Result<Option<TaskState>, StoreError> {
@@ -100,7 +100,8 @@ impl CleanupTask {
         };
         let sql = format!(
             "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining{relay_columns}
-             FROM {table} WHERE task = $1"
+             FROM {table} WHERE {} = $1",
+            self.key()
         );
         let statement = dialect.statement(sql, [self.name().into()]);
         let Some(row) = autocommit::query_one(&self.db, &statement).await? else { return Ok(None) };
@@ -137,7 +138,8 @@ impl CleanupTask {
         let (table, now, ttl) = (self.table, self.dialect.now(), self.dialect.interval("$4"));
         let sql = format!(
             "UPDATE {table} SET owner = $2, lease_until = {now} + {ttl}, fence = fence + 1
-             WHERE task = $1 AND fence = $3 AND (lease_until IS NULL OR lease_until < {now})"
+             WHERE {} = $1 AND fence = $3 AND (lease_until IS NULL OR lease_until < {now})",
+            self.key()
         );
         let claimed = self.update(sql, state.fence, self.ttl).await?;
         Ok(claimed.then_some(CleanupLease { task: self, fence: state.fence + 1 }))
@@ -174,7 +176,7 @@ impl CleanupLease<'_> {
         self.fence
     }
 
-    /// Returns the values of the `task`, `owner` and `fence` columns while this lease is held.
+    /// Returns the task's name, and the values of `owner` and `fence` while this lease is held.
     pub(super) fn values(&self) -> [Value; 3] {
         [self.task.name().into(), self.task.owner().into(), self.fence.into()]
     }
@@ -186,8 +188,10 @@ impl CleanupLease<'_> {
     /// Extends the lease. Returns `false` if another process has claimed it.
     pub(crate) async fn renew(&self) -> Result<bool, StoreError> {
         let (table, now, ttl) = (self.task.table, self.dialect().now(), self.dialect().interval("$4"));
-        let sql =
-            format!("UPDATE {table} SET lease_until = {now} + {ttl} WHERE task = $1 AND owner = $2 AND fence = $3");
+        let sql = format!(
+            "UPDATE {table} SET lease_until = {now} + {ttl} WHERE {} = $1 AND owner = $2 AND fence = $3",
+            self.task.key()
+        );
         self.task.update(sql, self.fence, self.task.ttl).await
     }
 
@@ -196,15 +200,16 @@ impl CleanupLease<'_> {
         let (table, now, delay) = (self.task.table, self.dialect().now(), self.dialect().interval("$4"));
         let sql = format!(
             "UPDATE {table} SET owner = NULL, lease_until = NULL, next_due = {now} + {delay}
-             WHERE task = $1 AND owner = $2 AND fence = $3"
+             WHERE {} = $1 AND owner = $2 AND fence = $3",
+            self.task.key()
         );
         self.task.update(sql, self.fence, due_in).await.map(drop)
     }
 
     /// Prevents a takeover until `tx` ends. Returns `false` if another process has already claimed the lease.
     pub(super) async fn lock(&self, tx: &impl ConnectionTrait) -> Result<bool, DbErr> {
-        let (table, for_update) = (self.task.table, self.dialect().for_update());
-        let sql = format!("SELECT task FROM {table} WHERE task = $1 AND owner = $2 AND fence = $3 {for_update}");
+        let (table, key, for_update) = (self.task.table, self.task.key(), self.dialect().for_update());
+        let sql = format!("SELECT fence FROM {table} WHERE {key} = $1 AND owner = $2 AND fence = $3 {for_update}");
         Ok(tx.query_one_raw(self.dialect().statement(sql, self.values())).await?.is_some())
     }
 }

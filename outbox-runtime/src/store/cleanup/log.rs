@@ -1,10 +1,12 @@
-//! Deletes published events from the log, together with their repair and publication records.
+//! Deletes published events from the log, together with their repair and publication records, and records
+//! in `outbox_expired` how far the log is incomplete.
 //!
 //! The effective retention is `$1` milliseconds or the longest retention of a live relay, whichever is greater. Each
 //! statement computes it again, so a relay that starts during a pass is taken into account.
 
+use chrono::{TimeDelta, Utc};
 use sea_orm::{
-    ConnectionTrait as _, ExprTrait as _, TransactionOptions, Value,
+    ConnectionTrait as _, DatabaseConnection, ExprTrait as _,
     sea_query::{Expr, Query},
 };
 use uuid::Uuid;
@@ -17,11 +19,10 @@ use crate::{
     db::{
         Dialect, StoreError, TxError,
         autocommit::{self, Plan},
-        begin,
-        dialect::mysql,
-        read_committed,
+        begin, read_committed,
     },
     fault::{Mutation, is_mutated},
+    store::outbox::completion::delete_by_id,
 };
 
 /// Tables whose rows are deleted with their event.
@@ -45,7 +46,7 @@ fn retention_cte(dialect: Dialect) -> String {
 /// Returns the condition under which the expired event `e` may be deleted.
 ///
 /// The event must not be pending or precede the start of a live replay. If it was published after more than half of
-/// the retention, the retention must also have elapsed since its publication. No subscription may be backfilling.
+/// the retention, the retention must also have elapsed since its publication.
 fn deletable_condition(dialect: Dialect) -> String {
     let now = dialect.now();
     // `OFFSET 0` keeps PostgreSQL from hashing the subquery's whole table for each batch.
@@ -70,7 +71,6 @@ fn deletable_condition(dialect: Dialect) -> String {
     format!(
         "(NOT EXISTS (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id{barrier})
           AND NOT EXISTS ({late_publication}{barrier})
-          AND NOT EXISTS (SELECT 1 FROM outbox_subscriptions b WHERE b.state <> 'live')
           AND NOT EXISTS (SELECT 1 FROM outbox_replays x
             WHERE x.state = 'running' AND e.recorded_at <= x.bound AND x.heartbeat_until > {now}))"
     )
@@ -138,9 +138,44 @@ pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[U
     }
     match dialect {
         Dialect::Postgres => delete_postgres(lease, retention_ms, ids).await,
-        Dialect::MySql => delete_mysql(lease, retention_ms, ids).await,
-        Dialect::Sqlite => delete_sqlite(lease, retention_ms, ids).await,
+        Dialect::MySql | Dialect::Sqlite => check_and_delete(lease, retention_ms, ids).await,
     }
+}
+
+/// Returns the statement that records the deletion of `events`, a table with the alias `e`.
+fn record_expiry(dialect: Dialect, events: &str) -> String {
+    let greatest = if dialect == Dialect::Sqlite { "max" } else { "GREATEST" };
+    format!(
+        "INSERT INTO outbox_expired (event_type, expired_until)
+         SELECT e.event_type, max(e.recorded_at) FROM {events} GROUP BY e.event_type
+         {}, expired_until = {greatest}(outbox_expired.expired_until, {})",
+        dialect.upsert("event_type", &["event_type"]),
+        dialect.excluded("expired_until")
+    )
+}
+
+/// Records that any event may be missing, including future ones, because a relay deletes them on acknowledgement.
+pub(crate) async fn begin_delete_on_ack(db: &DatabaseConnection) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let upsert = dialect.upsert("event_type", &["expired_until"]);
+    let sql = format!("INSERT INTO outbox_expired (event_type, expired_until) VALUES ('*', $1) {upsert}");
+    let statement = dialect.statement(sql, [dialect.timestamp(Utc::now() + TimeDelta::days(365_000))]);
+    autocommit::execute(db, &statement).await.map(drop)
+}
+
+/// Limits [`begin_delete_on_ack`] to the past, if all such relays have stopped or have had no heartbeat for an hour.
+pub(crate) async fn end_delete_on_ack(db: &DatabaseConnection) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (now, hour) = (dialect.now(), dialect.interval("3600000"));
+    let has_ended = format!(
+        "SELECT 1 FROM outbox_expired WHERE event_type = '*' AND expired_until > {now}
+           AND NOT EXISTS (SELECT 1 FROM outbox_relays WHERE retention_ms = 0 AND heartbeat_until > {now} - {hour})"
+    );
+    if autocommit::query_one(db, &dialect.statement(has_ended, [])).await?.is_some() {
+        let sql = format!("UPDATE outbox_expired SET expired_until = {now} WHERE event_type = '*'");
+        autocommit::execute(db, &dialect.statement(sql, [])).await?;
+    }
+    Ok(())
 }
 
 async fn delete_postgres(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
@@ -151,10 +186,12 @@ async fn delete_postgres(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uui
          log AS (DELETE FROM outbox_events e USING unnest($2::uuid[]) AS candidate (event_id), k
            WHERE e.event_id = candidate.event_id AND e.recorded_at < clock_timestamp() - k.retention AND {deletable}
              AND EXISTS (SELECT 1 FROM outbox_cleanup_leases d WHERE d.task = $3 AND d.owner = $4 AND d.fence = $5)
-           RETURNING e.event_id),
+           RETURNING e.event_id, e.event_type, e.recorded_at),
+         expired AS ({}),
          repairs AS (DELETE FROM outbox_repairs r USING log WHERE r.event_id = log.event_id),
          published AS (DELETE FROM outbox_published u USING log WHERE u.event_id = log.event_id)
-         SELECT count(*) AS deleted FROM log"
+         SELECT count(*) AS deleted FROM log",
+        record_expiry(dialect, "log e")
     );
     let [task, owner, fence] = lease.values();
     let statement = dialect.statement(sql, [retention_ms.into(), dialect.uuids(ids), task, owner, fence]);
@@ -164,59 +201,36 @@ async fn delete_postgres(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uui
 }
 
 /// Checks and deletes in separate statements. This is safe because a published event never becomes pending again.
-async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
-    let (db, dialect) = (lease.db(), Dialect::MySql);
-    let delete_by_key = |table: &str| {
-        let keys = mysql::uuid_table("$1");
-        format!("DELETE e FROM {keys} j STRAIGHT_JOIN {table} e FORCE INDEX (PRIMARY) ON e.event_id = j.event_id")
+async fn check_and_delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
+    let (db, dialect) = (lease.db(), lease.dialect());
+    let (now, cte, deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
+    let retention = if dialect == Dialect::MySql {
+        format!("INTERVAL ({MYSQL_RETENTION}) MICROSECOND")
+    } else {
+        "(SELECT retention FROM k)".to_owned()
+    };
+    let events = |list: &str| {
+        format!("{} j {} outbox_events e ON e.event_id = j.event_id", dialect.uuid_table(list), dialect.ordered_join())
     };
     let tx = begin(db, read_committed(db)).await?;
     let mut deleted = 0;
     if lease.lock(&tx).await? {
-        let (candidates, deletable) = (mysql::uuid_table("$2"), deletable_condition(dialect));
         let sql = format!(
-            "SELECT e.event_id FROM {candidates} j STRAIGHT_JOIN outbox_events e ON e.event_id = j.event_id
-             WHERE e.recorded_at < UTC_TIMESTAMP(6) - INTERVAL ({MYSQL_RETENTION}) MICROSECOND AND {deletable}"
+            "{cte} SELECT e.event_id FROM {} WHERE e.recorded_at < {now} - {retention} AND {deletable}",
+            events("$2")
         );
-        let list = dialect.uuids(ids);
-        let statement = dialect.statement(sql, [retention_ms.into(), list.clone()]);
+        let statement = dialect.statement(sql, [retention_ms.into(), dialect.uuids(ids)]);
         let confirmed = event_ids(dialect, &tx.query_all_raw(statement).await?)?;
         if !confirmed.is_empty() {
-            let statement = dialect.statement(delete_by_key("outbox_events"), [dialect.uuids(&confirmed)]);
-            deleted = tx.execute_raw(statement).await?.rows_affected();
+            let sql = record_expiry(dialect, &events("$1"));
+            tx.execute_raw(dialect.statement(sql, [dialect.uuids(&confirmed)])).await?;
+            deleted = tx.execute_raw(delete_by_id(dialect, "outbox_events", &confirmed, "true")).await?.rows_affected();
         }
         // Use all candidates here, to also remove rows whose event had already been deleted.
+        let is_orphaned = "NOT EXISTS (SELECT 1 FROM outbox_events e WHERE e.event_id = t.event_id)";
         for table in DEPENDENT_TABLES {
-            let sql = format!(
-                "{} WHERE NOT EXISTS (SELECT 1 FROM outbox_events l WHERE l.event_id = e.event_id)",
-                delete_by_key(table)
-            );
-            tx.execute_raw(dialect.statement(sql, [list.clone()])).await?;
+            tx.execute_raw(delete_by_id(dialect, table, ids, is_orphaned)).await?;
         }
-    }
-    tx.commit().await.map_err(TxError::from_commit)?;
-    Ok(deleted)
-}
-
-async fn delete_sqlite(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
-    let dialect = Dialect::Sqlite;
-    let (now, cte, deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
-    let sql = format!(
-        "{cte} DELETE FROM outbox_events AS e WHERE e.event_id IN (SELECT value FROM json_each($2))
-           AND e.recorded_at < {now} - (SELECT retention FROM k) AND {deletable}
-           AND EXISTS (SELECT 1 FROM outbox_cleanup_leases d WHERE d.task = $3 AND d.owner = $4 AND d.fence = $5)"
-    );
-    let list = dialect.uuids(ids);
-    let [task, owner, fence] = lease.values();
-    let values: [Value; 5] = [retention_ms.into(), list.clone(), task, owner, fence];
-    let tx = begin(lease.db(), TransactionOptions::default()).await?;
-    let deleted = tx.execute_raw(dialect.statement(sql, values)).await?.rows_affected();
-    for table in DEPENDENT_TABLES {
-        let sql = format!(
-            "DELETE FROM {table} AS t WHERE t.event_id IN (SELECT value FROM json_each($1))
-               AND NOT EXISTS (SELECT 1 FROM outbox_events e WHERE e.event_id = t.event_id)"
-        );
-        tx.execute_raw(dialect.statement(sql, [list.clone()])).await?;
     }
     tx.commit().await.map_err(TxError::from_commit)?;
     Ok(deleted)

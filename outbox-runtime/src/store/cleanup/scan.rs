@@ -5,6 +5,7 @@
 
 use chrono::{DateTime, Utc};
 use sea_orm::{DbErr, QueryResult, Value};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::{
@@ -13,17 +14,27 @@ use crate::{
 };
 
 /// A position in a table's age index. The default precedes every row.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cursor {
-    timestamp: DateTime<Utc>,
-    event_id: Uuid,
+    pub(crate) timestamp: DateTime<Utc>,
+    pub(crate) event_id: Uuid,
     /// Breaks ties instead of `event_id` on SQLite, whose indexes end with the row ID.
-    rowid: i64,
+    pub(crate) rowid: i64,
 }
 
 impl Cursor {
+    /// Decodes the columns `stored_at` and `tiebreaker`.
+    pub(crate) fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, DbErr> {
+        let timestamp = dialect.get_timestamp(row, "stored_at")?;
+        Ok(if dialect == Dialect::Sqlite {
+            Self { timestamp, event_id: Uuid::nil(), rowid: row.try_get("", "tiebreaker")? }
+        } else {
+            Self { timestamp, event_id: dialect.get_uuid(row, "tiebreaker")?, rowid: 0 }
+        })
+    }
+
     /// Returns the timestamp and the tiebreaker as statement parameters.
-    pub(super) fn values(&self, dialect: Dialect) -> [Value; 2] {
+    pub(crate) fn values(&self, dialect: Dialect) -> [Value; 2] {
         let tiebreaker = if dialect == Dialect::Sqlite { self.rowid.into() } else { dialect.uuid(self.event_id) };
         [dialect.timestamp(self.timestamp), tiebreaker]
     }
@@ -49,17 +60,8 @@ impl ExpiredBatch {
             }
         }
         let scanned = rows.len() as u64;
-        let next = match rows.last() {
-            Some(row) if scanned >= u64::from(limit) => {
-                let timestamp = dialect.get_timestamp(row, "stored_at")?;
-                Some(if dialect == Dialect::Sqlite {
-                    Cursor { timestamp, event_id: Uuid::nil(), rowid: row.try_get("", "tiebreaker")? }
-                } else {
-                    Cursor { timestamp, event_id: dialect.get_uuid(row, "tiebreaker")?, rowid: 0 }
-                })
-            }
-            _ => None,
-        };
+        let last = rows.last().filter(|_| scanned >= u64::from(limit));
+        let next = last.map(|row| Cursor::decode(dialect, row)).transpose()?;
         Ok(Self { scanned, deletable, next })
     }
 }

@@ -6,7 +6,7 @@ use sea_orm::{ConnectionTrait, DbErr, Value};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::scope::{ConsumerScope, parked_for, share_rebuild_lock};
+use super::scope::{ConsumerScope, parked_for};
 use crate::db::{
     Dialect,
     dialect::{json_list, mysql::BINARY},
@@ -39,8 +39,6 @@ impl Batches {
     ///
     /// All callers must sort `ranges` by key to avoid deadlocks. Aggregates with parked events are skipped without
     /// waiting for their lock: a retry in another instance would stall the whole batch.
-    ///
-    /// On PostgreSQL, this also shares the rebuild lock. On other databases, the caller must share it first.
     pub(crate) async fn record(
         &self,
         tx: &impl ConnectionTrait,
@@ -59,7 +57,8 @@ impl Batches {
 
         let dialect = self.scope.dialect();
         let ids = dialect.uuid_table("$2");
-        let sql = format!("INSERT INTO processed_events (consumer_name, event_id) SELECT $1, j.event_id FROM {ids} j");
+        let sql =
+            format!("INSERT INTO consumer_processed (consumer_name, event_id) SELECT $1, j.event_id FROM {ids} j");
         let event_ids = dialect.list(ranges.iter().flat_map(|range| range.event_ids.iter().copied()));
         tx.execute_raw(self.scope.statement(sql, [event_ids])).await?;
         self.upsert_positions(tx, &ranges, |range| range.last, &dialect.excluded("last_sequence")).await?;
@@ -73,7 +72,7 @@ impl Batches {
         ranges: &[EventRange],
     ) -> Result<HashSet<String>, DbErr> {
         let dialect = Dialect::Postgres;
-        let rebuild_lock = share_rebuild_lock(&self.scope);
+        let timeouts = self.scope.timeouts();
         let parked = parked_for(dialect, "r.key");
         // Subqueries with a limit do one index lookup per row. Those around the arrays hide their lengths, so that the
         // server does not replan small batches, and drives the update from `ready`, which locks rows in key order.
@@ -83,13 +82,13 @@ impl Batches {
         //
         // Event IDs mostly increase with time. Inserting them in order fills the pages of the primary key.
         let sql = format!(
-            "WITH {rebuild_lock}, ready AS MATERIALIZED (
+            "WITH timeouts AS MATERIALIZED (SELECT {timeouts}), ready AS MATERIALIZED (
                SELECT r.key, r.last, b.ctid AS seen_ctid, b.xmin AS seen_xmin
                FROM unnest((SELECT $2::text[]), (SELECT $3::bigint[]), (SELECT $4::bigint[]))
                  WITH ORDINALITY AS r (key, after, last, ord)
                LEFT JOIN LATERAL (SELECT ctid, xmin, last_sequence FROM consumer_positions
                  WHERE consumer_name = $1 AND ordering_key = r.key LIMIT 1) b ON true
-               WHERE EXISTS (SELECT 1 FROM rebuild_lock)
+               WHERE EXISTS (SELECT 1 FROM timeouts)
                  AND (SELECT 1 FROM consumer_parked q WHERE {parked} LIMIT 1) IS NULL
                  AND r.after = COALESCE(b.last_sequence, 0)
                ORDER BY r.ord
@@ -103,7 +102,7 @@ impl Batches {
              ), advanced AS (
                SELECT ordering_key FROM inserted UNION ALL SELECT ordering_key FROM updated
              ), recorded AS (
-               INSERT INTO processed_events (consumer_name, event_id)
+               INSERT INTO consumer_processed (consumer_name, event_id)
                SELECT $1, e.event_id FROM unnest((SELECT $5::uuid[]), (SELECT $6::text[])) AS e (event_id, key)
                WHERE (e.key IN (SELECT ordering_key FROM advanced)) IS TRUE ORDER BY e.event_id
              )

@@ -18,8 +18,8 @@ pub(crate) async fn find(db: &DatabaseConnection, consumer: &str, event_id: Uuid
     let event = "WHERE consumer_name = $1 AND event_id = $2";
     let sql = format!(
         "SELECT (SELECT reason FROM consumer_parked {event}) AS parked,
-           EXISTS (SELECT 1 FROM processed_events {event}) AS is_processed,
-           (EXISTS (SELECT 1 FROM processed_events {event} AND skipped)
+           EXISTS (SELECT 1 FROM consumer_processed {event}) AS is_processed,
+           (EXISTS (SELECT 1 FROM consumer_processed {event} AND skipped)
              OR EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind = 'skip')) AS is_skipped"
     );
     let row = autocommit::query_one(db, &dialect.statement(sql, [consumer.into(), dialect.uuid(event_id)])).await?;

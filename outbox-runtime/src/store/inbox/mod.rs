@@ -1,7 +1,7 @@
 //! Consumer-side tables.
 //!
-//! A transaction that applies or repairs an event first shares the consumer's [`RebuildLock`] and then locks the
-//! aggregate's position. The position lock also guards the aggregate's processed and parked events.
+//! A transaction that applies or repairs an event locks the aggregate's position, which also guards its processed and
+//! parked events. A projection's delivery first shares the lock on its generation.
 //!
 //! Every `key` in this module is the displayed form of an [`OrderingKey`](crate::event::OrderingKey).
 
@@ -9,28 +9,25 @@ pub(crate) mod batch;
 pub(crate) mod effects;
 mod envelope;
 mod erasure;
-pub(crate) mod history;
 pub(crate) mod instances;
 pub(crate) mod lookup;
 mod parked;
-pub(crate) mod policies;
 mod positions;
 mod processed;
-pub(crate) mod rebuild;
+pub(crate) mod record;
+pub(crate) mod registry;
 pub(crate) mod repair;
 pub(crate) mod sagas;
 mod scope;
-mod start;
 
 use std::time::Duration;
 
-use sea_orm::DatabaseConnection;
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 use uuid::Uuid;
 
 use self::{
-    batch::Batches, effects::EffectJournal, erasure::Erasures, history::History, instances::InstanceRow,
-    parked::ParkedEvents, positions::Positions, processed::ProcessedEvents, rebuild::RebuildLock, scope::ConsumerScope,
-    start::Start,
+    batch::Batches, effects::EffectJournal, erasure::Erasures, instances::InstanceRow, parked::ParkedEvents,
+    positions::Positions, processed::ProcessedEvents, registry::Registry, scope::ConsumerScope,
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder, idle_consumers},
@@ -44,13 +41,11 @@ use crate::db::StoreError;
 pub(crate) struct Inbox {
     pub(crate) positions: Positions,
     pub(crate) processed: ProcessedEvents,
-    pub(crate) history: History,
     pub(crate) parked: ParkedEvents,
     pub(crate) erasures: Erasures,
     pub(crate) batches: Batches,
-    pub(crate) rebuild_lock: RebuildLock,
+    pub(crate) registry: Registry,
     pub(crate) heartbeat: InstanceRow,
-    pub(crate) start: Start,
     scope: ConsumerScope,
 }
 
@@ -60,21 +55,23 @@ impl Inbox {
         consumer: &str,
         order: RetryOrder,
         handler_timeout: Duration,
-        event_types: &[&str],
     ) -> Result<Self, StoreError> {
         let scope = ConsumerScope::new(db, consumer)?.with_handler_timeout(handler_timeout);
         Ok(Self {
             positions: Positions::new(scope.clone()),
             processed: ProcessedEvents::new(scope.clone()),
-            history: History::new(scope.clone()),
             parked: ParkedEvents::new(scope.clone(), order),
             erasures: Erasures::new(scope.clone()),
             batches: Batches::new(scope.clone()),
-            rebuild_lock: RebuildLock::new(scope.clone()),
-            heartbeat: InstanceRow::new(scope.clone(), event_types),
-            start: Start::new(scope.clone()),
+            registry: Registry::new(scope.clone()),
+            heartbeat: InstanceRow::new(scope.clone()),
             scope,
         })
+    }
+
+    /// Limits how long the transaction can hold its locks. The fast path and batches do so themselves.
+    pub(crate) async fn set_timeouts(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
+        self.scope.set_timeouts(tx).await
     }
 
     /// Returns the journal of the external calls made for an event.

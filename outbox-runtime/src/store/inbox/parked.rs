@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
 use uuid::Uuid;
 
@@ -26,9 +27,9 @@ pub(crate) async fn idle_consumers(db: &DatabaseConnection) -> Result<Vec<String
     // MySQL has no partial index, and would read all of a consumer's blocked events.
     let scheduled = if dialect == Dialect::MySql { "" } else { "AND p.retry_at IS NOT NULL ORDER BY p.retry_at" };
     let sql = format!(
-        "SELECT l.consumer_name FROM consumer_rebuild_locks l
+        "SELECT l.consumer_name FROM consumer_registry l
          WHERE (SELECT 1 FROM consumer_parked p WHERE p.consumer_name = l.consumer_name {scheduled} LIMIT 1) IS NULL
-           AND NOT EXISTS (SELECT 1 FROM consumer_pauses u WHERE u.consumer_name = l.consumer_name)"
+           AND l.paused_at IS NULL"
     );
     let statement = dialect.statement(sql, []);
     let rows = autocommit::query_all(db, || statement.clone()).await?;
@@ -48,7 +49,7 @@ pub(crate) enum ParkReason {
     Unavailable,
     /// The event is undecodable, was rejected or has no attempts left. It needs a repair.
     Quarantined,
-    /// The event is blocked by an earlier parked event or by a rebuild.
+    /// The event is blocked by an earlier parked event.
     BehindParked,
     /// The event is not recorded as processed, but its sequence is already taken.
     SequenceConflict,
@@ -213,13 +214,6 @@ impl ParkedEvents {
         tx.execute_raw(self.scope.event_statement(sql, event_id, values)).await.map(drop)
     }
 
-    /// Replaces the envelope of a parked event and keeps its retry state.
-    pub(crate) async fn set_envelope(&self, tx: &impl ConnectionTrait, event: &Envelope) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_parked SET envelope = $3 WHERE consumer_name = $1 AND event_id = $2";
-        let statement = self.scope.event_statement(sql, event.context.event_id, [envelope::encode(event)?.into()]);
-        tx.execute_raw(statement).await.map(drop)
-    }
-
     pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
         let sql = "DELETE FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
         tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
@@ -241,48 +235,15 @@ impl ParkedEvents {
         self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
     }
 
-    /// Like [`head`](Self::head), but ignores copies of processed events.
-    pub(crate) async fn first_unprocessed(
-        &self,
-        tx: &impl ConnectionTrait,
-        key: &str,
-    ) -> Result<Option<ParkedEntry>, StoreError> {
-        let parked = parked_for(self.scope.dialect(), "$2");
-        let sql = self.select_entry(&format!(
-            "{parked}
-               AND (SELECT 1 FROM processed_events e WHERE e.consumer_name = $1 AND e.event_id = q.event_id) IS NULL
-             ORDER BY aggregate_sequence, event_id LIMIT 1"
-        ));
-        self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
-    }
-
-    /// Returns the IDs, ordering keys and sequences of up to `limit` parked events that follow the ID `after`.
-    pub(crate) async fn list(
+    /// Returns whether an event that was first parked no later than `time` is still parked.
+    pub(crate) async fn has_any_before(
         &self,
         db: &DatabaseConnection,
-        after: Uuid,
-        limit: u16,
-    ) -> Result<Vec<(Uuid, String, i64)>, StoreError> {
-        let sql = format!(
-            "SELECT event_id, ordering_key, aggregate_sequence FROM consumer_parked
-             WHERE consumer_name = $1 AND event_id > $2 ORDER BY event_id LIMIT {limit}"
-        );
-        let (dialect, statement) = (self.scope.dialect(), self.scope.event_statement(sql, after, []));
-        let rows = autocommit::query_all(db, || statement.clone()).await?;
-        rows.iter()
-            .map(|row| Ok((dialect.get_uuid(row, "event_id")?, row.try_get_by_index(1)?, row.try_get_by_index(2)?)))
-            .collect()
-    }
-
-    /// Returns the lowest ordering key after `after` that has a parked event.
-    pub(crate) async fn next_key(&self, db: &DatabaseConnection, after: &str) -> Result<Option<String>, StoreError> {
-        let collation = if self.scope.dialect() == Dialect::Postgres { r#" COLLATE "C""# } else { "" };
-        let sql = format!(
-            "SELECT ordering_key FROM consumer_parked
-             WHERE consumer_name = $1{collation} AND ordering_key > $2 ORDER BY ordering_key LIMIT 1"
-        );
-        let row = autocommit::query_one(db, &self.scope.key_statement(sql, after, [])).await?;
-        Ok(row.map(|row| row.try_get::<String>("", "ordering_key")).transpose()?)
+        time: DateTime<Utc>,
+    ) -> Result<bool, StoreError> {
+        let sql = "SELECT 1 FROM consumer_parked WHERE consumer_name = $1 AND since <= $2 LIMIT 1";
+        let statement = self.scope.statement(sql, [self.scope.dialect().timestamp(time)]);
+        Ok(autocommit::query_one(db, &statement).await?.is_some())
     }
 
     /// Returns the aggregate's parked event that has been due the longest, regardless of its sequence.
@@ -383,7 +344,8 @@ impl ParkedEvents {
     pub(crate) async fn schedule(&self, db: &DatabaseConnection) -> Result<RetrySchedule, StoreError> {
         let (remaining, eligible) = (self.scope.dialect().millis_until("min(retry_at)"), self.eligible_for_retry());
         let sql = format!(
-            "SELECT {remaining} AS wait, (SELECT count(*) FROM consumer_pauses s WHERE s.consumer_name = $1) AS pauses
+            "SELECT {remaining} AS wait,
+               (SELECT count(s.paused_at) FROM consumer_registry s WHERE s.consumer_name = $1) AS pauses
              FROM consumer_parked p WHERE consumer_name = $1 AND retry_at IS NOT NULL AND {eligible}"
         );
         let Some(row) = autocommit::query_one(db, &self.scope.statement(sql, [])).await? else {
@@ -396,11 +358,10 @@ impl ParkedEvents {
         })
     }
 
-    /// Returns the condition that the parked event `p` is not blocked by a rebuild, a pause or the retry order.
+    /// Returns the condition that the parked event `p` is not blocked by a pause or the retry order.
     fn eligible_for_retry(&self) -> String {
         let parked = parked_for(self.scope.dialect(), "p.ordering_key");
-        let is_active = "NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)
-             AND NOT EXISTS (SELECT 1 FROM consumer_pauses u WHERE u.consumer_name = $1)";
+        let is_active = "(SELECT u.paused_at FROM consumer_registry u WHERE u.consumer_name = $1) IS NULL";
         // PostgreSQL turns `NOT EXISTS` into a join. With the statistics of an empty table, that join reads all of the
         // consumer's parked events for each scheduled retry.
         let is_head = format!(

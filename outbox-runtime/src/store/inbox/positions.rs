@@ -5,7 +5,7 @@
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 use uuid::Uuid;
 
-use super::scope::{ConsumerScope, parked_for, share_rebuild_lock};
+use super::scope::{ConsumerScope, parked_for};
 use crate::db::{Dialect, StoreError, autocommit};
 
 /// The result of [`Positions::try_lock`].
@@ -114,14 +114,26 @@ impl Positions {
         Ok(tx.query_one_raw(self.scope.key_statement(sql, key, [sequence.into()])).await?.is_some())
     }
 
+    /// Returns a page of the keys that follow `after`, each with its highest applied or parked number.
+    pub(crate) async fn list(&self, db: &DatabaseConnection, after: &str) -> Result<Vec<(String, i64)>, StoreError> {
+        let parked = parked_for(self.scope.dialect(), "p.ordering_key");
+        let sql = format!(
+            "SELECT ordering_key, COALESCE((SELECT max(q.aggregate_sequence) FROM consumer_parked q
+                 WHERE {parked} AND q.aggregate_sequence > p.last_sequence), last_sequence)
+             FROM consumer_positions p WHERE consumer_name = $1 AND ordering_key > $2 ORDER BY ordering_key LIMIT 1000"
+        );
+        let rows = autocommit::query_all(db, || self.scope.key_statement(&sql, after, [])).await?;
+        rows.iter().map(|row| Ok((row.try_get_by_index(0)?, row.try_get_by_index(1)?))).collect()
+    }
+
     /// Returns whether the database supports [`try_fast_path`](Self::try_fast_path).
     pub(crate) fn has_fast_path(&self) -> bool {
         self.scope.dialect() == Dialect::Postgres
     }
 
-    /// Shares the rebuild lock, advances the position and records the event as processed, all in one statement.
+    /// Sets the timeouts, advances the position and records the event as processed, all in one statement.
     ///
-    /// Only applies if the event is next in sequence, its aggregate has no parked events and no rebuild is requested.
+    /// Only applies if the event is next in sequence and its aggregate has no parked events.
     pub(crate) async fn try_fast_path(
         &self,
         tx: &impl ConnectionTrait,
@@ -133,15 +145,14 @@ impl Positions {
             return Ok(FastPath::NotTaken);
         }
         let parked = parked_for(self.scope.dialect(), "$2");
-        let rebuild_lock = share_rebuild_lock(&self.scope);
+        let timeouts = self.scope.timeouts();
         // All checks use the snapshot from the start of the statement, which is stale after a lock wait. So the
-        // statement skips a contended rebuild lock, and it skips a position whose `xmin` has changed, because parking
-        // an event writes the position first. Without a position row there is no `xmin` to compare, and only
-        // sequence 1 is next.
+        // statement skips a position whose `xmin` has changed, because parking an event writes the position first.
+        // Without a position row there is no `xmin` to compare, and only sequence 1 is next.
         let sql = format!(
-            "WITH {rebuild_lock}, advanced AS (
+            "WITH timeouts AS MATERIALIZED (SELECT {timeouts}), advanced AS (
                INSERT INTO consumer_positions AS p (consumer_name, ordering_key, last_sequence)
-               SELECT $1, $2, $3 FROM rebuild_lock
+               SELECT $1, $2, $3 FROM timeouts
                WHERE NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked})
                  AND ($3 = 1 OR EXISTS (SELECT 1 FROM consumer_positions b
                    WHERE b.consumer_name = $1 AND b.ordering_key = $2))
@@ -152,7 +163,7 @@ impl Positions {
                    WHERE b.consumer_name = $1 AND b.ordering_key = $2)
                RETURNING consumer_name
              ), recorded AS (
-               INSERT INTO processed_events (consumer_name, event_id) SELECT consumer_name, $4 FROM advanced
+               INSERT INTO consumer_processed (consumer_name, event_id) SELECT consumer_name, $4 FROM advanced
                ON CONFLICT DO NOTHING RETURNING event_id
              )
              SELECT EXISTS (SELECT 1 FROM recorded) AS is_new FROM advanced"

@@ -1,4 +1,4 @@
-//! Operator repairs of parked events, and their history (`consumer_repairs`).
+//! Operator repairs of parked events and positions, and their history (`consumer_repairs`).
 //!
 //! Events parked as `behind_parked` need no repair of their own, so they can be neither listed nor repaired.
 
@@ -9,11 +9,10 @@ use uuid::Uuid;
 
 use super::{
     envelope,
-    history::History,
     parked::{ParkedEvents, RetryOrder},
     positions::Positions,
     processed::ProcessedEvents,
-    rebuild::{RebuildLock, SharedLock},
+    registry,
     scope::{ConsumerScope, aggregate_key, parked_for},
 };
 use crate::{
@@ -24,11 +23,15 @@ use crate::{
 
 /// Returns the query for the event `$2`, unless it is only blocked by an earlier one.
 fn select_repairable(dialect: Dialect) -> String {
+    format!("{} AND reason <> 'behind_parked'", select_parked(dialect))
+}
+
+fn select_parked(dialect: Dialect) -> String {
     format!(
         "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {} AS envelope, reason, attempt_count,
            since, ordering_key, (SELECT count(*) FROM consumer_repairs r
              WHERE r.consumer_name = consumer_parked.consumer_name AND r.event_id = consumer_parked.event_id) AS revision
-         FROM consumer_parked WHERE consumer_name = $1 AND reason <> 'behind_parked' AND event_id = $2",
+         FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2",
         preview::as_text(dialect, "envelope")
     )
 }
@@ -139,13 +142,78 @@ pub(crate) async fn blocked_by(
     autocommit::query_map(db, || statement.clone(), decode).await
 }
 
-/// Why a repair cannot begin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NotRepairable {
-    /// The event is not parked, or is only blocked by an earlier one.
-    NotParked,
-    /// A rebuild of the consumer is requested or running.
-    BeingRebuilt,
+/// Makes the events due that wait for a handler or a newer release.
+pub(crate) async fn retry_unhandled(db: &DatabaseConnection, consumer: &str) -> Result<(), StoreError> {
+    ParkedEvents::new(ConsumerScope::new(db, consumer)?, RetryOrder::Sequence).reschedule_on_startup(db).await
+}
+
+/// Returns the statements that remove a stopped consumer.
+pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> Vec<Statement> {
+    let tables: &[&str] = if deletes_inbox {
+        &["generations", "positions", "parked", "processed", "effects", "instances", "registry"]
+    } else {
+        &["instances"]
+    };
+    let delete =
+        |table| dialect.statement(format!("DELETE FROM consumer_{table} WHERE consumer_name = $1"), [consumer.into()]);
+    tables.iter().map(delete).chain([registry::set_paused(dialect, consumer, false)]).collect()
+}
+
+/// The repair of a sequence whose producer has lost events.
+pub(crate) struct PositionReset {
+    pub(crate) key: String,
+    /// The position that was compared with the log.
+    pub(crate) position: i64,
+    pub(crate) target: i64,
+    /// The logged event that follows `target`. Another reset may have let the consumer apply it since.
+    pub(crate) unapplied: Option<Uuid>,
+    /// The parked events to discard.
+    pub(crate) lost: Vec<Uuid>,
+}
+
+impl PositionReset {
+    /// Returns the number of discarded events, or `None` without a change if the consumer has advanced.
+    pub(crate) async fn apply(
+        &self,
+        db: &DatabaseConnection,
+        consumer: &str,
+        actor: &str,
+        reason: &str,
+    ) -> Result<Option<u64>, StoreError> {
+        let (scope, key) = (ConsumerScope::new(db, consumer)?, self.key.as_str());
+        let (dialect, positions) = (scope.dialect(), Positions::new(scope.clone()));
+        let mut tx = begin(db, read_committed(db)).await?;
+        scope.set_timeouts(&tx).await?;
+        let mut is_outdated = positions.lock(&tx, key).await? != self.position;
+        if let Some(event_id) = self.unapplied {
+            is_outdated |= ProcessedEvents::new(scope.clone()).contains(&tx, event_id).await?;
+        }
+        if is_outdated {
+            tx.rollback().await?;
+            return Ok(None);
+        }
+        let mut discarded = 0;
+        for event_id in &self.lost {
+            let found = tx.query_one_raw(scope.event_statement(select_parked(dialect), *event_id, [])).await?;
+            let Some(row) = found.map(|row| ParkedRow::decode(dialect, &row)).transpose()? else { continue };
+            // The producer reuses the number, so an erasure with any number must clear the audit entry.
+            let row = ParkedRow { aggregate_sequence: 0, ..row };
+            let repair = ParkedRepair { tx, scope: scope.clone(), row, position: self.position };
+            repair.remove("discard", actor, reason).await?;
+            tx = repair.tx;
+            discarded += 1;
+        }
+        positions.advance(&tx, key, self.target).await?;
+        if positions.has_joined_after(&tx, key, self.target).await? {
+            positions.join(&tx, key, self.target.saturating_add(1)).await?;
+        }
+        let (now, parked) = (dialect.now(), parked_for(dialect, "$2"));
+        let sql = format!("UPDATE consumer_parked AS q SET retry_at = {now} WHERE {parked} AND reason = $3");
+        tx.execute_raw(scope.key_statement(sql, key, ["sequence_conflict".into()])).await?;
+        ParkedEvents::new(scope, RetryOrder::Sequence).unblock_head(&tx, key, self.target).await?;
+        tx.commit().await.map_err(TxError::from_commit)?;
+        Ok(Some(discarded))
+    }
 }
 
 /// A transaction that repairs one parked event. Each repair method commits it.
@@ -159,19 +227,15 @@ pub(crate) struct ParkedRepair {
 }
 
 impl ParkedRepair {
+    /// Returns `None` if the event is not parked, or is only blocked by an earlier one.
     pub(crate) async fn begin(
         db: &DatabaseConnection,
         consumer: &str,
         event_id: Uuid,
-    ) -> Result<Result<Self, NotRepairable>, StoreError> {
+    ) -> Result<Option<Self>, StoreError> {
         let scope = ConsumerScope::new(db, consumer)?;
-        let rebuild_lock = RebuildLock::new(scope.clone());
-        rebuild_lock.ensure_exists(db).await?;
         let tx = begin(db, read_committed(db)).await?;
-        if matches!(rebuild_lock.try_share(&tx).await?, SharedLock::Rebuild(_)) {
-            tx.rollback().await?;
-            return Ok(Err(NotRepairable::BeingRebuilt));
-        }
+        scope.set_timeouts(&tx).await?;
         let select = scope.event_statement(select_repairable(scope.dialect()), event_id, []);
         if let Some(row) = tx.query_one_raw(select.clone()).await? {
             let key: String = row.try_get("", "ordering_key")?;
@@ -179,11 +243,11 @@ impl ParkedRepair {
             // The event may have changed or been applied during the lock wait.
             if let Some(row) = tx.query_one_raw(select).await? {
                 let row = ParkedRow::decode(scope.dialect(), &row)?;
-                return Ok(Ok(Self { tx, scope, row, position }));
+                return Ok(Some(Self { tx, scope, row, position }));
             }
         }
         tx.rollback().await?;
-        Ok(Err(NotRepairable::NotParked))
+        Ok(None)
     }
 
     pub(crate) fn row(&self) -> &ParkedRow {
@@ -248,24 +312,19 @@ impl ParkedRepair {
         self.commit().await
     }
 
-    /// Records the event as processed without advancing the position. A later rebuild applies `marker` in its place.
+    /// Records the event as processed without advancing the position.
     ///
     /// `kind` is `discard`, or `skip` for an event whose sequence is already passed or is shared with another event.
-    pub(crate) async fn discard(
-        self,
-        kind: &'static str,
-        marker: Option<&Envelope>,
-        actor: &str,
-        reason: &str,
-    ) -> Result<(), StoreError> {
-        // Skipping the live delivery of an event that was applied as history must not remove it from a rebuild.
-        let is_new = ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id, true).await?;
-        self.record(kind, marker.filter(|_| is_new).map(envelope::encode).transpose()?, actor, reason).await?;
-        History::new(self.scope.clone()).set(&self.tx, self.row.event_id, None).await?;
-        let parked = self.parked();
-        parked.remove(&self.tx, self.row.event_id).await?;
-        parked.unblock_head(&self.tx, &self.row.ordering_key, self.position).await?;
+    pub(crate) async fn discard(self, kind: &'static str, actor: &str, reason: &str) -> Result<(), StoreError> {
+        self.remove(kind, actor, reason).await?;
+        self.parked().unblock_head(&self.tx, &self.row.ordering_key, self.position).await?;
         self.commit().await
+    }
+
+    async fn remove(&self, kind: &'static str, actor: &str, reason: &str) -> Result<(), DbErr> {
+        ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id, true).await?;
+        self.record(kind, None, actor, reason).await?;
+        self.parked().remove(&self.tx, self.row.event_id).await
     }
 
     /// Advances the position past the missing events and makes this event due.
@@ -297,13 +356,14 @@ impl ParkedRepair {
         let sql = format!(
             "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason,
                replacement, aggregate_key, aggregate_sequence)
-             SELECT $3, consumer_name, event_id, $4, {original}, $5, $6, $7, $8, aggregate_sequence
+             SELECT $3, consumer_name, event_id, $4, {original}, $5, $6, $7, $8, $9
              FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2"
         );
         let headers = self.row.envelope.as_ref().ok().map(|event| &event.context.headers);
         let key = aggregate_key(&self.row.ordering_key, &self.row.aggregate_type, &self.row.aggregate_id, headers);
         let repair_id = self.scope.dialect().uuid(Uuid::now_v7());
         let values: [Value; 6] = [repair_id, kind.into(), actor.into(), reason.into(), replacement.into(), key.into()];
+        let values = values.into_iter().chain([self.row.aggregate_sequence.into()]);
         self.tx.execute_raw(self.scope.event_statement(sql, self.row.event_id, values)).await.map(drop)
     }
 

@@ -1,7 +1,7 @@
 //! Saga instances (`consumer_sagas`). The row lock serializes the replies, deadlines and repairs of an instance.
 //!
-//! Instances belong to a saga's name, not to a consumer. The row with an empty key stores the saga's start point and
-//! its [`Registration`].
+//! Instances belong to a saga's name, not to a consumer. The row with an empty key stores the saga's
+//! [`Registration`].
 
 use std::time::Duration;
 
@@ -129,22 +129,16 @@ impl Sagas {
         Ok(Self { scope: ConsumerScope::new(db, name)? })
     }
 
-    /// Stores `proposed` unless the saga already has a start point. Returns the stored one.
-    pub(crate) async fn ensure_start_point(
-        &self,
-        db: &DatabaseConnection,
-        proposed: DateTime<Utc>,
-    ) -> Result<DateTime<Utc>, StoreError> {
+    /// Creates an empty registration, unless the saga has one.
+    pub(crate) async fn create_registration(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let dialect = self.scope.dialect();
         let sql = format!(
             "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
-             VALUES ($1, '', 'start_point', '', '', 1, $2) {}",
+             VALUES ($1, '', 'registration', '', '', 1, {}) {}",
+            dialect.now(),
             dialect.upsert("saga_name, saga_key", &["phase"])
         );
-        autocommit::execute(db, &self.scope.statement(sql, [dialect.timestamp(proposed)])).await?;
-        let sql = "SELECT started_at FROM consumer_sagas WHERE saga_name = $1 AND saga_key = ''";
-        let row = autocommit::query_one(db, &self.scope.statement(sql, [])).await?;
-        Ok(dialect.get_timestamp(&row.ok_or(StoreError::NotMigrated)?, "started_at")?)
+        autocommit::execute(db, &self.scope.statement(sql, [])).await.map(drop)
     }
 
     /// Returns the registration, which is empty at first. With `lock`, also locks it.

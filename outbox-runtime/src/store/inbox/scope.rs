@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use sea_orm::{DatabaseConnection, Statement, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Statement, Value};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -36,10 +36,16 @@ impl ConsumerScope {
 
     /// Returns a PostgreSQL expression that sets the transaction's timeouts, except those that the session already has.
     ///
-    /// Otherwise a frozen instance, or the statement of a cancelled handler, could keep its locks for hours. Sharing
-    /// the rebuild lock is the first statement of every delivery, so setting the limits there saves a round trip.
+    /// Otherwise a frozen instance, or the statement of a cancelled handler, could keep its locks for hours.
     pub(super) fn timeouts(&self) -> &str {
         &self.timeouts
+    }
+
+    pub(super) async fn set_timeouts(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
+        if self.dialect == Dialect::Postgres {
+            tx.execute_raw(self.dialect.statement(format!("SELECT {}", self.timeouts), [])).await?;
+        }
+        Ok(())
     }
 
     pub(super) fn dialect(&self) -> Dialect {
@@ -127,21 +133,6 @@ fn timeouts_sql(limit: Option<Duration>) -> String {
         Some(limit) => format!("{idle} || {}", set("statement_timeout", limit.max(MIN_STATEMENT_TIMEOUT))),
         None => idle,
     }
-}
-
-/// Returns PostgreSQL CTEs that set the transaction's timeouts and then share the rebuild lock without waiting.
-/// `rebuild_lock` has one row if events may be applied.
-pub(super) fn share_rebuild_lock(scope: &ConsumerScope) -> String {
-    let timeouts = scope.timeouts();
-    format!(
-        "timeouts AS MATERIALIZED (SELECT {timeouts}),
-         rebuild_lock AS MATERIALIZED (
-           SELECT l.consumer_name FROM timeouts CROSS JOIN consumer_rebuild_locks l
-           WHERE l.consumer_name = $1 AND l.locked_by IS NULL
-             AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)
-           FOR SHARE OF l SKIP LOCKED
-         )"
-    )
 }
 
 /// Returns the condition that row `q` of `consumer_parked` belongs to the consumer and has the ordering key `key`,

@@ -140,7 +140,7 @@ BEGIN
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1
   RETURNING s.last_sequence, s.producer_id INTO next_sequence, key_producer;
 
-  -- Rebuilds compare event IDs by age. This is a UUIDv7 with a sub-millisecond fraction (RFC 9562, section 6.2).
+  -- A UUIDv7 with a sub-millisecond fraction (RFC 9562, section 6.2).
   appended_at := clock_timestamp();
   micros := extract(epoch FROM appended_at) * 1000000;
   new_id := encode(int8send(micros / 1000 * 65536 + 7 * 4096 + micros % 1000 * 4096 / 1000)

@@ -17,7 +17,7 @@ CREATE TABLE consumer_meta (
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The IDs of processed events, for deduplication.
-CREATE TABLE processed_events (
+CREATE TABLE consumer_processed (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   processed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
@@ -25,7 +25,7 @@ CREATE TABLE processed_events (
   skipped boolean NOT NULL DEFAULT false,
   PRIMARY KEY (consumer_name, event_id),
   -- InnoDB appends the primary key, so event_id breaks ties.
-  KEY processed_events_age (consumer_name, processed_at)
+  KEY consumer_processed_age (consumer_name, processed_at)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -70,15 +70,31 @@ CREATE TABLE consumer_parked (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- Leases that let one instance of each consumer at a time clean up the inbox.
-CREATE TABLE consumer_cleanup_leases (
-  task varchar(255) PRIMARY KEY,
+-- One row per consumer or projection. Deliveries never lock it.
+CREATE TABLE consumer_registry (
+  consumer_name varchar(255) PRIMARY KEY NOT NULL,
+  -- The latest name of a renamed consumer.
+  alias varchar(255),
+  -- JSON text with the kind, start, handled event types and catch-up progress.
+  record longtext NOT NULL,
+  paused_at datetime(6),
+  -- The lease of the instance that reads the logs, or runs a projection without concurrency.
+  reader_id varchar(255),
+  reader_until datetime(6),
+  -- The lease and schedule of the inbox cleanup.
   owner varchar(255),
   lease_until datetime(6),
   next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   fence bigint NOT NULL DEFAULT 0,
   -- Cleanup has deleted only inbox rows that are older than this. NULL if it has deleted none.
   expired_before datetime(6)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- One row per projection. A reset or takeover increments the generation, which every delivery checks.
+CREATE TABLE consumer_generations (
+  consumer_name varchar(255) PRIMARY KEY NOT NULL,
+  generation bigint NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -96,7 +112,7 @@ CREATE TABLE consumer_repairs (
   actor longtext NOT NULL,
   reason longtext NOT NULL,
   repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
+  -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement longtext,
   PRIMARY KEY (repair_id),
   KEY consumer_repairs_event (consumer_name, event_id),
@@ -115,85 +131,11 @@ CREATE TABLE consumer_instances (
   lag_events bigint,
   started_at datetime(6) NOT NULL,
   heartbeat_at datetime(6) NOT NULL,
-  -- The first heartbeat since the previous one expired.
-  steady_since datetime(6),
   progress_at datetime(6),
   error_at datetime(6),
   -- When the source last found that its broker had dropped unread messages.
   loss_at datetime(6),
-  -- The event types that the instance handles, one per line. `*` stands for all types.
-  event_types longtext,
   PRIMARY KEY (consumer_name, instance_id)
-) ENGINE = InnoDB COMMENT = 'outbox-runtime'
-  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
-
--- Consumers that an operator has paused.
-CREATE TABLE consumer_pauses (
-  consumer_name varchar(255) NOT NULL,
-  since datetime(6) NOT NULL,
-  PRIMARY KEY (consumer_name)
-) ENGINE = InnoDB COMMENT = 'outbox-runtime'
-  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
-
--- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
-CREATE TABLE consumer_rebuild_locks (
-  consumer_name varchar(255) NOT NULL,
-  -- The rebuild that holds the lock.
-  locked_by char(36) CHARACTER SET ascii COLLATE ascii_bin,
-  -- The event types that its consumer handles, one per line.
-  event_types longtext,
-  -- The rebuild that last released the lock.
-  last_rebuild char(36) CHARACTER SET ascii COLLATE ascii_bin,
-  PRIMARY KEY (consumer_name)
-) ENGINE = InnoDB COMMENT = 'outbox-runtime'
-  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
-
--- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
-CREATE TABLE consumer_rebuilds (
-  consumer_name varchar(255) NOT NULL,
-  replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
-  since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  PRIMARY KEY (consumer_name)
-) ENGINE = InnoDB COMMENT = 'outbox-runtime'
-  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
-
--- Positions before the current rebuild. Events up to them are being applied for the second time.
-CREATE TABLE consumer_former_positions (
-  consumer_name varchar(255) NOT NULL,
-  ordering_key varchar(385) NOT NULL,
-  last_sequence bigint NOT NULL,
-  first_sequence bigint NOT NULL DEFAULT 1,
-  PRIMARY KEY (consumer_name, ordering_key)
-) ENGINE = InnoDB COMMENT = 'outbox-runtime'
-  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
-
--- The settings that each consumer has ever run with, which tell a verification what its positions and inbox prove.
-CREATE TABLE consumer_policies (
-  consumer_name varchar(255) NOT NULL,
-  is_ordered boolean NOT NULL,
-  joins_mid_stream boolean NOT NULL,
-  -- 0 if inbox rows do not expire.
-  retention_ms bigint NOT NULL,
-  since datetime(6) NOT NULL,
-  PRIMARY KEY (consumer_name, is_ordered, joins_mid_stream, retention_ms)
-) ENGINE = InnoDB COMMENT = 'outbox-runtime'
-  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
-
--- Whether events that are applied as history have had their live delivery.
-CREATE TABLE consumer_history (
-  consumer_name varchar(255) NOT NULL,
-  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
-  -- NULL if the event has had it. Otherwise what its handlers emitted, as lines of JSON.
-  withheld longtext,
-  PRIMARY KEY (consumer_name, event_id)
-) ENGINE = InnoDB COMMENT = 'outbox-runtime'
-  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
-
--- The consumers that have subscribed with `StartFrom::Now`. A lost subscription resumes at `started_at`.
-CREATE TABLE consumer_starts (
-  consumer_name varchar(255) NOT NULL,
-  started_at datetime(6) NOT NULL,
-  PRIMARY KEY (consumer_name)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -220,12 +162,12 @@ CREATE TABLE consumer_effects (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- Saga instances. The row with an empty key stores the saga's start point in started_at.
+-- Saga instances. The row with an empty key registers the saga.
 CREATE TABLE consumer_sagas (
   saga_name varchar(64) NOT NULL,
   saga_key varchar(255) NOT NULL,
   phase varchar(16) NOT NULL CHECK (phase IN
-    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'start_point')),
+    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
   step varchar(64) NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record longtext NOT NULL,

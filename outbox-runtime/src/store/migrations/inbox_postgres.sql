@@ -10,10 +10,10 @@ CREATE TABLE consumer_meta (
 );
 
 -- The IDs of processed events, for deduplication.
-CREATE TABLE processed_events (
+CREATE TABLE consumer_processed (
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
-  -- The same for all events of a batch, so that processed_events_age stores their key once.
+  -- The same for all events of a batch, so that consumer_processed_age stores their key once.
   processed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
   -- Whether the event was discarded or replaced by a skip marker.
   skipped boolean NOT NULL DEFAULT false,
@@ -21,7 +21,7 @@ CREATE TABLE processed_events (
 );
 -- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
 -- makes this index inapplicable to lookups by event ID.
-CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at) WHERE processed_at IS NOT NULL;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 -- A batch updates many rows of a page at once. The free space keeps their new versions there, without index entries.
@@ -65,15 +65,30 @@ CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WH
 -- Finds the events that block an aggregate without scanning those queued behind them.
 CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
 
--- Leases that let one instance of each consumer at a time clean up the inbox.
-CREATE TABLE consumer_cleanup_leases (
-  task text PRIMARY KEY,
+-- One row per consumer or projection. Deliveries never lock it.
+CREATE TABLE consumer_registry (
+  consumer_name text PRIMARY KEY NOT NULL,
+  -- The latest name of a renamed consumer.
+  alias text,
+  -- JSON text with the kind, start, handled event types and catch-up progress.
+  record text NOT NULL,
+  paused_at timestamptz,
+  -- The lease of the instance that reads the logs, or runs a projection without concurrency.
+  reader_id text,
+  reader_until timestamptz,
+  -- The lease and schedule of the inbox cleanup.
   owner text,
   lease_until timestamptz,
   next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
   fence bigint NOT NULL DEFAULT 0,
   -- Cleanup has deleted only inbox rows that are older than this. NULL if it has deleted none.
   expired_before timestamptz
+);
+
+-- One row per projection. A reset or takeover increments the generation, which every delivery checks.
+CREATE TABLE consumer_generations (
+  consumer_name text PRIMARY KEY NOT NULL,
+  generation bigint NOT NULL
 );
 
 -- History of repairs to parked events.
@@ -90,7 +105,7 @@ CREATE TABLE consumer_repairs (
   actor text NOT NULL,
   reason text NOT NULL,
   repaired_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
+  -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement jsonb
 );
 CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
@@ -107,76 +122,11 @@ CREATE TABLE consumer_instances (
   lag_events bigint,
   started_at timestamptz NOT NULL,
   heartbeat_at timestamptz NOT NULL,
-  -- The first heartbeat since the previous one expired.
-  steady_since timestamptz,
   progress_at timestamptz,
   error_at timestamptz,
   -- When the source last found that its broker had dropped unread messages.
   loss_at timestamptz,
-  -- The event types that the instance handles, one per line. `*` stands for all types.
-  event_types text,
   PRIMARY KEY (consumer_name, instance_id)
-);
-
--- Consumers that an operator has paused.
-CREATE TABLE consumer_pauses (
-  consumer_name text NOT NULL,
-  since timestamptz NOT NULL,
-  PRIMARY KEY (consumer_name)
-);
-
--- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
--- IDs are text here and in consumer_rebuilds so that all databases can share the same queries.
-CREATE TABLE consumer_rebuild_locks (
-  consumer_name text PRIMARY KEY NOT NULL,
-  -- The rebuild that holds the lock.
-  locked_by text,
-  -- The event types that its consumer handles, one per line.
-  event_types text,
-  -- The rebuild that last released the lock.
-  last_rebuild text
-);
-
--- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
-CREATE TABLE consumer_rebuilds (
-  consumer_name text PRIMARY KEY NOT NULL,
-  replay_id text NOT NULL,
-  since timestamptz NOT NULL DEFAULT clock_timestamp()
-);
-
--- Positions before the current rebuild. Events up to them are being applied for the second time.
-CREATE TABLE consumer_former_positions (
-  consumer_name text NOT NULL,
-  ordering_key text COLLATE "C" NOT NULL,
-  last_sequence bigint NOT NULL,
-  first_sequence bigint NOT NULL DEFAULT 1,
-  PRIMARY KEY (consumer_name, ordering_key)
-);
-
--- The settings that each consumer has ever run with, which tell a verification what its positions and inbox prove.
-CREATE TABLE consumer_policies (
-  consumer_name text NOT NULL,
-  is_ordered boolean NOT NULL,
-  joins_mid_stream boolean NOT NULL,
-  -- 0 if inbox rows do not expire.
-  retention_ms bigint NOT NULL,
-  since timestamptz NOT NULL,
-  PRIMARY KEY (consumer_name, is_ordered, joins_mid_stream, retention_ms)
-);
-
--- Whether events that are applied as history have had their live delivery.
-CREATE TABLE consumer_history (
-  consumer_name text NOT NULL,
-  event_id uuid NOT NULL,
-  -- NULL if the event has had it. Otherwise what its handlers emitted, as lines of JSON.
-  withheld text,
-  PRIMARY KEY (consumer_name, event_id)
-);
-
--- The consumers that have subscribed with `StartFrom::Now`. A lost subscription resumes at `started_at`.
-CREATE TABLE consumer_starts (
-  consumer_name text PRIMARY KEY NOT NULL,
-  started_at timestamptz NOT NULL
 );
 
 -- Journal of external calls, with one row per step of an event.
@@ -201,12 +151,12 @@ CREATE TABLE consumer_effects (
 );
 CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
 
--- Saga instances. The row with an empty key stores the saga's start point in started_at.
+-- Saga instances. The row with an empty key registers the saga.
 CREATE TABLE consumer_sagas (
   saga_name text COLLATE "C" NOT NULL,
   saga_key text COLLATE "C" NOT NULL,
   phase text NOT NULL CHECK (phase IN
-    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'start_point')),
+    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
   step text NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record text NOT NULL,
@@ -229,11 +179,9 @@ CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finis
 
 ALTER TABLE consumer_parked SET (vacuum_truncate = false);
 ALTER TABLE consumer_positions SET (vacuum_truncate = false);
-ALTER TABLE consumer_former_positions SET (vacuum_truncate = false);
-ALTER TABLE consumer_history SET (vacuum_truncate = false);
 ALTER TABLE consumer_effects SET (vacuum_truncate = false);
 ALTER TABLE consumer_sagas SET (vacuum_truncate = false);
-ALTER TABLE processed_events SET (vacuum_truncate = false);
+ALTER TABLE consumer_processed SET (vacuum_truncate = false);
 -- Unlike a savepoint, this block also rolls back if the script runs outside a transaction.
 DO $$ BEGIN
 INSERT INTO consumer_parked
@@ -242,16 +190,12 @@ INSERT INTO consumer_parked
 SELECT '', gen_random_uuid(), '', '', '', n, '{}', 'gap', repeat(' ', 1850) FROM generate_series(1, 100) n;
 INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
 SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
-INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence)
-SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
-INSERT INTO consumer_history (consumer_name, event_id, withheld)
-SELECT '', gen_random_uuid(), repeat(' ', 1850) FROM generate_series(1, 100);
 INSERT INTO consumer_effects (consumer_name, event_id, step, state, call_id, busy_until, last_error)
 SELECT '', gen_random_uuid(), '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
 FROM generate_series(1, 100);
 INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
 SELECT '', n, 'running', '', repeat(' ', 1850), 0, clock_timestamp() FROM generate_series(1, 100) n;
-INSERT INTO processed_events (consumer_name, event_id)
+INSERT INTO consumer_processed (consumer_name, event_id)
 SELECT repeat(' ', 1850), gen_random_uuid() FROM generate_series(1, 100);
 RAISE EXCEPTION 'roll back the padding';
 EXCEPTION WHEN raise_exception THEN NULL;

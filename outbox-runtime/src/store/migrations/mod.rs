@@ -36,9 +36,9 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_holds",
     "outbox_repairs",
     "outbox_published",
+    "outbox_expired",
     "outbox_cleanup_leases",
     "outbox_replays",
-    "outbox_replay_deferred",
     "outbox_subscriptions",
     "outbox_subscribers",
     "outbox_deliveries",
@@ -47,19 +47,13 @@ const OUTBOX_TABLES: &[&str] = &[
 ];
 const INBOX_TABLES: &[&str] = &[
     "consumer_meta",
-    "processed_events",
+    "consumer_processed",
     "consumer_positions",
     "consumer_parked",
-    "consumer_cleanup_leases",
+    "consumer_registry",
+    "consumer_generations",
     "consumer_repairs",
     "consumer_instances",
-    "consumer_pauses",
-    "consumer_rebuild_locks",
-    "consumer_rebuilds",
-    "consumer_former_positions",
-    "consumer_policies",
-    "consumer_history",
-    "consumer_starts",
     "consumer_effects",
     "consumer_sagas",
 ];
@@ -139,7 +133,7 @@ impl Schema {
     pub(crate) fn main_table(self) -> &'static str {
         match self {
             Self::Outbox => "outbox_events",
-            Self::Inbox => "processed_events",
+            Self::Inbox => "consumer_processed",
         }
     }
 

@@ -177,6 +177,14 @@ CREATE TABLE outbox_published (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- The greatest recorded_at of the deleted events of each type.
+-- `*` stands for all types. Its time is in the future while relays delete events on acknowledgement.
+CREATE TABLE outbox_expired (
+  event_type varchar(128) PRIMARY KEY NOT NULL,
+  expired_until datetime(6) NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- Leases that let one process at a time run each cleanup task.
 CREATE TABLE outbox_cleanup_leases (
   task varchar(255) PRIMARY KEY,
@@ -194,27 +202,11 @@ CREATE TABLE outbox_replays (
   replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY NOT NULL,
   selection longtext NOT NULL,
   bound datetime(6) NOT NULL,
-  cursor_name varchar(64) NOT NULL,
-  cursor_id varchar(255) NOT NULL,
-  cursor_sequence bigint NOT NULL,
-  pass bigint NOT NULL DEFAULT 0,
-  sent bigint NOT NULL DEFAULT 0,
-  undecodable bigint NOT NULL DEFAULT 0,
-  rejected bigint NOT NULL DEFAULT 0,
+  progress longtext NOT NULL,
   state varchar(64) NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
   fence bigint NOT NULL,
   heartbeat_until datetime(6) NOT NULL,
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
-) ENGINE = InnoDB COMMENT = 'outbox-runtime'
-  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
-
--- Sequences that a replay must revisit in a later pass.
-CREATE TABLE outbox_replay_deferred (
-  replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
-  sequence_name varchar(64) NOT NULL,
-  sequence_id varchar(255) NOT NULL,
-  aggregate_sequence bigint NOT NULL,
-  PRIMARY KEY (replay_id, sequence_name, sequence_id)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -225,11 +217,6 @@ CREATE TABLE outbox_subscriptions (
   subscription_id bigint NOT NULL,
   -- Empty until the consumer has connected.
   inbox_id varchar(255) NOT NULL DEFAULT '',
-  state varchar(64) NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
-  -- The position in the log up to which the backfill has been acknowledged.
-  cursor_name varchar(64) NOT NULL DEFAULT '',
-  cursor_id varchar(255) NOT NULL DEFAULT '',
-  cursor_sequence bigint NOT NULL DEFAULT 0,
   created_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
@@ -248,16 +235,13 @@ CREATE TABLE outbox_deliveries (
   position bigint NOT NULL AUTO_INCREMENT,
   -- A hash of the ordering key, which selects an instance.
   key_hash bigint NOT NULL,
-  -- Set only if the subscription's backfill must omit the event.
-  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin,
   queued_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   size_bytes bigint NOT NULL,
   envelope longtext NOT NULL,
   PRIMARY KEY (subscription_id, position),
   KEY outbox_deliveries_position (position),
   -- Limits the rows that an erasure locks.
-  KEY outbox_deliveries_key (key_hash, position),
-  KEY outbox_deliveries_event (event_id)
+  KEY outbox_deliveries_key (key_hash, position)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

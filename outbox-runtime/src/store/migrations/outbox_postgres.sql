@@ -164,6 +164,13 @@ CREATE TABLE outbox_published (
   relay text NOT NULL
 );
 
+-- The greatest recorded_at of the deleted events of each type.
+-- `*` stands for all types. Its time is in the future while relays delete events on acknowledgement.
+CREATE TABLE outbox_expired (
+  event_type text PRIMARY KEY NOT NULL,
+  expired_until timestamptz NOT NULL
+);
+
 -- Leases that let one process at a time run each cleanup task.
 CREATE TABLE outbox_cleanup_leases (
   task text PRIMARY KEY,
@@ -180,26 +187,11 @@ CREATE TABLE outbox_replays (
   replay_id uuid PRIMARY KEY NOT NULL,
   selection text NOT NULL,
   bound timestamptz NOT NULL,
-  cursor_name text NOT NULL,
-  cursor_id text NOT NULL,
-  cursor_sequence bigint NOT NULL,
-  pass bigint NOT NULL DEFAULT 0,
-  sent bigint NOT NULL DEFAULT 0,
-  undecodable bigint NOT NULL DEFAULT 0,
-  rejected bigint NOT NULL DEFAULT 0,
+  progress text NOT NULL,
   state text NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
   fence bigint NOT NULL,
   heartbeat_until timestamptz NOT NULL,
   started_at timestamptz NOT NULL DEFAULT clock_timestamp()
-);
-
--- Sequences that a replay must revisit in a later pass.
-CREATE TABLE outbox_replay_deferred (
-  replay_id uuid NOT NULL,
-  sequence_name text NOT NULL,
-  sequence_id text NOT NULL,
-  aggregate_sequence bigint NOT NULL,
-  PRIMARY KEY (replay_id, sequence_name, sequence_id)
 );
 
 -- The consumers of the database transport.
@@ -209,11 +201,6 @@ CREATE TABLE outbox_subscriptions (
   subscription_id bigint NOT NULL,
   -- Empty until the consumer has connected.
   inbox_id text NOT NULL DEFAULT '',
-  state text NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
-  -- The position in the log up to which the backfill has been acknowledged.
-  cursor_name text NOT NULL DEFAULT '',
-  cursor_id text NOT NULL DEFAULT '',
-  cursor_sequence bigint NOT NULL DEFAULT 0,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
@@ -230,14 +217,11 @@ CREATE TABLE outbox_deliveries (
   position bigint GENERATED ALWAYS AS IDENTITY,
   -- A hash of the ordering key, which selects an instance.
   key_hash bigint NOT NULL,
-  -- Set only if the subscription's backfill must omit the event.
-  event_id uuid,
   queued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   size_bytes bigint NOT NULL,
   envelope text NOT NULL,
   PRIMARY KEY (subscription_id, position)
 );
-CREATE INDEX outbox_deliveries_event ON outbox_deliveries (event_id) WHERE event_id IS NOT NULL;
 
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (

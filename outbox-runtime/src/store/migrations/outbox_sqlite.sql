@@ -161,6 +161,13 @@ CREATE TABLE outbox_published (
   relay TEXT NOT NULL
 );
 
+-- The greatest recorded_at of the deleted events of each type.
+-- `*` stands for all types. Its time is in the future while relays delete events on acknowledgement.
+CREATE TABLE outbox_expired (
+  event_type TEXT PRIMARY KEY NOT NULL,
+  expired_until INTEGER NOT NULL
+);
+
 -- Leases that let one process at a time run each cleanup task.
 CREATE TABLE outbox_cleanup_leases (
   task TEXT PRIMARY KEY NOT NULL,
@@ -177,26 +184,11 @@ CREATE TABLE outbox_replays (
   replay_id TEXT PRIMARY KEY NOT NULL,
   selection TEXT NOT NULL,
   bound INTEGER NOT NULL,
-  cursor_name TEXT NOT NULL,
-  cursor_id TEXT NOT NULL,
-  cursor_sequence INTEGER NOT NULL,
-  pass INTEGER NOT NULL DEFAULT 0,
-  sent INTEGER NOT NULL DEFAULT 0,
-  undecodable INTEGER NOT NULL DEFAULT 0,
-  rejected INTEGER NOT NULL DEFAULT 0,
+  progress TEXT NOT NULL,
   state TEXT NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
   fence INTEGER NOT NULL,
   heartbeat_until INTEGER NOT NULL,
   started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
-);
-
--- Sequences that a replay must revisit in a later pass.
-CREATE TABLE outbox_replay_deferred (
-  replay_id TEXT NOT NULL,
-  sequence_name TEXT NOT NULL,
-  sequence_id TEXT NOT NULL,
-  aggregate_sequence INTEGER NOT NULL,
-  PRIMARY KEY (replay_id, sequence_name, sequence_id)
 );
 
 -- The consumers of the database transport.
@@ -206,11 +198,6 @@ CREATE TABLE outbox_subscriptions (
   subscription_id INTEGER NOT NULL,
   -- Empty until the consumer has connected.
   inbox_id TEXT NOT NULL DEFAULT '',
-  state TEXT NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
-  -- The position in the log up to which the backfill has been acknowledged.
-  cursor_name TEXT NOT NULL DEFAULT '',
-  cursor_id TEXT NOT NULL DEFAULT '',
-  cursor_sequence INTEGER NOT NULL DEFAULT 0,
   created_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
 );
 
@@ -227,14 +214,11 @@ CREATE TABLE outbox_deliveries (
   position INTEGER PRIMARY KEY AUTOINCREMENT,
   -- A hash of the ordering key, which selects an instance.
   key_hash INTEGER NOT NULL,
-  -- Set only if the subscription's backfill must omit the event.
-  event_id TEXT,
   queued_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   size_bytes INTEGER NOT NULL,
   envelope TEXT NOT NULL
 );
 CREATE INDEX outbox_deliveries_reading ON outbox_deliveries (subscription_id, position);
-CREATE INDEX outbox_deliveries_event ON outbox_deliveries (event_id) WHERE event_id IS NOT NULL;
 
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (

@@ -18,8 +18,6 @@ use crate::db::{
 /// A publication is recorded if it follows the save by more than this, so that a redelivery can select the event.
 pub(crate) const LATE_AFTER_MS: i64 = 5 * 60 * 1000;
 
-const BACKFILLING: &str = "SELECT 1 FROM outbox_subscriptions WHERE state <> 'live'";
-
 /// An event ID and the lease under which the event was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LeasedEvent {
@@ -43,7 +41,7 @@ pub(crate) struct CompletionOptions {
     pub(crate) retention_ms: i64,
     /// Records every publication, instead of only those later than [`LATE_AFTER_MS`] or half the retention.
     pub(crate) record_all: bool,
-    /// Deletes the log rows too, unless another live relay has a retention or a subscription is backfilling.
+    /// Deletes the log rows too, unless another live relay has a retention.
     pub(crate) delete_log: bool,
 }
 
@@ -128,16 +126,14 @@ fn postgres_statement(
     if let Some(CompletionOptions { retention_ms, record_all, delete_log }) = options {
         // Only a relay that deletes log rows has the privilege to do so.
         let delete_logged = if delete_log {
-            format!(
-                ", log AS (
-                   DELETE FROM outbox_events WHERE event_id = ANY (ARRAY (SELECT event_id FROM completed))
-                     AND (SELECT retention FROM longest) = interval '0' AND NOT EXISTS ({BACKFILLING})
-                   RETURNING event_id
-                 ), repairs AS (
-                   DELETE FROM outbox_repairs WHERE event_id = ANY (ARRAY (SELECT event_id FROM log)))"
-            )
+            ", log AS (
+               DELETE FROM outbox_events WHERE event_id = ANY (ARRAY (SELECT event_id FROM completed))
+                 AND (SELECT retention FROM longest) = interval '0'
+               RETURNING event_id
+             ), repairs AS (
+               DELETE FROM outbox_repairs WHERE event_id = ANY (ARRAY (SELECT event_id FROM log)))"
         } else {
-            String::new()
+            ""
         };
         // With outdated statistics, a join would scan the whole log.
         let sql = format!(
@@ -192,8 +188,7 @@ async fn apply_retention(
     let values = [dialect.uuids(ids), relay.into(), options.record_all.into(), late_after.into()];
     tx.execute_raw(dialect.statement(sql, values)).await?;
 
-    if options.delete_log && retention_ms == 0 && tx.query_one_raw(dialect.statement(BACKFILLING, [])).await?.is_none()
-    {
+    if options.delete_log && retention_ms == 0 {
         // A scalar subquery, because MySQL may turn `EXISTS` into a join that scans and locks the queue.
         let is_pending = "(SELECT 1 FROM outbox_pending p WHERE p.event_id = t.event_id) = 1";
         tx.execute_raw(delete_by_id(dialect, "outbox_events", ids, is_pending)).await?;
@@ -204,7 +199,7 @@ async fn apply_retention(
 }
 
 /// Deletes the rows of `table`, aliased as `t`, that have one of `ids` and satisfy `condition`.
-fn delete_by_id(dialect: Dialect, table: &str, ids: &[Uuid], condition: &str) -> Statement {
+pub(crate) fn delete_by_id(dialect: Dialect, table: &str, ids: &[Uuid], condition: &str) -> Statement {
     let sql = if dialect == Dialect::MySql {
         format!(
             "DELETE t FROM {} j STRAIGHT_JOIN {table} t FORCE INDEX (PRIMARY) ON t.event_id = j.event_id

@@ -5,7 +5,6 @@
 
 use sea_orm::{DatabaseConnection, FromQueryResult, Statement, Value};
 use serde_json::json;
-use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -25,8 +24,6 @@ const MAX_INLINE_BYTES: usize = 8 << 10;
 #[derive(Debug)]
 pub(crate) struct NewDelivery {
     pub(crate) key_hash: i64,
-    /// `None` for a replay or redelivery, which does not take the place of the event in a backfill.
-    pub(crate) event_id: Option<Uuid>,
     pub(crate) envelope: String,
 }
 
@@ -47,55 +44,43 @@ pub(crate) async fn count(db: &DatabaseConnection, subscription: i64) -> Result<
 /// Atomically queues `events` for every subscription. Returns `false` if there is none.
 pub(crate) async fn insert(db: &DatabaseConnection, events: &[&NewDelivery]) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    let insert = "INSERT INTO outbox_deliveries (subscription_id, key_hash, event_id, size_bytes, envelope)";
-    let rows = || json_list(events.iter().map(|event| json!([event.key_hash, id_text(event), event.envelope])));
+    let insert = "INSERT INTO outbox_deliveries (subscription_id, key_hash, size_bytes, envelope)";
+    let rows = || json_list(events.iter().map(|event| json!([event.key_hash, event.envelope])));
     let statement = match dialect {
         // The sort consumes every subscription before the first position is drawn.
         Dialect::Postgres => dialect.statement(
             format!(
                 "WITH s AS MATERIALIZED (
-                   SELECT subscription_id, state FROM outbox_subscriptions ORDER BY consumer_name FOR NO KEY UPDATE)
-                 {insert} SELECT s.subscription_id, j.key_hash,
-                   CASE WHEN s.state <> 'live' THEN NULLIF(j.event_id, '')::uuid END,
-                   octet_length(j.envelope), j.envelope
-                 FROM s, unnest($1::bigint[], $2::text[], $3::text[])
-                   WITH ORDINALITY j (key_hash, event_id, envelope, n)
+                   SELECT subscription_id FROM outbox_subscriptions ORDER BY consumer_name FOR NO KEY UPDATE)
+                 {insert} SELECT s.subscription_id, j.key_hash, octet_length(j.envelope), j.envelope
+                 FROM s, unnest($1::bigint[], $2::text[]) WITH ORDINALITY j (key_hash, envelope, n)
                  ORDER BY s.subscription_id, j.n"
             ),
             [
                 dialect.list(events.iter().map(|event| event.key_hash)),
-                dialect.list(events.iter().map(|event| id_text(event))),
                 dialect.list(events.iter().map(|event| event.envelope.clone())),
             ],
         ),
         // MySQL rejects a locking clause that covers `JSON_TABLE`, and MariaDB does not support `OF`.
         Dialect::MySql => dialect.statement(
             format!(
-                "{insert} SELECT s.subscription_id, j.key_hash,
-                   CASE WHEN s.state <> 'live' THEN NULLIF(j.event_id, '') END, length(j.envelope), j.envelope
+                "{insert} SELECT s.subscription_id, j.key_hash, length(j.envelope), j.envelope
                  FROM outbox_subscriptions s STRAIGHT_JOIN JSON_TABLE($1, '$[*]' COLUMNS (n FOR ORDINALITY,
-                   key_hash bigint PATH '$[0]', event_id {} PATH '$[1]', envelope longtext {} PATH '$[2]')) j
+                   key_hash bigint PATH '$[0]', envelope longtext {} PATH '$[1]')) j
                  ORDER BY s.subscription_id, j.n /*M! FOR UPDATE */ /*!80001 FOR UPDATE OF s */",
-                mysql::UUID,
                 mysql::BINARY
             ),
             [rows()],
         ),
         Dialect::Sqlite => dialect.statement(
             format!(
-                "{insert} SELECT s.subscription_id, j.value ->> 0,
-                   CASE WHEN s.state <> 'live' THEN NULLIF(j.value ->> 1, '') END,
-                   length(CAST(j.value ->> 2 AS BLOB)), j.value ->> 2
+                "{insert} SELECT s.subscription_id, j.value ->> 0, length(CAST(j.value ->> 1 AS BLOB)), j.value ->> 1
                  FROM json_each($1) j CROSS JOIN outbox_subscriptions s ORDER BY j.key"
             ),
             [rows()],
         ),
     };
     Ok(autocommit::execute(db, &statement).await? > 0)
-}
-
-fn id_text(event: &NewDelivery) -> String {
-    event.event_id.map(|id| id.to_string()).unwrap_or_default()
 }
 
 /// The deliveries of a subscription that follow the position `after`.

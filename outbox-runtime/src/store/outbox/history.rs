@@ -1,17 +1,15 @@
-//! Reads the log for the backfill of a subscription.
-//!
-//! An event is *history* if it is neither pending nor in the subscription's queue. Nothing is deleted from that queue
-//! until the backfill has finished.
+//! Reads the log in the order in which events were recorded, for catch-ups and replays.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashMap};
 
-use sea_orm::{DatabaseConnection, DbErr, FromQueryResult as _, QueryResult, Value};
+use chrono::{DateTime, Utc};
+use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
     payloads::{self, PayloadColumns, PayloadRow},
     pending::envelope,
-    replays::LogPosition,
 };
 use crate::{
     db::{
@@ -19,36 +17,76 @@ use crate::{
         autocommit::{self, Plan},
     },
     event::Envelope,
+    store::cleanup::scan::Cursor,
 };
 
-const PAGE_ROWS: usize = 1_000;
-
-#[derive(Debug)]
-pub(crate) struct HistoryRow {
-    pub(crate) event_id: Uuid,
-    /// An error if the row cannot be decoded.
-    pub(crate) event: Result<Envelope, DbErr>,
-    position: LogPosition,
-    is_pending: bool,
-    omitted_bytes: Option<usize>,
+/// The events that follow `after` and were recorded no later than `until`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Range {
+    pub(crate) after: Cursor,
+    pub(crate) until: DateTime<Utc>,
 }
 
-impl HistoryRow {
-    fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
-        let event_id = dialect.get_uuid(row, "event_id")?;
-        Ok(Self {
-            event_id,
-            event: envelope(dialect, row, event_id),
-            position: LogPosition::from_query_result(row, "")?,
-            is_pending: row.try_get("", "is_pending")?,
-            omitted_bytes: payloads::omitted_bytes(row, 14)?,
-        })
+impl Range {
+    /// Returns the range from `from` to the newest committed event, regardless of the clock.
+    pub(crate) async fn since(db: &DatabaseConnection, from: DateTime<Utc>) -> Result<Self, StoreError> {
+        let until = first_time(db, "ORDER BY e.recorded_at DESC", Vec::new()).await?.unwrap_or_default();
+        Ok(Self { after: Cursor { timestamp: from, ..Cursor::default() }, until })
+    }
+
+    /// Returns the condition on the event `e`, and the values of `$1` to `$3`.
+    fn condition(self, dialect: Dialect) -> (String, Vec<Value>) {
+        // MariaDB cannot seek in an index with a row comparison.
+        let after = if dialect == Dialect::MySql {
+            "(e.recorded_at > $1 OR e.recorded_at = $1 AND e.event_id > $2)".to_owned()
+        } else {
+            format!("(e.recorded_at, {}) > ($1, $2)", tiebreaker(dialect))
+        };
+        let values = self.after.values(dialect).into_iter().chain([dialect.timestamp(self.until)]);
+        (format!("{after} AND e.recorded_at <= $3"), values.collect())
+    }
+
+    pub(crate) async fn count(self, db: &DatabaseConnection) -> Result<u64, StoreError> {
+        let dialect = Dialect::of(db)?;
+        let (condition, values) = self.condition(dialect);
+        let statement = dialect.statement(format!("SELECT count(*) FROM outbox_events e WHERE {condition}"), values);
+        let row = autocommit::query_one(Plan::Custom(db), &statement).await?.ok_or(StoreError::NotMigrated)?;
+        Ok(row.try_get_by_index::<i64>(0)?.unsigned_abs())
     }
 }
 
-impl PayloadRow for HistoryRow {
+fn tiebreaker(dialect: Dialect) -> &'static str {
+    if dialect == Dialect::Sqlite { "e.rowid" } else { "e.event_id" }
+}
+
+/// `AND` conditions on the event `e`, with parameters from `$4` onwards.
+#[derive(Debug, Default)]
+pub(crate) struct Filter {
+    pub(crate) sql: String,
+    pub(crate) values: Vec<Value>,
+}
+
+/// An event in the log, with any repair applied.
+#[derive(Debug)]
+pub(crate) struct LogRow {
+    pub(crate) cursor: Cursor,
+    pub(crate) event_id: Uuid,
+    /// An error if the row cannot be decoded.
+    pub(crate) event: Result<Envelope, DbErr>,
+    omitted_bytes: Option<usize>,
+}
+
+impl LogRow {
+    fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
+        let (cursor, event_id) = (Cursor::decode(dialect, row)?, dialect.get_uuid(row, "event_id")?);
+        let omitted_bytes = payloads::omitted_bytes(row, 14)?;
+        Ok(Self { cursor, event_id, event: envelope(dialect, row, event_id), omitted_bytes })
+    }
+}
+
+impl PayloadRow for LogRow {
     fn event_mut(&mut self) -> Option<(&mut Envelope, Option<usize>)> {
-        (!self.is_pending).then_some((self.event.as_mut().ok()?, self.omitted_bytes))
+        Some((self.event.as_mut().ok()?, self.omitted_bytes))
     }
 
     fn set_corrupt(&mut self, problem: String) {
@@ -56,81 +94,100 @@ impl PayloadRow for HistoryRow {
     }
 }
 
-/// Returns the history in the page of the log that follows `after`, with repairs applied. Also returns the end of that
-/// page, unless it is the last one.
+/// Returns the first events of `range`: at most `limit`, and about `max_bytes`. Returns none only at its end.
 pub(crate) async fn read(
     db: &DatabaseConnection,
-    subscription: i64,
-    after: &LogPosition,
+    range: Range,
+    filter: &Filter,
+    limit: usize,
     max_bytes: usize,
-) -> Result<(Vec<HistoryRow>, Option<LogPosition>), StoreError> {
+) -> Result<Vec<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", PAGE_ROWS, max_bytes);
-    // MariaDB cannot seek in an index with a row comparison.
-    let (index, range) = if dialect == Dialect::MySql {
-        let range = "e.sequence_name > $1 OR e.sequence_name = $1
-                     AND (e.sequence_id > $2 OR e.sequence_id = $2 AND e.aggregate_sequence > $3)";
-        ("FORCE INDEX (outbox_events_sequence)", range)
-    } else {
-        ("", "(e.sequence_name, e.sequence_id, e.aggregate_sequence) > ($1, $2, $3)")
-    };
-    // `envelope` reads columns by index. The zeros take the place of two columns that only pending rows have.
+    let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit, max_bytes);
+    let ((condition, values), tiebreaker) = (range.condition(dialect), tiebreaker(dialect));
+    let needs_hint = dialect == Dialect::MySql && !filter.sql.contains("e.sequence_id");
+    let index = if needs_hint { "FORCE INDEX (outbox_events_recorded)" } else { "" };
+    // `envelope` reads columns by index.
     let sql = format!(
-        "SELECT 0, 0, e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence,
-           CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END AS event_type,
+        "SELECT e.recorded_at AS stored_at, {tiebreaker} AS tiebreaker, e.event_id, e.aggregate_type, e.aggregate_id,
+           e.aggregate_sequence, CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END AS event_type,
            COALESCE(r.schema_version, e.schema_version) AS schema_version, {content}, e.occurred_at,
-           e.producer_id, e.sequence_name, e.sequence_id, {omitted}, p.event_id IS NOT NULL AS is_pending,
-           e.schema_version AS stored_version
-         FROM outbox_events e {index}
-         LEFT JOIN outbox_pending p ON p.event_id = e.event_id
-         LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
-         WHERE {range} ORDER BY e.sequence_name, e.sequence_id, e.aggregate_sequence LIMIT {PAGE_ROWS}"
+           e.producer_id, e.sequence_name, e.sequence_id, {omitted}, e.schema_version AS stored_version
+         FROM outbox_events e {index} LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
+         WHERE {condition} {} ORDER BY e.recorded_at, {tiebreaker} LIMIT {limit}",
+        filter.sql
     );
-    let values: [Value; 3] =
-        [after.sequence_name.as_str().into(), after.sequence_id.as_str().into(), after.sequence.into()];
-    let statement = dialect.statement(sql, values);
+    let statement = dialect.statement(sql, values.into_iter().chain(filter.values.iter().cloned()));
     let rows =
-        autocommit::query_map(Plan::Custom(db), || statement.clone(), |row| HistoryRow::decode(dialect, row)).await?;
+        autocommit::query_map(Plan::Custom(db), || statement.clone(), |row| LogRow::decode(dialect, row)).await?;
     let page = payloads::load(db, rows, max_bytes).await?;
-    let (has_more, mut rows) = (page.is_truncated || page.rows.len() == PAGE_ROWS, page.rows);
-    let end = rows.last().filter(|_| has_more).map(|row| row.position.clone());
+    let mut rows = page.rows;
+    // Keep events with the same time on one page if possible, so that `sort_sequences` sees all of them.
+    if (page.is_truncated || rows.len() == limit)
+        && let Some(last) = rows.last()
+        && let Some(index) = rows.iter().rposition(|row| row.cursor.timestamp < last.cursor.timestamp)
+    {
+        rows.truncate(index + 1);
+    }
+    Ok(rows)
+}
 
-    // This must follow the read of the log, because an event is queued before it stops being pending. A condition on
-    // the subscription would let the planner scan its whole queue.
-    let sql = format!(
-        "SELECT d.subscription_id, d.event_id FROM {} j {} outbox_deliveries d ON d.event_id = j.event_id",
-        dialect.uuid_table("$1"),
-        dialect.ordered_join()
-    );
-    let statement = dialect.statement(sql, [dialect.list(rows.iter().map(|row| row.event_id))]);
-    let mut queued = HashSet::new();
-    for row in autocommit::query_all(Plan::Custom(db), || statement.clone()).await? {
-        if row.try_get::<i64>("", "subscription_id")? == subscription {
-            queued.insert(dialect.get_uuid(&row, "event_id")?);
+/// Sorts each aggregate's events by sequence, within the places that they occupy. Equal times or a clock step can
+/// reverse them. A checkpoint must then pass all of `rows` or none.
+pub(crate) fn sort_sequences(rows: &mut [LogRow]) {
+    let mut places: HashMap<String, Vec<usize>> = HashMap::new();
+    let sequence =
+        |rows: &[LogRow], index: usize| Some(rows.get(index)?.event.as_ref().ok()?.context.aggregate_sequence);
+    for index in 0..rows.len() {
+        let Some(Ok(event)) = rows.get(index).map(|row| &row.event) else { continue };
+        let (earlier, mut current) = (places.entry(event.context.ordering_key().to_string()).or_default(), index);
+        for &place in earlier.iter().rev() {
+            if sequence(rows, place) <= sequence(rows, current) {
+                break;
+            }
+            rows.swap(place, current);
+            current = place;
         }
+        earlier.push(index);
     }
-    rows.retain(|row| !row.is_pending && !queued.contains(&row.event_id));
-    Ok((rows, end))
 }
 
-/// Returns whether the log contains a published event.
-pub(crate) async fn exists(db: &DatabaseConnection) -> Result<bool, StoreError> {
-    let sql = "SELECT 1 FROM outbox_events e
-               WHERE NOT EXISTS (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) LIMIT 1";
-    Ok(autocommit::query_one(db, &Dialect::of(db)?.statement(sql, [])).await?.is_some())
+/// Returns the types of the deleted events that were recorded at or after `since`, each with its latest time.
+pub(crate) async fn expired(
+    db: &DatabaseConnection,
+    since: DateTime<Utc>,
+) -> Result<BTreeMap<String, DateTime<Utc>>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = "SELECT event_type, expired_until FROM outbox_expired WHERE expired_until >= $1";
+    let rows = autocommit::query_all(db, || dialect.statement(sql, [dialect.timestamp(since)])).await?;
+    rows.iter().map(|row| Ok((row.try_get_by_index(0)?, dialect.get_timestamp(row, 1)?))).collect()
 }
 
-/// Returns the name and ID of a sequence that has lost events to retention. Reads the log's whole sequence index.
-pub(crate) async fn find_expired(db: &DatabaseConnection) -> Result<Option<(String, String)>, StoreError> {
-    let sql = "SELECT s.sequence_name, s.sequence_id FROM outbox_sequences s
-               WHERE s.last_sequence > (SELECT count(*) FROM outbox_events e
-                                        WHERE e.sequence_name = s.sequence_name AND e.sequence_id = s.sequence_id)
-               LIMIT 1";
-    let statement = Dialect::of(db)?.statement(sql, []);
-    // A snapshot on MariaDB can show an event without its predecessor, so a second read must confirm the loss.
-    if autocommit::query_one(db, &statement).await?.is_none() {
-        return Ok(None);
-    }
-    let Some(row) = autocommit::query_one(db, &statement).await? else { return Ok(None) };
-    Ok(Some((row.try_get_by_index(0)?, row.try_get_by_index(1)?)))
+/// Returns when the oldest published event was recorded, or the epoch if any event has expired.
+pub(crate) async fn oldest_published(db: &DatabaseConnection) -> Result<Option<DateTime<Utc>>, StoreError> {
+    let filter = "AND (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL ORDER BY e.recorded_at";
+    let oldest = first_time(db, filter, Vec::new()).await?;
+    Ok(if expired(db, DateTime::UNIX_EPOCH).await?.is_empty() { oldest } else { Some(DateTime::UNIX_EPOCH) })
+}
+
+/// Returns whether an event with `value` in `column` was recorded no later than `until`. May read the whole log.
+pub(crate) async fn exists(
+    db: &DatabaseConnection,
+    column: &'static str,
+    value: &str,
+    until: DateTime<Utc>,
+) -> Result<bool, StoreError> {
+    let values = vec![value.into(), Dialect::of(db)?.timestamp(until)];
+    Ok(first_time(db, &format!("AND e.{column} = $1 AND e.recorded_at <= $2"), values).await?.is_some())
+}
+
+async fn first_time(
+    db: &DatabaseConnection,
+    filter: &str,
+    values: Vec<Value>,
+) -> Result<Option<DateTime<Utc>>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!("SELECT e.recorded_at FROM outbox_events e WHERE e.recorded_at IS NOT NULL {filter} LIMIT 1");
+    let row = autocommit::query_one(db, &dialect.statement(sql, values)).await?;
+    Ok(row.map(|row| dialect.get_timestamp(&row, 0)).transpose()?)
 }

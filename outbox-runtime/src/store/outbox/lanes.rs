@@ -274,22 +274,6 @@ pub(crate) async fn find_conflict(
     Ok(consumer.map(|name| format!("consumer `{name}` subscribes to the database transport, which this relay omits")))
 }
 
-/// Ends the leases of the lanes that have pending events. Each event that is still pending afterwards is published
-/// again, because its earlier publication can no longer be completed.
-pub(crate) async fn revoke_busy(db: &DatabaseConnection) -> Result<(), StoreError> {
-    let dialect = Dialect::of(db)?;
-    let busy = "SELECT lane, fence FROM outbox_lanes
-                WHERE claimed_by IS NOT NULL AND lane IN (SELECT DISTINCT lane FROM outbox_pending)";
-    // One lane at a time, so that this cannot deadlock with a completion. `claim_until` remains as the time by
-    // which the former owner stops publishing.
-    let revoke = "UPDATE outbox_lanes SET claimed_by = NULL WHERE lane = $1 AND fence = $2";
-    for row in autocommit::query_all(db, || dialect.statement(busy, [])).await? {
-        let Lease { lane, fence } = Lease::from_query_result(&row, "")?;
-        autocommit::execute(db, &dialect.statement(revoke, [lane.into(), fence.into()])).await?;
-    }
-    Ok(())
-}
-
 /// Locks the lanes of `leases` against claims until the transaction ends. Returns those that `relay` still owns.
 pub(super) async fn lock_owned(
     tx: &impl ConnectionTrait,

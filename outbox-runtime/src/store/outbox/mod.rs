@@ -9,7 +9,6 @@ pub(crate) mod firing;
 pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod idempotency;
-pub(crate) mod joining;
 pub(crate) mod lanes;
 pub(crate) mod log;
 pub(crate) mod names;

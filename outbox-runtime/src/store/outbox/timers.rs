@@ -5,7 +5,6 @@
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -64,7 +63,7 @@ impl Timer {
 }
 
 /// The aggregate that a timer belongs to.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub(crate) struct Owner {
     sequence_name: String,
     /// The values of `owner` that its timers can have. New timers get the first.
@@ -90,7 +89,7 @@ impl Owner {
     }
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub(crate) struct NewTimer {
     pub(crate) name: String,
     pub(crate) due_at: DateTime<Utc>,
@@ -102,8 +101,7 @@ pub(crate) struct NewTimer {
     pub(crate) headers: Headers,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Debug)]
 pub(crate) enum TimerChange {
     Schedule(Box<NewTimer>),
     Cancel(String),

@@ -27,7 +27,7 @@ pub(crate) async fn throughput(db: &DatabaseConnection, consumer: Option<&str>) 
     let dialect = Dialect::of(db)?;
     let (rows, time) = match consumer {
         None => ("outbox_events WHERE", "recorded_at"),
-        Some(_) => ("processed_events WHERE consumer_name = $1 AND", "processed_at"),
+        Some(_) => ("consumer_processed WHERE consumer_name = $1 AND", "processed_at"),
     };
     let cutoff = format!("{} - {}", dialect.now(), dialect.interval(&THROUGHPUT_WINDOW.as_millis().to_string()));
     // PostgreSQL's clock is volatile, so it can only bound an index scan from inside a subquery.
@@ -88,7 +88,7 @@ pub enum AuditSubject {
         /// The name of the consumer.
         consumer: String,
     },
-    /// A consumer. The entry's kind is `pause`, `resume` or `retire`.
+    /// A consumer. The entry's kind is `pause`, `resume`, `start`, `drop_type`, `reset_positions` or `remove`.
     #[non_exhaustive]
     Consumer {
         /// The name of the consumer.
@@ -143,7 +143,7 @@ pub(crate) async fn audit_log(
             None if kind.ends_with("_timer") => (kind, AuditSubject::Timer { timer_id: event_id }),
             None if kind == "reset_owner" => (kind, AuditSubject::Owner),
             None if kind == "retry_all" => (kind, AuditSubject::Quarantined { consumer }),
-            None if matches!(kind.as_str(), "pause" | "resume" | "retire") => {
+            None if matches!(&*kind, "pause" | "resume" | "start" | "drop_type" | "reset_positions" | "remove") => {
                 (kind, AuditSubject::Consumer { name: consumer.unwrap_or_default() })
             }
             None => (kind, AuditSubject::Event { consumer, event_id }),

@@ -8,17 +8,29 @@ use uuid::Uuid;
 use super::query::{fetch, millis_since};
 use crate::{
     db::{Dialect, StoreError},
-    store::inbox::instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION},
+    store::inbox::{
+        instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION},
+        record::{ConsumerProgress, Stage},
+        registry::{self, Entry},
+    },
 };
 
-/// A consumer that has run and has not been [retired](crate::admin::retire_consumer).
+/// A consumer or projection that has run and has not been [removed](crate::admin::remove_consumer).
 ///
 /// Instances report every 10 seconds, and within about a second of a change of state. Ages use the database clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerHealth {
-    /// The name of the consumer.
+    /// The name of the consumer. After a rename, this remains its first name.
     pub name: String,
+    /// The latest name of a renamed consumer.
+    pub alias: Option<String>,
+    /// Whether it is a projection.
+    pub is_projection: bool,
+    /// How far it has processed the events that precede its subscription.
+    pub progress: ConsumerProgress,
+    /// Whether it has an unfinished catch-up whose lease is free.
+    pub(crate) lacks_reader: bool,
     /// The state of its most active instance. After a pause, it becomes `Paused` once all instances have noticed it.
     pub state: ConsumerState,
     /// The instances that have not stopped, oldest first.
@@ -66,17 +78,24 @@ pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>,
     let ages = ["started", "heartbeat", "progress", "error", "loss"]
         .map(|name| format!("{} AS {name}_ms", millis_since(dialect, &format!("{name}_at"))))
         .join(", ");
-    let paused = millis_since(dialect, "p.since");
+    let paused = millis_since(dialect, "p.paused_at");
     let sql = format!(
         "SELECT i.consumer_name, instance_id, state, problem, last_error, lag_events, {ages}, {paused} AS paused_ms
-         FROM consumer_instances i LEFT JOIN consumer_pauses p ON p.consumer_name = i.consumer_name
+         FROM consumer_instances i LEFT JOIN consumer_registry p ON p.consumer_name = i.consumer_name
          ORDER BY started_at, instance_id"
     );
+    let entries = registry::list(db).await?;
     let mut consumers = BTreeMap::new();
     for row in fetch(db, &sql, &[]).await? {
         let name: String = row.try_get("", "consumer_name")?;
+        let entry = entries.iter().find(|entry| entry.name == name);
         let consumer = consumers.entry(name.clone()).or_insert_with(|| ConsumerHealth {
             name,
+            alias: entry.and_then(|entry| entry.alias.clone()),
+            is_projection: entry.is_some_and(|entry| entry.record.is_projection),
+            progress: entry
+                .map_or(ConsumerProgress::CatchingUp { read: 0, total: 0, remaining: None }, Entry::progress),
+            lacks_reader: entry.is_some_and(|entry| entry.record.stage == Stage::Reading && !entry.is_leased),
             state: ConsumerState::Stopped,
             instances: Vec::new(),
             stopped_for: Some(Duration::MAX),

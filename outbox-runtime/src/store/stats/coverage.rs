@@ -1,5 +1,6 @@
 //! Looks up in a log the events that a consumer or another log refers to.
 
+use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -9,8 +10,6 @@ use crate::db::{Dialect, StoreError};
 /// A log's records for one number of a sequence.
 #[derive(Clone, Debug)]
 pub(crate) struct Trace {
-    /// The producer ID of the outbox itself.
-    pub(crate) outbox_id: String,
     /// The producer ID in the sequence's ordering key.
     pub(crate) producer_id: String,
     /// 0 if the outbox has no counter for the sequence.
@@ -18,6 +17,7 @@ pub(crate) struct Trace {
     /// The number after which the sequence continues in another outbox.
     pub(crate) moved_after: Option<i64>,
     pub(crate) event_id: Option<Uuid>,
+    pub(crate) recorded_at: Option<DateTime<Utc>>,
     /// The number of events up to this one, or 0 if they were not counted.
     pub(crate) count: i64,
 }
@@ -39,7 +39,7 @@ pub(crate) async fn traces(
         String::new()
     };
     let columns = format!(
-        "m.producer_id AS outbox_id,
+        "(SELECT e.recorded_at FROM {EVENTS} AND e.aggregate_sequence = j.s) AS recorded_at,
          COALESCE((SELECT s.producer_id FROM {SEQUENCE}), (SELECT e.producer_id FROM {EVENTS} LIMIT 1), m.producer_id)
            AS producer_id,
          (SELECT s.last_sequence FROM {SEQUENCE}) AS last_sequence,
@@ -49,11 +49,11 @@ pub(crate) async fn traces(
     let found = look_up(db, name, events, &columns, "outbox_meta m ON true", |row| {
         let is_logged: bool = row.try_get("", "is_logged")?;
         Ok(Trace {
-            outbox_id: row.try_get("", "outbox_id")?,
             producer_id: row.try_get("", "producer_id")?,
             last_sequence: row.try_get::<Option<i64>>("", "last_sequence")?.unwrap_or(0),
             moved_after: row.try_get("", "moved_after")?,
             event_id: is_logged.then(|| dialect.get_uuid(row, "event_id")).transpose()?,
+            recorded_at: is_logged.then(|| dialect.get_timestamp(row, "recorded_at")).transpose()?,
             count: if counts { row.try_get("", "event_count")? } else { 0 },
         })
     })

@@ -117,7 +117,7 @@ pub(crate) async fn missing_indexes(
         ("outbox_timers", "outbox_timers_due"),
         ("outbox_timers", "outbox_timers_id"),
         ("outbox_idempotency_keys", "outbox_idempotency_keys_recorded"),
-        ("processed_events", "processed_events_age"),
+        ("consumer_processed", "consumer_processed_age"),
         ("consumer_parked", "consumer_parked_order"),
         ("consumer_parked", "consumer_parked_due"),
         ("consumer_parked", "consumer_parked_heads"),
@@ -229,7 +229,7 @@ pub(crate) async fn check_consumer_privileges(db: &DatabaseConnection) -> Result
     if Dialect::of(db)? == Dialect::Sqlite {
         return Ok(());
     }
-    let results = probe_privileges(db, &["processed_events".to_owned()].into()).await;
+    let results = probe_privileges(db, &["consumer_processed".to_owned()].into()).await;
     let denied = results.into_iter().filter_map(|(_, error)| error).find(is_permission_denied);
     denied.map_or(Ok(()), |error| Err(error.into()))
 }
@@ -268,7 +268,7 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
     // Firing a timer appends an event.
     relay.extend(writer.clone());
     let consumer = vec![
-        insert("processed_events", "consumer_name, event_id"),
+        insert("consumer_processed", "consumer_name, event_id"),
         insert("consumer_parked", &format!("consumer_name, ordering_key, {event}, envelope, reason")),
         "UPDATE consumer_parked SET retry_at = NULL".into(),
         "DELETE FROM consumer_parked".into(),
@@ -278,7 +278,8 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
         "UPDATE consumer_repairs SET original = original".into(),
         "UPDATE consumer_effects SET response = response".into(),
         "SELECT revision FROM consumer_meta".into(),
-        "SELECT expired_before FROM consumer_cleanup_leases".into(),
+        insert("consumer_registry", "consumer_name, record"),
+        "UPDATE consumer_registry SET record = record".into(),
     ];
     let operator = vec![
         insert("outbox_repairs", "event_id, kind, actor, reason"),
@@ -287,7 +288,7 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
     [
         ("save events", "outbox_events", writer),
         ("run a relay", "outbox_events", relay),
-        ("run a consumer", "processed_events", consumer),
+        ("run a consumer", "consumer_processed", consumer),
         ("repair quarantined events", "outbox_events", operator),
     ]
 }

@@ -10,9 +10,9 @@ use crate::{
     store::inbox::{after_name, parse_key},
 };
 
-/// Returns all consumers. Each one creates its rebuild lock row at startup, and the row is never deleted.
+/// Returns all consumers.
 pub(crate) async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    let rows = fetch(db, "SELECT consumer_name FROM consumer_rebuild_locks", &[]).await?;
+    let rows = fetch(db, "SELECT consumer_name FROM consumer_registry", &[]).await?;
     rows.iter().map(|row| row.try_get::<String>("", "consumer_name").map_err(StoreError::from)).collect()
 }
 

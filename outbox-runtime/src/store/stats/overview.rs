@@ -3,12 +3,8 @@
 use std::time::Duration;
 
 use sea_orm::{DatabaseConnection, FromQueryResult, QueryResult};
-use uuid::Uuid;
 
-use super::{
-    doctor::table_names,
-    query::{fetch, fetch_as, fetch_one, get_age, get_unsigned, millis_between, millis_since},
-};
+use super::query::{fetch, fetch_as, fetch_one, get_age, get_unsigned, millis_between, millis_since};
 use crate::db::{Dialect, StoreError};
 
 /// The maximum number of rows in each of the two samples of [`parked_groups`].
@@ -16,7 +12,7 @@ const PARKED_SAMPLE: i64 = 20_000;
 
 /// Tables that grow, or that are updated so often that dead rows would slow them down.
 const MONITORED_TABLES: &str = "'outbox_events', 'outbox_pending', 'outbox_published', 'outbox_holds',
-    'outbox_sequences', 'outbox_lanes', 'outbox_idempotency_keys', 'processed_events', 'consumer_parked',
+    'outbox_sequences', 'outbox_lanes', 'outbox_idempotency_keys', 'consumer_processed', 'consumer_parked',
     'consumer_positions', 'consumer_effects', 'consumer_sagas'";
 
 /// The size of a table. Values that the database does not report are `None`; MySQL reports estimates.
@@ -178,52 +174,4 @@ pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedG
         })
     };
     rows.iter().map(decode).collect()
-}
-
-/// An unfinished [rebuild](crate::replay::Replay::rebuild). The consumer parks all events until it completes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RebuildInfo {
-    /// The name of the consumer.
-    pub consumer: String,
-    /// The ID of the replay that performs the rebuild.
-    pub replay_id: Uuid,
-    /// The time since the rebuild was requested.
-    pub age: Duration,
-    /// Whether a process is running the replay. `None` if it is in another database or the role cannot read it.
-    pub is_running: Option<bool>,
-}
-
-/// Returns the unfinished rebuilds, oldest first, or none if the role cannot read them.
-pub(crate) async fn rebuilds(db: &DatabaseConnection) -> Result<Vec<RebuildInfo>, StoreError> {
-    let tables = table_names(db).await?;
-    if !tables.contains("consumer_rebuilds") {
-        return Ok(Vec::new());
-    }
-    let age = millis_since(Dialect::of(db)?, "since");
-    let sql = format!(
-        "SELECT consumer_name, replay_id, {age} AS age_ms FROM consumer_rebuilds ORDER BY since, consumer_name"
-    );
-    let mut rebuilds = Vec::new();
-    for row in StoreError::unless_denied(fetch(db, &sql, &[]).await)?.unwrap_or_default() {
-        // This column is text on PostgreSQL too.
-        let id: String = row.try_get("", "replay_id")?;
-        let replay_id = Uuid::parse_str(&id)
-            .map_err(|_| StoreError::Corrupt { table: "consumer_rebuilds", found: format!("replay_id: {id}") })?;
-        let is_running = if tables.contains("outbox_replays") { replay_liveness(db, replay_id).await? } else { None };
-        let consumer = row.try_get("", "consumer_name")?;
-        rebuilds.push(RebuildInfo { consumer, replay_id, age: get_age(&row)?, is_running });
-    }
-    Ok(rebuilds)
-}
-
-/// Returns whether a process is running the replay, or `None` if its row is missing or the role cannot read it.
-async fn replay_liveness(db: &DatabaseConnection, replay_id: Uuid) -> Result<Option<bool>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let now = dialect.now();
-    let sql = format!(
-        "SELECT state = 'running' AND heartbeat_until > {now} AS is_running FROM outbox_replays WHERE replay_id = $1"
-    );
-    let rows = StoreError::unless_denied(fetch(db, &sql, &[dialect.uuid(replay_id)]).await)?.unwrap_or_default();
-    Ok(rows.first().map(|row| row.try_get("", "is_running")).transpose()?)
 }

@@ -13,14 +13,12 @@ use crate::db::{Dialect, StoreError};
 pub struct SubscriptionInfo {
     /// The name of the consumer.
     pub consumer: String,
-    /// The number of queued events that the consumer has not acknowledged. Excludes history and parked events.
+    /// The number of queued events that the consumer has not acknowledged. Excludes parked events.
     pub backlog: u64,
     /// The time since the oldest of those events was queued, or `None` without a backlog.
     pub oldest: Option<Duration>,
     /// The number of instances with a current heartbeat.
     pub instances: u64,
-    /// Whether the consumer has yet to receive events that were published before it subscribed.
-    pub is_backfilling: bool,
 }
 
 pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<SubscriptionInfo>, StoreError> {
@@ -28,7 +26,7 @@ pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<SubscriptionInfo
     let queue = "FROM outbox_deliveries d WHERE d.subscription_id = s.subscription_id";
     let (now, age) = (dialect.now(), millis_since(dialect, "d.queued_at"));
     let sql = format!(
-        "SELECT s.consumer_name, s.state, (SELECT count(*) {queue}) AS backlog,
+        "SELECT s.consumer_name, (SELECT count(*) {queue}) AS backlog,
            (SELECT {age} {queue} ORDER BY d.position LIMIT 1) AS age_ms,
            (SELECT count(*) FROM outbox_subscribers m
             WHERE m.subscription_id = s.subscription_id AND m.heartbeat_until > {now}) AS instances
@@ -42,7 +40,6 @@ pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<SubscriptionInfo
             backlog,
             oldest: (backlog > 0).then_some(get_age(&row)?),
             instances: get_unsigned(&row, "instances")?,
-            is_backfilling: row.try_get::<String>("", "state")? != "live",
         });
     }
     Ok(subscriptions)

@@ -1,6 +1,6 @@
 //! Reads both sides of a verification. No statement combines them, because they may be in different databases.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
@@ -78,6 +78,7 @@ fn of_producer<T>(rows: Vec<Option<(String, T)>>, producer_id: &str) -> Vec<Opti
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Logged {
     pub(crate) event_id: Uuid,
+    pub(crate) occurred_at: DateTime<Utc>,
     pub(crate) recorded_at: DateTime<Utc>,
     /// Equal to `recorded_at` unless the publication was recorded.
     pub(crate) published_at: DateTime<Utc>,
@@ -91,7 +92,7 @@ pub(crate) async fn logged(
     events: &[Numbered],
 ) -> Result<Vec<Option<Logged>>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let columns = "e.producer_id, e.event_id, e.recorded_at,
+    let columns = "e.producer_id, e.event_id, e.occurred_at, e.recorded_at,
         COALESCE((SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id), e.recorded_at)
           AS published_at,
         (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT NULL AS is_pending";
@@ -99,6 +100,7 @@ pub(crate) async fn logged(
     let found = look_up(db, name, events, columns, join, |row| {
         let event = Logged {
             event_id: dialect.get_uuid(row, "event_id")?,
+            occurred_at: dialect.get_timestamp(row, "occurred_at")?,
             recorded_at: dialect.get_timestamp(row, "recorded_at")?,
             published_at: dialect.get_timestamp(row, "published_at")?,
             is_pending: row.try_get("", "is_pending")?,
@@ -114,13 +116,14 @@ pub(crate) async fn has_retention_below(db: &DatabaseConnection, millis: i64) ->
     Ok(!fetch(db, "SELECT 1 FROM outbox_relays WHERE retention_ms < $1", &[millis.into()]).await?.is_empty())
 }
 
-/// Returns the ID of the consumer's last rebuild, which is empty without one, or `None` during a rebuild.
-pub(crate) async fn last_rebuild(db: &DatabaseConnection, consumer: &str) -> Result<Option<String>, StoreError> {
-    let sql = "SELECT last_rebuild FROM consumer_rebuild_locks WHERE consumer_name = $1 AND locked_by IS NULL
-                 AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)";
-    let rows = fetch(db, sql, &[consumer.into()]).await?;
-    let Some(row) = rows.first() else { return Ok(None) };
-    Ok(Some(row.try_get::<Option<String>>("", "last_rebuild")?.unwrap_or_default()))
+/// Returns the time before which cleanup may have deleted the consumer's inbox rows.
+pub(crate) async fn expired_before(
+    db: &DatabaseConnection,
+    consumer: &str,
+) -> Result<Option<DateTime<Utc>>, StoreError> {
+    let sql = "SELECT expired_before FROM consumer_registry WHERE consumer_name = $1 AND expired_before IS NOT NULL";
+    let (dialect, rows) = (Dialect::of(db)?, fetch(db, sql, &[consumer.into()]).await?);
+    Ok(rows.first().map(|row| dialect.get_timestamp(row, "expired_before")).transpose()?)
 }
 
 /// Returns whether the consumer is paused or stopped, or leaves its messages in the broker for another reason.
@@ -128,7 +131,7 @@ pub(crate) async fn is_held_back(db: &DatabaseConnection, consumer: &str) -> Res
     let dialect = Dialect::of(db)?;
     let (now, timeout) = (dialect.now(), dialect.interval("$2"));
     let sql = format!(
-        "SELECT 1 FROM consumer_pauses WHERE consumer_name = $1 UNION ALL
+        "SELECT 1 FROM consumer_registry WHERE consumer_name = $1 AND paused_at IS NOT NULL UNION ALL
          SELECT 1 FROM consumer_instances
          WHERE consumer_name = $1 AND state IN ('backing off', 'stalled') AND heartbeat_at > {now} - {timeout} UNION ALL
          SELECT 1 FROM consumer_instances WHERE consumer_name = $1 AND NOT EXISTS (
@@ -136,12 +139,6 @@ pub(crate) async fn is_held_back(db: &DatabaseConnection, consumer: &str) -> Res
            WHERE r.consumer_name = $1 AND r.state = 'running' AND r.heartbeat_at > {now} - {timeout})"
     );
     Ok(!fetch(db, &sql, &[consumer.into(), millis(HEARTBEAT_TIMEOUT).into()]).await?.is_empty())
-}
-
-/// Returns whether the consumer has applied any event only as history.
-pub(crate) async fn has_history(db: &DatabaseConnection, consumer: &str) -> Result<bool, StoreError> {
-    let sql = "SELECT 1 FROM consumer_history WHERE consumer_name = $1 AND withheld IS NOT NULL LIMIT 1";
-    Ok(!fetch(db, sql, &[consumer.into()]).await?.is_empty())
 }
 
 /// Returns the producer IDs and sequence names of the consumer's positions.
@@ -173,6 +170,19 @@ pub(crate) async fn positions_between(
          WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3 ORDER BY ordering_key LIMIT {PAGE_ROWS}"
     );
     page(db, sql, vec![consumer.into(), from.into(), through.into()]).await
+}
+
+/// Returns the number and ID of each parked event with a key in `from..=through`.
+pub(crate) async fn parked_between(
+    db: &DatabaseConnection,
+    consumer: &str,
+    from: &str,
+    through: &str,
+) -> Result<Vec<(Numbered, Uuid)>, StoreError> {
+    let sql = "SELECT ordering_key, aggregate_sequence, event_id FROM consumer_parked
+               WHERE consumer_name = $1 AND ordering_key BETWEEN $2 AND $3";
+    let (dialect, rows) = (Dialect::of(db)?, fetch(db, sql, &[consumer.into(), from.into(), through.into()]).await?);
+    rows.iter().map(|row| Ok((decode_numbered(row)?, dialect.get_uuid(row, "event_id")?))).collect()
 }
 
 /// Counts the positions above 0 with a key in `from..=through`.
@@ -234,25 +244,21 @@ pub(crate) async fn parked(
     Ok(found.iter().map(Option::is_some).collect())
 }
 
-/// Returns the events among `ids` that are in the inbox, and whether each was applied only as history.
+/// Returns the events among `ids` that are in the inbox.
 pub(crate) async fn processed(
     db: &DatabaseConnection,
     consumer: &str,
     ids: &[Uuid],
-) -> Result<HashMap<Uuid, bool>, StoreError> {
+) -> Result<HashSet<Uuid>, StoreError> {
     let dialect = Dialect::of(db)?;
     let (table, join) = (dialect.uuid_table("$2"), dialect.ordered_join());
     let sql = format!(
-        "SELECT e.event_id, (SELECT 1 FROM consumer_history h WHERE h.consumer_name = $1 AND h.event_id = e.event_id
-                               AND h.withheld IS NOT NULL) IS NOT NULL AS is_history
-         FROM {table} j {join} processed_events e ON e.consumer_name = $1 AND e.event_id = j.event_id"
+        "SELECT e.event_id
+         FROM {table} j {join} consumer_processed e ON e.consumer_name = $1 AND e.event_id = j.event_id"
     );
     let statement = dialect.statement(sql, [consumer.into(), dialect.uuids(ids)]);
-    let mut found = HashMap::new();
-    for row in autocommit::query_all(Plan::Custom(db), || statement.clone()).await? {
-        found.insert(dialect.get_uuid(&row, "event_id")?, row.try_get("", "is_history")?);
-    }
-    Ok(found)
+    let rows = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
+    rows.iter().map(|row| Ok(dialect.get_uuid(row, "event_id")?)).collect()
 }
 
 async fn count(db: &DatabaseConnection, sql: &str, values: &[Value]) -> Result<u64, StoreError> {

@@ -1,6 +1,6 @@
 //! The implementation of each conformance case.
 
-use std::{collections::BTreeMap, pin::pin, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     event::{BoxError, Envelope, Headers},
-    transport::{PublishError, Publisher},
+    transport::{PublishError, Publisher, Source as _},
 };
 
 /// Maximum time that the slow consumer leaves a delivery unacknowledged.
@@ -74,11 +74,7 @@ pub(super) async fn acknowledgement<B: Broker>(broker: &B) -> Result<(), BoxErro
     for event in &received {
         expected.remove(&event.context.event_id);
     }
-    while !expected.is_empty() {
-        let incoming = subscription.next().await?;
-        expected.remove(&incoming.envelope().context.event_id);
-        incoming.acknowledge().await?;
-    }
+    subscription.receive_all(expected).await?;
     subscription.close().await;
     // A broker may persist acknowledgements with a delay, but must eventually stop redelivering all 20 events.
     let deadline = Instant::now() + STEP_TIMEOUT;
@@ -94,6 +90,27 @@ pub(super) async fn acknowledgement<B: Broker>(broker: &B) -> Result<(), BoxErro
         }
         ensure(Instant::now() < deadline, || "all acknowledged events were redelivered".into())?;
     }
+    Ok(())
+}
+
+pub(super) async fn reconnect<B: Broker>(broker: &B) -> Result<(), BoxError> {
+    let session = Session::new(broker).await?;
+    // This source outlives its subscriptions, so only `disconnect` can release its events.
+    let first = session.source().await?;
+    session.connect(&first).await?;
+    let mut subscription = session.read(Arc::clone(&first)).await?;
+    for is_handover in [false, true] {
+        let published = publish(&session, &aggregate_ids(8), 0, 3).await?;
+        let unacked = subscription.next().await?;
+        subscription.close().await;
+        drop(unacked);
+        let disconnected = timeout(STEP_TIMEOUT, first.lock().await.disconnect()).await;
+        ensure(disconnected.is_ok(), || format!("the source did not disconnect within {STEP_TIMEOUT:?}"))?;
+        let successor = if is_handover { session.source().await? } else { Arc::clone(&first) };
+        subscription = session.read(successor).await?;
+        subscription.receive_all(by_id(published)).await?;
+    }
+    subscription.close().await;
     Ok(())
 }
 
@@ -241,12 +258,7 @@ pub(super) async fn outage<B: Broker>(broker: &B) -> Result<(), BoxError> {
     broker.interrupt().await?;
     broker.restore().await?;
     let mut subscription = session.subscribe().await?;
-    let mut missing = by_id(unread);
-    while !missing.is_empty() {
-        let incoming = subscription.next().await?;
-        missing.remove(&incoming.envelope().context.event_id);
-        incoming.acknowledge().await?;
-    }
+    subscription.receive_all(by_id(unread)).await?;
     subscription.close().await;
     Ok(())
 }

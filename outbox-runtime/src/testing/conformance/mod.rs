@@ -62,11 +62,14 @@ pub enum Case {
     /// [`publish_batch`](crate::transport::Publisher::publish_batch) stops at the first failure and reports how many
     /// events were acknowledged. Skipped if [`max_batch_size`](crate::transport::Publisher::max_batch_size) is 1.
     Batch,
+    /// After [`disconnect`](crate::transport::Source::disconnect), the unacknowledged events go to another source, or
+    /// to the same one if it connects again. Connecting can be cancelled and repeated.
+    Reconnect,
 }
 
 impl Case {
     /// Every case.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Order,
         Self::Acknowledgement,
         Self::Duplicate,
@@ -76,6 +79,7 @@ impl Case {
         Self::Outage,
         Self::SlowConsumer,
         Self::Batch,
+        Self::Reconnect,
     ];
 }
 
@@ -94,5 +98,6 @@ pub async fn check<B: Broker>(broker: &B, case: Case) -> Result<(), BoxError> {
         Case::Outage => cases::outage(broker).await,
         Case::SlowConsumer => cases::slow_consumer(broker).await,
         Case::Batch => cases::batch(broker).await,
+        Case::Reconnect => cases::reconnect(broker).await,
     }
 }

@@ -1,12 +1,13 @@
 //! Publishing and consuming helpers for the conformance cases.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use backon::{ExponentialBuilder, Retryable as _};
+use futures_util::FutureExt as _;
 use tokio::{
-    sync::mpsc,
+    sync::{Mutex, mpsc},
     task::JoinHandle,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use uuid::Uuid;
 
@@ -83,16 +84,39 @@ impl<'b, B: Broker> Session<'b, B> {
         Ok(())
     }
 
-    /// Starts reading from a new source in this session's consumer group.
-    pub(super) async fn subscribe(&self) -> Result<Subscription, BoxError> {
-        let mut source = self.broker.source(&self.name).await?;
-        let (sender, deliveries) = mpsc::channel(1);
-        let name = self.name.clone();
-        let task = tokio::spawn(async move {
-            while let Err(error) = source.connect(&ConsumerInfo::new(&name)).await {
+    /// Creates a source in this session's consumer group.
+    pub(super) async fn source(&self) -> Result<Arc<Mutex<B::Source>>, BoxError> {
+        Ok(Arc::new(Mutex::new(self.broker.source(&self.name).await?)))
+    }
+
+    /// Cancels one call of `connect`, as a consumer does, and then retries while the broker is unavailable.
+    pub(super) async fn connect(&self, source: &Mutex<B::Source>) -> Result<(), BoxError> {
+        let (mut source, consumer) = (source.lock().await, ConsumerInfo::new(&self.name));
+        drop(source.connect(&consumer).now_or_never());
+        let connecting = async {
+            while let Err(error) = source.connect(&consumer).await {
                 let SourceError::Unavailable { .. } = error else { return Err(error) };
                 sleep(Duration::from_millis(50)).await;
             }
+            Ok(())
+        };
+        let connected = timeout(STEP_TIMEOUT, Box::pin(connecting)).await;
+        Ok(connected.map_err(|_| format!("the source did not connect within {STEP_TIMEOUT:?}"))??)
+    }
+
+    /// Starts reading from a new source.
+    pub(super) async fn subscribe(&self) -> Result<Subscription, BoxError> {
+        let source = self.source().await?;
+        self.read(source).await
+    }
+
+    /// Connects `source`, and reads it until the subscription is closed.
+    pub(super) async fn read(&self, source: Arc<Mutex<B::Source>>) -> Result<Subscription, BoxError> {
+        self.connect(&source).await?;
+        let mut source = source.lock_owned().await;
+        let (sender, deliveries) = mpsc::channel(1);
+        let name = self.name.clone();
+        let task = tokio::spawn(async move {
             loop {
                 match source.next().await {
                     Ok(Some(incoming)) if incoming.envelope().context.aggregate_type != name => {
@@ -187,7 +211,17 @@ impl Subscription {
         Ok(received)
     }
 
-    /// Closes the source without acknowledging outstanding deliveries.
+    /// Acknowledges events until all of `missing` have arrived.
+    pub(super) async fn receive_all(&mut self, mut missing: BTreeMap<Uuid, Envelope>) -> Result<(), BoxError> {
+        while !missing.is_empty() {
+            let incoming = self.next().await?;
+            missing.remove(&incoming.envelope().context.event_id);
+            incoming.acknowledge().await?;
+        }
+        Ok(())
+    }
+
+    /// Stops reading without acknowledging outstanding deliveries. Drops the source unless it is shared.
     pub(super) async fn close(self) {
         self.task.abort();
         // Wait until the task has dropped the source.

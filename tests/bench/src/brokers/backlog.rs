@@ -7,7 +7,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use outbox_runtime::{
     Consumer, Envelope,
     testing::LocalBus,
-    transport::{Publisher, Source},
+    transport::{Publisher, Source, StartFrom},
 };
 use sea_orm::DatabaseConnection;
 
@@ -55,7 +55,8 @@ async fn publish(publisher: &impl Publisher, log: &[Envelope], aggregates: u32) 
 
 /// Returns events per second, from the first commit to the last.
 async fn drain(db: &DatabaseConnection, source: impl Source + 'static, events: u32) -> Result<f64> {
-    let consumer = Consumer::builder(db.clone(), "bench").batch_size(64).on(record_effect).start(source).await?;
+    let consumer = Consumer::builder(db.clone(), "bench").start_from(StartFrom::Beginning);
+    let consumer = consumer.batch_size(64).on(record_effect).start(source).await?;
     let mut status = consumer.status();
     let first = u32::try_from(status.wait_for(|status| status.applied > 0).await?.applied)?;
     let started = Instant::now();

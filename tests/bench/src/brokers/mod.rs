@@ -10,7 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use outbox_runtime::{Consumer, Envelope, Relay, transport::Publisher as _};
+use outbox_runtime::{
+    Consumer, Envelope, Relay,
+    transport::{Publisher as _, StartFrom},
+};
 use sea_orm::ConnectionTrait as _;
 
 use self::harness::{BrokerHarness, Kafka, Message, Nats, Rabbit, Redis};
@@ -122,10 +125,11 @@ async fn run_pipeline<H: BrokerHarness>(
 ) -> Result<(Duration, Duration)> {
     // Each run has a new broker or topic.
     database.clear(&["outbox_owner"]).await?;
-    database.clear(&["outbox_pending", "bench_effects", "processed_events", "consumer_positions"]).await?;
+    database.clear(&["outbox_pending", "bench_effects", "consumer_processed", "consumer_positions"]).await?;
     let events = u64::from(arguments.events);
     let db = connect_with(&database.url, 18).await?;
-    let consumer = Consumer::builder(db.clone(), "bench").on(record_effect).start(harness.source().await?).await?;
+    let consumer = Consumer::builder(db.clone(), "bench").start_from(StartFrom::Beginning);
+    let consumer = consumer.on(record_effect).start(harness.source().await?).await?;
     let applied = consumer.status();
     let work = async {
         let publisher = harness.publisher().await?;

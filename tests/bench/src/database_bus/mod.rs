@@ -1,7 +1,7 @@
 //! Compares `DatabaseBus` with `LocalBus`, and measures how it scales. PostgreSQL only.
 
 mod backlog;
-mod setup;
+pub(crate) mod setup;
 
 use std::{
     sync::{

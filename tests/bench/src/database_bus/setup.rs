@@ -22,8 +22,8 @@ pub(super) const CONSUMER: &str = "bench0";
 /// Enough for a consumer's default concurrency, its poller and its source.
 pub(super) const CONNECTIONS: u32 = 20;
 
-const CREATE_APPLIED: &str = "CREATE TABLE bench_applied (nth bigserial, aggregate_id text, sequence bigint, \
-    applied_at timestamptz DEFAULT clock_timestamp())";
+pub(crate) const CREATE_APPLIED: &str = "CREATE TABLE bench_applied (nth bigserial, aggregate_id text, \
+    sequence bigint, applied_at timestamptz DEFAULT clock_timestamp())";
 
 /// The consumers of a service.
 #[derive(Clone, Copy, Debug)]
@@ -58,12 +58,12 @@ impl Consumers {
         }
         let service = builder.start().await?;
         for name in &names {
-            wait_for(&service, name, |status| status.source_connected).await?;
+            wait_for(&service, name, |status| status.source_connected && !status.catching_up).await?;
         }
         Ok(service)
     }
 
-    /// Creates a database in which the consumers have run before, so that later events are not history to them.
+    /// Creates a database in which the consumers have run before, so that they receive later events live.
     pub(super) async fn database(self, side: Side) -> Result<BenchDatabase> {
         let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
         database.conn.execute_unprepared(CREATE_APPLIED).await?;
@@ -75,7 +75,7 @@ impl Consumers {
     }
 }
 
-async fn record(_: Envelope, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub(crate) async fn record(_: Envelope, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let sql = "INSERT INTO bench_applied (aggregate_id, sequence) VALUES ($1, $2)";
     let values = [delivery.aggregate_id().to_owned().into(), delivery.aggregate_sequence().into()];
     tx.execute_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, values)).await?;
@@ -94,7 +94,7 @@ pub(super) async fn wait_for(
 }
 
 /// Returns the number of applied events. Fails if a single consumer skipped, repeated or reordered any.
-pub(super) async fn count_applied(database: &BenchDatabase) -> Result<u32> {
+pub(crate) async fn count_applied(database: &BenchDatabase) -> Result<u32> {
     let sql = "SELECT count(*), count(*) FILTER (WHERE sequence <> expected) FROM \
         (SELECT sequence, row_number() OVER (PARTITION BY aggregate_id ORDER BY nth) AS expected FROM bench_applied) a";
     let (applied, misplaced): (i64, i64) =
@@ -104,7 +104,7 @@ pub(super) async fn count_applied(database: &BenchDatabase) -> Result<u32> {
 }
 
 /// Returns the rate, in events per second, of the `events` events that were applied after the first `skipped`.
-pub(super) async fn applied_rate(database: &BenchDatabase, skipped: u32, events: u32) -> Result<f64> {
+pub(crate) async fn applied_rate(database: &BenchDatabase, skipped: u32, events: u32) -> Result<f64> {
     let sql = "SELECT count(*), CAST(extract(epoch FROM max(applied_at) - min(applied_at)) AS double precision) \
         FROM (SELECT applied_at FROM bench_applied ORDER BY nth OFFSET $1 LIMIT $2) a";
     let query = sqlx::query_as(sql).bind(i64::from(skipped)).bind(i64::from(events));

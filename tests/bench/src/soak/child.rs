@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use outbox_runtime::{Consumer, Relay, aggregate::TxPolicy, prelude::*, retention::Retention, testing::LocalBus};
+use outbox_runtime::{prelude::*, retention::Retention, testing::LocalBus, transport::StartFrom};
 use rand::Rng as _;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, Statement};
 use tokio::time::MissedTickBehavior;
@@ -83,7 +83,7 @@ async fn run_pipeline(db: DatabaseConnection) -> Result<()> {
         .await?;
     let consumer =
         Consumer::builder(db, "soak").redelivery_window(RETENTION / 2).inbox_retention(RETENTION).on(record_effect);
-    Ok(consumer.run(source).await?)
+    Ok(consumer.start_from(StartFrom::Beginning).run(source).await?)
 }
 
 /// Records the event's end-to-end latency and sequence number.

@@ -161,6 +161,13 @@ CREATE TABLE outbox_published (
   relay TEXT NOT NULL
 );
 
+-- The greatest recorded_at of the deleted events of each type.
+-- `*` stands for all types. Its time is in the future while relays delete events on acknowledgement.
+CREATE TABLE outbox_expired (
+  event_type TEXT PRIMARY KEY NOT NULL,
+  expired_until INTEGER NOT NULL
+);
+
 -- Leases that let one process at a time run each cleanup task.
 CREATE TABLE outbox_cleanup_leases (
   task TEXT PRIMARY KEY NOT NULL,
@@ -177,26 +184,11 @@ CREATE TABLE outbox_replays (
   replay_id TEXT PRIMARY KEY NOT NULL,
   selection TEXT NOT NULL,
   bound INTEGER NOT NULL,
-  cursor_name TEXT NOT NULL,
-  cursor_id TEXT NOT NULL,
-  cursor_sequence INTEGER NOT NULL,
-  pass INTEGER NOT NULL DEFAULT 0,
-  sent INTEGER NOT NULL DEFAULT 0,
-  undecodable INTEGER NOT NULL DEFAULT 0,
-  rejected INTEGER NOT NULL DEFAULT 0,
+  progress TEXT NOT NULL,
   state TEXT NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
   fence INTEGER NOT NULL,
   heartbeat_until INTEGER NOT NULL,
   started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
-);
-
--- Sequences that a replay must revisit in a later pass.
-CREATE TABLE outbox_replay_deferred (
-  replay_id TEXT NOT NULL,
-  sequence_name TEXT NOT NULL,
-  sequence_id TEXT NOT NULL,
-  aggregate_sequence INTEGER NOT NULL,
-  PRIMARY KEY (replay_id, sequence_name, sequence_id)
 );
 
 -- The consumers of the database transport.
@@ -206,11 +198,6 @@ CREATE TABLE outbox_subscriptions (
   subscription_id INTEGER NOT NULL,
   -- Empty until the consumer has connected.
   inbox_id TEXT NOT NULL DEFAULT '',
-  state TEXT NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
-  -- The position in the log up to which the backfill has been acknowledged.
-  cursor_name TEXT NOT NULL DEFAULT '',
-  cursor_id TEXT NOT NULL DEFAULT '',
-  cursor_sequence INTEGER NOT NULL DEFAULT 0,
   created_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
 );
 
@@ -227,14 +214,11 @@ CREATE TABLE outbox_deliveries (
   position INTEGER PRIMARY KEY AUTOINCREMENT,
   -- A hash of the ordering key, which selects an instance.
   key_hash INTEGER NOT NULL,
-  -- Set only if the subscription's backfill must omit the event.
-  event_id TEXT,
   queued_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   size_bytes INTEGER NOT NULL,
   envelope TEXT NOT NULL
 );
 CREATE INDEX outbox_deliveries_reading ON outbox_deliveries (subscription_id, position);
-CREATE INDEX outbox_deliveries_event ON outbox_deliveries (event_id) WHERE event_id IS NOT NULL;
 
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (
@@ -300,7 +284,7 @@ CREATE TABLE consumer_meta (
 );
 
 -- The IDs of processed events, for deduplication.
-CREATE TABLE processed_events (
+CREATE TABLE consumer_processed (
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
   processed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
@@ -308,7 +292,7 @@ CREATE TABLE processed_events (
   skipped INTEGER NOT NULL DEFAULT 0,
   PRIMARY KEY (consumer_name, event_id)
 );
-CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at);
+CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at);
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 CREATE TABLE consumer_positions (
@@ -351,15 +335,30 @@ CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WH
 -- Finds the events that block an aggregate without scanning those queued behind them.
 CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
 
--- Leases that let one instance of each consumer at a time clean up the inbox.
-CREATE TABLE consumer_cleanup_leases (
-  task TEXT PRIMARY KEY NOT NULL,
+-- One row per consumer or projection. Deliveries never lock it.
+CREATE TABLE consumer_registry (
+  consumer_name TEXT PRIMARY KEY NOT NULL,
+  -- The latest name of a renamed consumer.
+  alias TEXT,
+  -- JSON text with the kind, start, handled event types and catch-up progress.
+  record TEXT NOT NULL,
+  paused_at INTEGER,
+  -- The lease of the instance that reads the logs, or runs a projection without concurrency.
+  reader_id TEXT,
+  reader_until INTEGER,
+  -- The lease and schedule of the inbox cleanup.
   owner TEXT,
   lease_until INTEGER,
   next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   fence INTEGER NOT NULL DEFAULT 0,
   -- Cleanup has deleted only inbox rows that are older than this. NULL if it has deleted none.
   expired_before INTEGER
+);
+
+-- One row per projection. A reset or takeover increments the generation, which every delivery checks.
+CREATE TABLE consumer_generations (
+  consumer_name TEXT PRIMARY KEY NOT NULL,
+  generation INTEGER NOT NULL
 );
 
 -- History of repairs to parked events.
@@ -376,7 +375,7 @@ CREATE TABLE consumer_repairs (
   actor TEXT NOT NULL,
   reason TEXT NOT NULL,
   repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
+  -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement TEXT
 );
 CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
@@ -393,75 +392,11 @@ CREATE TABLE consumer_instances (
   lag_events INTEGER,
   started_at INTEGER NOT NULL,
   heartbeat_at INTEGER NOT NULL,
-  -- The first heartbeat since the previous one expired.
-  steady_since INTEGER,
   progress_at INTEGER,
   error_at INTEGER,
   -- When the source last found that its broker had dropped unread messages.
   loss_at INTEGER,
-  -- The event types that the instance handles, one per line. `*` stands for all types.
-  event_types TEXT,
   PRIMARY KEY (consumer_name, instance_id)
-);
-
--- Consumers that an operator has paused.
-CREATE TABLE consumer_pauses (
-  consumer_name TEXT NOT NULL,
-  since INTEGER NOT NULL,
-  PRIMARY KEY (consumer_name)
-);
-
--- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
-CREATE TABLE consumer_rebuild_locks (
-  consumer_name TEXT PRIMARY KEY NOT NULL,
-  -- The rebuild that holds the lock.
-  locked_by TEXT,
-  -- The event types that its consumer handles, one per line.
-  event_types TEXT,
-  -- The rebuild that last released the lock.
-  last_rebuild TEXT
-);
-
--- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
-CREATE TABLE consumer_rebuilds (
-  consumer_name TEXT PRIMARY KEY NOT NULL,
-  replay_id TEXT NOT NULL,
-  since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
-);
-
--- Positions before the current rebuild. Events up to them are being applied for the second time.
-CREATE TABLE consumer_former_positions (
-  consumer_name TEXT NOT NULL,
-  ordering_key TEXT NOT NULL,
-  last_sequence INTEGER NOT NULL,
-  first_sequence INTEGER NOT NULL DEFAULT 1,
-  PRIMARY KEY (consumer_name, ordering_key)
-);
-
--- The settings that each consumer has ever run with, which tell a verification what its positions and inbox prove.
-CREATE TABLE consumer_policies (
-  consumer_name TEXT NOT NULL,
-  is_ordered INTEGER NOT NULL,
-  joins_mid_stream INTEGER NOT NULL,
-  -- 0 if inbox rows do not expire.
-  retention_ms INTEGER NOT NULL,
-  since INTEGER NOT NULL,
-  PRIMARY KEY (consumer_name, is_ordered, joins_mid_stream, retention_ms)
-);
-
--- Whether events that are applied as history have had their live delivery.
-CREATE TABLE consumer_history (
-  consumer_name TEXT NOT NULL,
-  event_id TEXT NOT NULL,
-  -- NULL if the event has had it. Otherwise what its handlers emitted, as lines of JSON.
-  withheld TEXT,
-  PRIMARY KEY (consumer_name, event_id)
-);
-
--- The consumers that have subscribed with `StartFrom::Now`. A lost subscription resumes at `started_at`.
-CREATE TABLE consumer_starts (
-  consumer_name TEXT PRIMARY KEY NOT NULL,
-  started_at INTEGER NOT NULL
 );
 
 -- Journal of external calls, with one row per step of an event.
@@ -486,12 +421,12 @@ CREATE TABLE consumer_effects (
 );
 CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
 
--- Saga instances. The row with an empty key stores the saga's start point in started_at.
+-- Saga instances. The row with an empty key registers the saga.
 CREATE TABLE consumer_sagas (
   saga_name TEXT NOT NULL,
   saga_key TEXT NOT NULL,
   phase TEXT NOT NULL CHECK (phase IN
-    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'start_point')),
+    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
   step TEXT NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record TEXT NOT NULL,

@@ -16,17 +16,18 @@ use outbox_runtime::{
     },
     aggregate::{NotCancelSafe, SaveError, with_tenant},
     consumer::{GapAction, OrderPolicy, UnknownTypes, effects::CallError, permanent},
-    event::{Erased, REPLAY_HEADER},
+    event::Erased,
     prelude::*,
     relay::QuarantinePolicy,
     replay::{Replay, Selection},
-    transport::{Router, StartFrom},
+    transport::Router,
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, IsolationLevel, TransactionTrait as _};
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
 
 use crate::{
+    bus::fixture::subscribe,
     cli::outbox::{outbox, outbox_ok},
     consumer::{
         concurrency::wait_until_blocked,
@@ -353,7 +354,7 @@ async fn held_repaired_skipped_and_queued_events_are_cleared(db: TestDb) {
     let (id, change) = (db.log().await[3].event_id.parse().unwrap(), replace(&admitted(2)));
     Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, change, QUOTING_AUDIT)).await.unwrap();
     let bus = DatabaseBus::new(db.conn.clone());
-    bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+    subscribe(&db, "stopped").await.unwrap();
     let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 2).await;
     relay.stop().await.unwrap();
@@ -369,7 +370,7 @@ async fn held_repaired_skipped_and_queued_events_are_cleared(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn consumer_clears_its_copies_behind_a_quarantined_event_and_can_be_rebuilt(kind: Kind) {
+async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays_readable(kind: Kind) {
     let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
     admit(&db, 1, &[1, 2, 2, 1]).await;
     let events = publish(&db, 4).await;
@@ -395,17 +396,22 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_can_be_rebuil
     assert_eq!(leaks(&db).await, NOWHERE);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
 
-    clinic.seen.lock().unwrap().clear();
-    let reset = async move |_: &Tx| -> Result<(), HandlerError> { Ok(()) };
-    Box::pin(Replay::rebuild(db.conn.clone(), Selection::all(), clinic.consumer(), reset).run()).await.unwrap();
-    assert_eq!(*clinic.seen.lock().unwrap(), ["", ""]);
+    let projection = Projection::builder(clinic.db.conn.clone(), "contacts").log(db.conn.clone()).on(
+        async |event: Admitted, _: Delivery, tx: &Tx| {
+            tx.execute_unprepared(&format!("INSERT INTO contacts VALUES ('{}')", event.email)).await?;
+            Ok(())
+        },
+    );
+    // This delivery is acknowledged after the catch-up.
+    Box::pin(clinic.run(projection.into(), &events[..1], &[])).await;
+    assert_eq!(clinic.db.texts("SELECT email FROM contacts").await, [""; 4]);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
     let verification = Verify::new(clinic.db.conn.clone(), "clinic").grace(Duration::ZERO).outbox(db.conn.clone());
     let report = Box::pin(verification.run()).await.unwrap();
     assert!(report.sequences == 1 && report.ranges.iter().all(|range| !range.state.is_problem()), "{report:?}");
 
     let recorder = Recorder::new();
-    Box::pin(Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run()).await.unwrap();
+    Box::pin(Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run()).await.unwrap();
     assert_eq!(recorder.sequences("1"), [1, 2, 3, 4, 5]);
     assert!(!json!(recorder.log()).to_string().contains(SECRET));
 }
@@ -566,7 +572,7 @@ async fn original_that_arrives_after_the_marker_is_erased(kind: Kind) {
     assert_eq!(*clinic.seen.lock().unwrap(), [""]);
 
     // Without its inbox row, a duplicate is a conflict.
-    clinic.db.run("DELETE FROM processed_events").await;
+    clinic.db.run("DELETE FROM consumer_processed").await;
     clinic.consume(&events[1..], &["1 sequence_conflict 0"]).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
 
@@ -966,29 +972,6 @@ async fn step_that_a_joining_marker_overtakes_stores_nothing(kind: Kind) {
     Box::pin(overtake_a_step(kind, joining, &["1 sequence_conflict 0"])).await;
 }
 
-/// In ward 2, a step fails.
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn live_copy_that_follows_history_and_the_marker_keeps_no_outcome(kind: Kind) {
-    for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1"][..])] {
-        let clinic = Box::pin(Clinic::new(kind)).await;
-        let [original, marker] = Box::pin(original_and_marker(kind, ward)).await;
-        let mut history = original.clone();
-        history.context.headers.insert(REPLAY_HEADER.to_owned(), uuid::Uuid::nil().to_string());
-        let consumer = Consumer::builder(clinic.db.conn.clone(), "clinic")
-            .retries(fast_retries().max_attempts(1))
-            .effects(async |event: Admitted, _: Delivery, effects: Effects| {
-                effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
-                let ward = event.ward;
-                let bill = async move || if ward == 2 { Err(CallError::rejected(SECRET)) } else { Ok(()) };
-                effects.at_least_once("bill", bill).await?;
-                Ok(())
-            });
-        Box::pin(clinic.run(consumer, &[history, marker, original], expected)).await;
-        assert_eq!(clinic.db.rows("consumer_effects").await, 2);
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-    }
-}
-
 /// A buffered stream of steps is not polled while the body of its loop runs another step.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn step_that_is_not_polled_does_not_block_other_steps(kind: Kind) {
@@ -1005,7 +988,7 @@ async fn step_that_is_not_polled_does_not_block_other_steps(kind: Kind) {
         Ok(())
     });
     Box::pin(clinic.run(consumer, &[original], &[])).await;
-    assert_eq!(clinic.db.rows("processed_events").await, 1);
+    assert_eq!(clinic.db.rows("consumer_processed").await, 1);
 }
 
 #[tokio::test]
@@ -1131,7 +1114,7 @@ async fn only_the_current_shard_appends_the_marker(kind: Kind) {
 async fn queue_is_cleared_after_the_producer_id_has_changed(db: TestDb) {
     admit(&db, 1, &[1]).await;
     let bus = DatabaseBus::new(db.conn.clone());
-    bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+    subscribe(&db, "stopped").await.unwrap();
     let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
@@ -1146,7 +1129,7 @@ async fn delivery_that_is_newer_than_the_snapshot_of_an_erasure_is_cleared(kind:
     let db = TestDb::new(kind).await;
     admit(&db, 1, &[1]).await;
     let bus = DatabaseBus::new(db.conn.clone());
-    bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+    subscribe(&db, "stopped").await.unwrap();
     let eraser = db.connect().await;
     let tx = eraser.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
     tx.execute_unprepared("SELECT count(*) FROM outbox_sequences").await.unwrap();
@@ -1161,7 +1144,7 @@ async fn delivery_that_is_newer_than_the_snapshot_of_an_erasure_is_cleared(kind:
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn event_that_a_rebuild_has_discarded_is_cleared(kind: Kind) {
+async fn event_that_a_reset_has_discarded_is_cleared(kind: Kind) {
     let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
     admit(&db, 1, &[1, 1, 1]).await;
     let mut events = publish(&db, 3).await;
@@ -1169,10 +1152,9 @@ async fn event_that_a_rebuild_has_discarded_is_cleared(kind: Kind) {
     clinic.consume(&events, &["3 gap 0"]).await;
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence > 1").await;
     db.run("UPDATE outbox_sequences SET last_sequence = 1").await;
-    let reset = async move |_: &Tx| -> Result<(), HandlerError> { Ok(()) };
-    let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), clinic.consumer(), reset);
-    Box::pin(rebuild.accept_lost_events(true).run()).await.unwrap();
-    assert_eq!(clinic.db.texts("SELECT kind FROM consumer_repairs").await, ["discard"]);
+    admin::reset_positions(&clinic.db.conn, "clinic", std::slice::from_ref(&db.conn), AUDIT).await.unwrap();
+    let kinds = clinic.db.texts("SELECT kind FROM consumer_repairs ORDER BY kind").await;
+    assert_eq!(kinds, ["discard", "reset_positions"]);
 
     erase(&db.conn, 1).await.unwrap();
     clinic.consume(&publish(&db, 1).await, &[]).await;
@@ -1206,7 +1188,7 @@ async fn relay_and_replay_hide_rejections_that_may_quote_the_payload() {
     db.run("DELETE FROM outbox_pending").await;
     db.run("DELETE FROM outbox_holds").await;
     for flag in ["--json", "--continue-on-error", "--reveal"] {
-        let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--yes", flag];
+        let argv = ["outbox", "--database-url", &db.url, "replay", "--all-consumers", "--to", "bus", "--yes", flag];
         let command = <outbox_cli::Cli as outbox_cli::clap::Parser>::try_parse_from(argv).unwrap();
         let (mut out, mut err) = (Vec::new(), Vec::new());
         Box::pin(outbox_cli::run_to(command.publisher("bus", publisher.clone()), &mut out, &mut err)).await;

@@ -1,5 +1,6 @@
 //! The `admin` API and database roles.
 
+mod consumers;
 mod debezium;
 mod erasure;
 mod producer_id;

@@ -12,6 +12,7 @@ use outbox_runtime::{
 };
 use sea_orm::{ConnectOptions, Database};
 
+use super::verify::{billing, run_and_stop};
 use crate::{
     fixtures,
     relay::save_orders,
@@ -39,6 +40,18 @@ const PARK_ALL_EVENTS: &str = "INSERT INTO consumer_parked (consumer_name, event
     aggregate_sequence, envelope, reason, ordering_key) \
     SELECT 'billing', event_id, aggregate_type, aggregate_id, aggregate_sequence, '{}', 'gap', aggregate_id \
     FROM outbox_events";
+
+#[tokio::test]
+async fn consumer_needs_attention_while_it_waits_or_needs_a_rebuild() {
+    let (db, recorder) = (TestDb::new(Kind::Sqlite).await, DebuggingRecorder::new());
+    run_and_stop(billing(&db), &[]).await;
+    for (field, expected) in [("waiting", 1.0), ("unknown", 0.0), ("needs_rebuild", 1.0)] {
+        let why = if field == "needs_rebuild" { r#"{"type": "why"}"# } else { r#""why""# };
+        db.run(&format!(r#"UPDATE consumer_registry SET record = '{{"stage": "live", "{field}": {why}}}'"#)).await;
+        sample(&Sampler::new(db.conn.clone()), &recorder).await;
+        assert_eq!(gauges(&recorder.snapshotter())["outbox_consumer_needs_attention{consumer=billing}"], expected);
+    }
+}
 
 #[databases(sqlite, postgres, mariadb)]
 async fn gauges_reflect_table_contents(db: TestDb) {

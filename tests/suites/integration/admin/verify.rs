@@ -14,11 +14,10 @@ use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{
-        self,
+        self, ConsumerProgress,
         verify::{EventState, Report, Verdict, Verify, VerifyError},
     },
     consumer::{ConsumerBuilder, OrderPolicy, effects::Effects},
-    event::REPLAY_HEADER,
     replay::Selection,
     testing::advance_clock,
     transport::{DatabaseBus, Publisher as _, StartFrom},
@@ -26,10 +25,11 @@ use outbox_runtime::{
 use serde_json::json;
 
 use crate::{
+    bus::fixture::subscribe,
     cli::outbox::outbox,
     consumer::{
-        fixture::{Broker, event, until, within},
-        shop::{book, booked, bookings, publish, raise, shop},
+        fixture::{Broker, effects, event, until, within},
+        shop::{book, publish, raise, shop},
     },
     fixtures::{
         self,
@@ -42,12 +42,12 @@ use crate::{
 
 const HOUR: Duration = Duration::from_hours(1);
 
-fn billing(db: &TestDb) -> ConsumerBuilder {
+pub fn billing(db: &TestDb) -> ConsumerBuilder {
     Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()))
 }
 
 /// Runs the consumer until it has acknowledged `events`.
-async fn run_and_stop(consumer: ConsumerBuilder, events: &[Envelope]) {
+pub async fn run_and_stop(consumer: ConsumerBuilder, events: &[Envelope]) {
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));
     for event in events {
@@ -71,7 +71,7 @@ fn verification(db: &TestDb) -> Verify {
     Verify::new(db.conn.clone(), "billing").grace(Duration::ZERO)
 }
 
-async fn verify(db: &TestDb) -> Report {
+pub async fn verify(db: &TestDb) -> Report {
     verification(db).outbox(db.conn.clone()).run().await.unwrap()
 }
 
@@ -104,7 +104,7 @@ async fn lost_last_events_are_reported_and_repaired_once(db: TestDb) {
     assert_eq!(ranges(&report), ["missing 3..=4"]);
     assert!(report.ranges[0].ordering_key.ends_with(&format!("/order/{}", ids[1])));
     consume(&db, consumer(), &[sent, repair(&db).await.1].concat()).await;
-    assert_eq!(booked(&db, ids[1]).await, bookings("live", 1..=4));
+    assert_eq!(effects(&db.conn, &ids[1].to_string()).await, [1, 2, 3, 4]);
     let (report, sent) = repair(&db).await;
     assert_eq!((report.verdict(), report.events.len(), sent.len()), (Verdict::Complete, 0, 0));
 }
@@ -122,21 +122,17 @@ async fn repair_does_not_affect_other_consumers(db: TestDb) {
             Ok(())
         })
     };
-    let mut history = live.clone();
-    for event in &mut history {
-        event.context.headers.insert(REPLAY_HEADER.to_owned(), uuid::Uuid::nil().to_string());
-    }
-    consume(&db, mail(), &history).await;
+    consume(&db, mail(), &numbered(&live, &[1])).await;
     let booking = |name: &str| Consumer::builder(db.conn.clone(), name).on(book);
     consume(&db, booking("billing"), &numbered(&live, &[1])).await;
 
     let (_, sent) = repair(&db).await;
     consume(&db, mail(), &sent).await;
-    assert_eq!(calls.load(Ordering::Relaxed), 0);
+    assert_eq!(calls.load(Ordering::Relaxed), 1);
     consume(&db, booking("late"), &sent).await;
     assert_eq!(db.rows("consumer_parked").await, 0);
     consume(&db, booking("billing"), &sent).await;
-    assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=3));
+    assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [1, 2, 3]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -149,13 +145,13 @@ async fn parked_and_unpublished_events_are_not_missing(db: TestDb) {
     assert_eq!(sent.iter().map(|event| event.context.aggregate_sequence).collect::<Vec<_>>(), [2, 4]);
 
     let now = db.by_kind("0", "now()", "now()");
-    db.run(&format!("INSERT INTO consumer_pauses (consumer_name, since) VALUES ('billing', {now})")).await;
+    db.run(&format!("UPDATE consumer_registry SET paused_at = {now}")).await;
     assert_eq!(counts(&verify(&db).await), ["2 unverified", "1 parked", "1 waiting"]);
 
-    let rebuild = "00000000-0000-7000-8000-000000000001";
-    db.run(&format!("INSERT INTO consumer_rebuilds (consumer_name, replay_id) VALUES ('billing', '{rebuild}')")).await;
+    db.run(r#"UPDATE consumer_registry SET record = REPLACE(record, '"live"', '"reading"'), paused_at = NULL"#).await;
     let (report, sent) = repair(&db).await;
-    assert_eq!((report.verdict(), report.is_rebuilding, sent.len()), (Verdict::Inconclusive, true, 0));
+    assert_eq!((report.verdict(), sent.len()), (Verdict::Inconclusive, 0));
+    assert!(matches!(report.progress, Some(ConsumerProgress::CatchingUp { .. })), "{report:?}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -177,13 +173,13 @@ async fn consumer_is_ahead_of_restored_producer(db: TestDb) {
 async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     fixtures::create_tables(&db).await;
     let bus = DatabaseBus::new(db.conn.clone());
-    bus.subscribe("billing", StartFrom::Now).await.unwrap();
+    subscribe(&db, "billing").await.unwrap();
     let builder = Service::builder(db.conn.clone(), bus.clone())
         .consumer("billing", |consumer| consumer.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(())));
     let service = within(builder.start()).await.unwrap();
     let first = save_orders(&db, 1, 1).await[0];
     let mut status = service.status().consumer("billing").unwrap();
-    until(&mut status, |status| status.applied == 1).await;
+    until(&mut status, |status| status.applied == 1 && status.caught_up).await;
     let is_done = Cell::new(false);
     let load = async {
         for _ in 0..20 {
@@ -236,6 +232,7 @@ async fn consumer_that_started_from_now_lacks_only_later_events(db: TestDb) {
     let (ids, _) = shop(&db, 2, 2).await;
     advance_clock(&db.conn, HOUR).await.unwrap();
     let consumer = || billing(&db).start_from(StartFrom::Now);
+    consume(&db, consumer(), &[]).await;
     raise(&db.conn, ids[0], 1).await;
     consume(&db, consumer(), &publish(&db).await).await;
     let report = verify(&db).await;
@@ -249,7 +246,7 @@ async fn consumer_that_started_from_now_lacks_only_later_events(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn event_published_after_the_start_is_missing_however_old(db: TestDb) {
+async fn event_published_after_a_join_is_missing_however_old(db: TestDb) {
     let (ids, live) = shop(&db, 1, 1).await;
     save_orders(&db, 1, 1).await;
     // `advance_clock` does not change the time in an ID, which the relay reads too.
@@ -258,7 +255,7 @@ async fn event_published_after_the_start_is_missing_however_old(db: TestDb) {
     db.run(&format!("UPDATE outbox_events SET event_id = {old_id} WHERE {is_pending}")).await;
     db.run(&format!("UPDATE outbox_pending SET event_id = {old_id}")).await;
     advance_clock(&db.conn, HOUR).await.unwrap();
-    consume(&db, billing(&db).start_from(StartFrom::Now), &live).await;
+    consume(&db, billing(&db).join_mid_stream(true), &live).await;
     advance_clock(&db.conn, HOUR).await.unwrap();
     let since = Utc::now() - TimeDelta::minutes(1);
     let lost = publish(&db).await;
@@ -276,7 +273,7 @@ async fn joined_consumer_is_verified_after_its_inbox_has_expired(db: TestDb) {
     raise(&db.conn, ids[0], 1).await;
     consume(&db, consumer(), &publish(&db).await).await;
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-    db.run("DELETE FROM processed_events").await;
+    db.run("DELETE FROM consumer_processed").await;
     assert_eq!(counts(&verify(&db).await), ["2 before_start"]);
 }
 
@@ -339,28 +336,9 @@ async fn position_of_unordered_consumer_proves_nothing(db: TestDb) {
 
     consume(&db, consumer().inbox_retention(HOUR).redelivery_window(HOUR), &[]).await;
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-    db.run("DELETE FROM processed_events").await;
+    db.run("DELETE FROM consumer_processed").await;
     let (report, sent) = repair(&db).await;
     assert_eq!((report.verdict(), report.count(EventState::Unverified), sent.len()), (Verdict::Inconclusive, 3, 0));
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn history_needs_a_live_delivery_unless_it_predates_the_consumer(db: TestDb) {
-    let as_history = |mut events: Vec<Envelope>| {
-        for event in &mut events {
-            event.context.headers.insert(REPLAY_HEADER.to_owned(), uuid::Uuid::nil().to_string());
-        }
-        events
-    };
-    let (ids, live) = shop(&db, 1, 2).await;
-    consume(&db, billing(&db), &as_history(live)).await;
-    advance_clock(&db.conn, HOUR).await.unwrap();
-    raise(&db.conn, ids[0], 1).await;
-    consume(&db, billing(&db), &as_history(publish(&db).await)).await;
-    let (report, sent) = repair(&db).await;
-    assert_eq!(counts(&report), ["1 missing", "2 before_start"]);
-    consume(&db, billing(&db), &sent).await;
-    assert_eq!(counts(&verify(&db).await), ["2 before_start"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -9,6 +9,7 @@ mod hooks;
 mod idempotency;
 mod idioms;
 mod ignored_errors;
+mod in_projection;
 mod keys;
 mod lifecycle;
 mod model;

@@ -97,6 +97,7 @@ each_case! {
     delivery_resumes_after_outage: Outage,
     slow_consumer_receives_every_event: SlowConsumer,
     batch_stops_at_first_failure: Batch,
+    disconnected_source_releases_its_events: Reconnect,
 }
 
 /// The database transport, behind a proxy that can cut its connections. SQLite has no outages.

@@ -8,11 +8,13 @@ use outbox_brokers::rdkafka::{
     message::Headers as _,
 };
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, Tx,
+    Delivery, Envelope, Tx,
     admin::{self, Cleanup, CleanupError, Severity},
     aggregate::{Append as _, TxPolicy},
     testing::conformance::Broker as _,
-    transact, with_headers,
+    transact,
+    transport::StartFrom,
+    with_headers,
 };
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionTrait as _};
 use tokio::{
@@ -20,7 +22,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::kafka::{Kafka, create_topic};
+use super::{
+    from_beginning,
+    kafka::{Kafka, create_topic},
+};
 use crate::{
     cli::outbox::outbox_ok,
     consumer::fixture::within,
@@ -103,7 +108,8 @@ async fn consumer_applies_every_event_through_a_restart_and_a_lost_slot() {
     outbox_ok(&db, &["debezium", "enable", "--slot", "shop_outbox"]).await;
 
     let (sender, mut applied) = mpsc::unbounded_channel();
-    let consumer = Consumer::builder(TestDb::new(Kind::Postgres).await.conn, "audit")
+    let consumer = from_beginning(TestDb::new(Kind::Postgres).await.conn, "audit")
+        .start_from(StartFrom::Beginning)
         .on(async move |event: Envelope, _: Delivery, _: &Tx| Ok(sender.send(event)?));
     let status = consumer.status();
     tokio::spawn(consumer.run(kafka.source("audit").await.unwrap()));

@@ -16,7 +16,7 @@ use outbox_brokers::{
     redis,
 };
 use outbox_runtime::{
-    Consumer, Delivery, DomainEvent, Tx,
+    Delivery, DomainEvent, Tx,
     admin::repair::{self, Target},
     event::UNREADABLE_EVENT,
     testing::conformance::Broker as _,
@@ -27,7 +27,10 @@ use sea_orm::{ConnectionTrait as _, sea_query::Query};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use super::{
+    adapters::{Kafka, Nats, Rabbit, Redis},
+    from_beginning,
+};
 use crate::{
     consumer::fixture::{until, within},
     support::{ConsumerBuilderExt as _, Kind, TestDb},
@@ -66,7 +69,7 @@ async fn record(reading: Reading, delivery: Delivery, tx: &Tx) -> anyhow::Result
 async fn assert_consumed(source: impl Source) {
     let db = TestDb::new(Kind::Sqlite).await;
     db.run("CREATE TABLE readings (line text NOT NULL)").await;
-    let consumer = Consumer::builder(db.conn.clone(), "readings").accept_foreign_events(true).on(record);
+    let consumer = from_beginning(db.conn.clone(), "readings").accept_foreign_events(true).on(record);
     let mut status = consumer.status();
     let done = until(&mut status, |s| s.applied + s.duplicates + s.ignored + s.quarantined >= 13);
     Box::pin(consumer.run_until(source, done)).await.unwrap();
@@ -156,7 +159,7 @@ async fn sdk_events_are_applied_once_from_rabbitmq() {
 
         // Two consumers would each receive only some of the messages.
         let db = TestDb::new(Kind::Sqlite).await;
-        let other = Consumer::builder(db.conn.clone(), "search").accept_foreign_events(true).on(record);
+        let other = from_beginning(db.conn.clone(), "search").accept_foreign_events(true).on(record);
         let error = within(other.run(rabbit.source("search").await.unwrap().plain_queue(&queue))).await.unwrap_err();
         let (error, exchange) = (format!("{:#}", anyhow::Error::from(error)), format!("{queue}.reader"));
         assert!(error.contains(&format!("delete the exchange `{exchange}`")), "{error}");

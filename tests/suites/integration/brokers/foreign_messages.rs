@@ -2,14 +2,14 @@
 
 use outbox_brokers::NatsSource;
 use outbox_runtime::{
-    Consumer, Delivery, Tx,
+    Delivery, Tx,
     admin::repair::{self, Reason, Target},
     event::UNREADABLE_EVENT,
     testing::conformance::Broker as _,
     transport::Publisher as _,
 };
 
-use super::adapters::Nats;
+use super::{adapters::Nats, from_beginning};
 use crate::{
     consumer::fixture::{Added, event},
     support::{ConsumerBuilderExt as _, TestDb},
@@ -22,7 +22,7 @@ async fn foreign_message_is_quarantined_without_blocking_others(db: TestDb) {
     let client = nats.client().await;
     let publisher = nats.publisher().await.unwrap();
     let source = NatsSource::new(client.clone());
-    let consumer = Consumer::builder(db.conn.clone(), "ledger").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
+    let consumer = from_beginning(db.conn.clone(), "ledger").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     let running = tokio::spawn(consumer.run(source));
     let jetstream = outbox_brokers::async_nats::jetstream::new(client);
@@ -55,7 +55,7 @@ async fn large_unreadable_messages_are_parked_truncated(db: TestDb) {
         add.query_async::<()>(&mut redis.connection().await).await.unwrap();
     }
     redis.publisher().await.unwrap().publish(&valid).await.unwrap();
-    let consumer = Consumer::builder(db.conn.clone(), "ledger").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
+    let consumer = from_beginning(db.conn.clone(), "ledger").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     tokio::spawn(consumer.run(redis.source("ledger").await.unwrap()));
     crate::consumer::fixture::until(&mut status, |status| status.applied == 1 && status.quarantined == 4).await;

@@ -1,19 +1,30 @@
 //! A broker's group belongs to one consumer.
 
+use chrono::{TimeDelta, Utc};
 use outbox_brokers::{KafkaSource, NatsSource, RabbitConnector, RabbitSource, RedisSource};
 use outbox_runtime::{
-    Consumer, Delivery, Tx,
+    Consumer, Delivery, Envelope, Tx,
     testing::conformance::Broker,
     transport::{ConsumerInfo, Publisher as _, Source, StartFrom},
 };
 
-use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use super::{
+    adapters::{Kafka, Nats, Rabbit, Redis},
+    from_beginning,
+};
 use crate::{
-    consumer::fixture::{Added, event, until, within},
+    consumer::fixture::{self, Added, until, within},
     support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
-async fn accept(_: Added, _: Delivery, _: &Tx) -> Result<(), outbox_runtime::HandlerError> {
+/// Returns an event that has just occurred.
+pub(super) fn event(aggregate: &str, sequence: i64) -> Envelope {
+    let mut event = fixture::event(aggregate, sequence);
+    event.context.occurred_at = Utc::now();
+    event
+}
+
+pub(super) async fn accept(_: Added, _: Delivery, _: &Tx) -> Result<(), outbox_runtime::HandlerError> {
     Ok(())
 }
 
@@ -97,7 +108,7 @@ async fn start_between_events(broker: &impl Broker, db: &TestDb) {
     tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     let mail = Consumer::builder(db.conn.clone(), "mail").start_from(StartFrom::Now).on(accept);
     let run = tokio::spawn(mail.run(broker.source("lost").await.unwrap()));
-    db.until("SELECT count(*) FROM consumer_starts", 1).await;
+    db.until("SELECT count(*) FROM consumer_registry WHERE json_extract(record, '$.subscription') = 0", 1).await;
     run.abort();
     assert!(run.await.unwrap_err().is_cancelled());
     for id in 0..8 {
@@ -136,47 +147,39 @@ async fn lost_group_resumes_at_the_first_start_on_kafka() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn lost_group_is_not_recreated_if_kafka_cannot_look_up_timestamps() {
+async fn lost_group_omits_older_events_if_kafka_cannot_look_up_timestamps() {
     let (kafka, db) = (Kafka::mock().await, TestDb::new(Kind::Sqlite).await);
     start_between_events(&kafka, &db).await;
     let mail = Consumer::builder(db.conn.clone(), "mail").start_from(StartFrom::Now).on(accept);
     let mut status = mail.status();
-    let run = tokio::spawn(mail.run(kafka.source("replacement").await.unwrap()));
-    let refused = until(&mut status, |status| status.source_unavailable || status.source_connected).await;
-    assert!(!refused.source_connected && !refused.health().ready);
-    run.abort();
-    assert!(run.await.unwrap_err().is_cancelled());
-
-    let mail = Consumer::builder(db.conn.clone(), "mail").on(accept);
-    let mut status = mail.status();
     tokio::spawn(mail.run(kafka.source("replacement").await.unwrap()));
-    until(&mut status, |status| status.applied == 16).await;
+    let status = until(&mut status, |status| status.applied + status.omitted >= 16).await;
+    assert_eq!((status.applied, status.omitted), (8, 8));
 }
 
-/// The group has no offsets, as if they had expired during a pause. The mock cluster cannot look up timestamps, so its
-/// error shows that the source tries to resume at the first start.
-#[stage(extended)]
+/// The group has no offsets, as if they had expired during a pause.
+#[stage(kafka)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires a broker"]
 async fn kafka_source_that_left_its_group_does_not_restart_at_the_oldest_event() {
-    let kafka = Kafka::mock().await;
-    let mut config = kafka.config();
-    config.set("session.timeout.ms", "3000").set("heartbeat.interval.ms", "500").set("max.poll.interval.ms", "3000");
-    let (mut source, mut info) = (KafkaSource::new(config, &[kafka.topic()]).unwrap(), ConsumerInfo::new("mail"));
-    info.started_at = Some(chrono::Utc::now() + chrono::TimeDelta::days(1));
+    let kafka = Kafka::start().await;
+    let (mut config, publisher) = (kafka.config(), kafka.publisher().await.unwrap());
+    config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500").set("max.poll.interval.ms", "6000");
+    let mut source = KafkaSource::new(config, &[kafka.topic()]).unwrap();
+    let mut info = ConsumerInfo::new(kafka.group("mail"));
+    info.started_at = Some(Utc::now() + TimeDelta::seconds(16));
     within(async { while source.connect(&info).await.is_err() {} }).await;
-    kafka.publisher().await.unwrap().publish(&event("a", 1)).await.unwrap();
+    publisher.publish(&event("a", 1)).await.unwrap();
     // Exceeds the poll interval plus the ten seconds between checks of the group.
-    tokio::time::sleep(std::time::Duration::from_millis(13_100)).await;
-    within(async {
+    tokio::time::sleep(std::time::Duration::from_millis(16_100)).await;
+    publisher.publish(&event("a", 2)).await.unwrap();
+    let first = within(async {
         loop {
-            let error = source.next().await.map(drop).expect_err("received an event from before the start");
-            if format!("{:#}", anyhow::Error::from(error)).contains("cannot resume partition") {
-                break;
+            if let Ok(received) = source.next().await {
+                break received.unwrap();
             }
         }
-    })
-    .await;
+    });
+    assert_eq!(first.await.envelope().context.aggregate_sequence, 2);
 }
 
 async fn assert_each_consumer_has_its_own_group<S: Source + 'static>(broker: &impl Broker, source: impl Fn() -> S) {
@@ -223,7 +226,7 @@ async fn assert_simultaneous_start_is_refused(broker: &impl Broker) {
     let db = TestDb::new(Kind::Sqlite).await;
     broker.publisher().await.unwrap().publish(&event("first", 1)).await.unwrap();
     let run = async |name| {
-        Consumer::builder(db.conn.clone(), name).on(accept).run(broker.source("mail").await.unwrap()).await.unwrap_err()
+        from_beginning(db.conn.clone(), name).on(accept).run(broker.source("mail").await.unwrap()).await.unwrap_err()
     };
     let (error, ..) =
         within(futures_util::future::select_all(["mail", "search"].map(|name| Box::pin(run(name))))).await;
@@ -256,7 +259,9 @@ async fn assert_start_from_now_skips_only_older_events(broker: &impl Broker) {
     for id in 0..8 {
         publisher.publish(&event(&id.to_string(), 2)).await.unwrap();
     }
-    let mail = Consumer::builder(db.conn.clone(), "mail").start_from(StartFrom::Now).on(accept);
+    // With this start, the consumer would apply the first events if it received them.
+    let start = StartFrom::At(Utc::now() - TimeDelta::hours(1));
+    let mail = Consumer::builder(db.conn.clone(), "mail").start_from(start).on(accept);
     let mut status = mail.status();
     tokio::spawn(mail.run(broker.source("mail").await.unwrap()));
     until(&mut status, |status| status.applied >= 8).await;

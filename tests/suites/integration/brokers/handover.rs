@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, future::ready, time::Duration};
 use futures_util::StreamExt as _;
 use outbox_brokers::{NatsSource, async_nats::ConnectOptions};
 use outbox_runtime::{
-    Consumer, Delivery, Tx,
+    Delivery, Tx,
     testing::conformance::Broker as _,
     transport::{Publisher as _, Source as _},
 };
@@ -16,7 +16,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::adapters::Nats;
+use super::{adapters::Nats, from_beginning};
 use crate::{
     consumer::{
         fixture::{Added, add, event, make_ledger, within},
@@ -41,11 +41,10 @@ async fn stopped_nats_consumer_does_not_block_its_partition() {
     let source = || NatsSource::new(client.clone()).ack_wait(Duration::from_mins(5));
     let gate = Gate::new(|_| true);
     let handler_gate = gate.clone();
-    let first =
-        Consumer::builder(db.conn.clone(), "ledger").on(async move |added: Added, delivery: Delivery, tx: &Tx| {
-            handler_gate.pass(&delivery).await;
-            add(added, delivery, tx).await
-        });
+    let first = from_beginning(db.conn.clone(), "ledger").on(async move |added: Added, delivery: Delivery, tx: &Tx| {
+        handler_gate.pass(&delivery).await;
+        add(added, delivery, tx).await
+    });
     let (stop, stopped) = oneshot::channel();
     let mut status = first.status();
     let run = tokio::spawn(first.run_until(source(), stopped));
@@ -54,7 +53,7 @@ async fn stopped_nats_consumer_does_not_block_its_partition() {
     gate.open();
     within(run).await.unwrap().unwrap();
     assert!(status.borrow_and_update().applied < 3);
-    tokio::spawn(Consumer::builder(db.conn.clone(), "ledger").on(add::<1>).run(source()));
+    tokio::spawn(from_beginning(db.conn.clone(), "ledger").on(add::<1>).run(source()));
     db.until("SELECT count(*) FROM ledger", 3).await;
 }
 

@@ -8,9 +8,9 @@ use outbox_brokers::{
     rdkafka::admin::{AdminOptions, NewPartitions},
 };
 use outbox_runtime::{
-    Consumer, Relay,
+    Relay,
     consumer::{ConsumerError, ConsumerStatus},
-    transport::{PublishError, Publisher as _, Source as _},
+    transport::{PublishError, Publisher as _, Source as _, StartFrom},
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::{
@@ -19,7 +19,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::kafka::{Kafka, admin};
+use super::{
+    from_beginning,
+    kafka::{Kafka, admin},
+};
 use crate::{
     consumer::fixture::{add, event, make_ledger, until, within},
     support::{ConsumerBuilderExt as _, Kind, TestDb, broker_server::Server},
@@ -74,7 +77,8 @@ impl Pipeline {
     /// Adds an instance to each consumer, and waits until it has applied an event.
     async fn add_members(&mut self) {
         for protocol in PROTOCOLS {
-            let consumer = Consumer::builder(self.db.connect().await, protocol).on(add::<1>);
+            let consumer =
+                from_beginning(self.db.connect().await, protocol).start_from(StartFrom::Beginning).on(add::<1>);
             let (mut status, task) = (consumer.status(), tokio::spawn(consumer.run(self.kafka.member_with(protocol))));
             until(&mut status, |status| status.applied > 0).await;
             self.members.push(Member { status, task });

@@ -9,13 +9,16 @@ use outbox_brokers::{
     },
 };
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, Relay, Tx,
+    Delivery, Envelope, Relay, Tx,
     testing::conformance::Broker as _,
     transport::{PublishError, Publisher as _},
 };
 use tokio::process::Command;
 
-use super::kafka::{Kafka, PARTITIONS, init_openssl};
+use super::{
+    from_beginning,
+    kafka::{Kafka, PARTITIONS, init_openssl},
+};
 use crate::{
     consumer::fixture::{Added, event, until, within},
     fixtures,
@@ -48,7 +51,7 @@ async fn compacted_topic_is_refused_until_its_policy_changes() {
     assert_eq!(db.rows("outbox_pending").await, 300);
 
     kafka.configure_topic("cleanup.policy", "delete").await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").on(async |_: Envelope, _: Delivery, _: &Tx| Ok(()));
+    let consumer = from_beginning(db.conn.clone(), "billing").on(async |_: Envelope, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     tokio::spawn(consumer.run(kafka.source("billing").await.unwrap()));
     // A refused event that had reached the topic would be an extra event or a duplicate.
@@ -108,7 +111,7 @@ async fn source_recovers_when_the_group_coordinator_is_not_ready() {
     let kafka = Kafka::at(&format!("{}/outbox", cluster.bootstrap_servers()));
     kafka.publisher().await.unwrap().publish(&event("a", 1)).await.unwrap();
     cluster.request_errors(RDKafkaApiKey::OffsetFetch, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR; 6]);
-    let consumer = Consumer::builder(db.conn.clone(), "billing").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
+    let consumer = from_beginning(db.conn.clone(), "billing").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     tokio::spawn(consumer.run(kafka.source("billing").await.unwrap()));
     until(&mut status, |status| status.applied == 1).await;

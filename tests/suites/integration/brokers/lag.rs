@@ -67,6 +67,28 @@ async fn rabbitmq_reports_its_lag() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
+async fn rabbitmq_reports_a_backlog_that_it_prefetches_when_connecting() {
+    let broker = Rabbit::start().await;
+    connect(&broker).await.disconnect().await;
+    publish(&broker, 3).await;
+    let mut source = connect(&broker).await;
+    until_lag(&source, 3, false).await;
+    drain(&mut source, 3).await;
+    broker.clean().await;
+}
+
+#[stage(kafka)]
+#[tokio::test]
+async fn missing_kafka_topic_has_no_lag() {
+    let kafka = Kafka::start().await;
+    let missing = || Kafka::at(&format!("{}-missing", kafka.destination()));
+    for broker in [missing(), missing().subscribing()] {
+        until_lag(&connect(&broker).await, 0, false).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
 async fn nats_reports_its_lag_and_dropped_messages() {
     let broker = Nats::start().await;
     let context = jetstream::new(broker.client().await);

@@ -20,6 +20,7 @@ mod killed;
 mod lag;
 mod pause;
 mod program;
+mod projection;
 mod propagation;
 mod rabbitmq;
 mod readiness;
@@ -29,9 +30,17 @@ mod redis_clusters;
 mod settings;
 mod sharing;
 mod standalone;
+mod start;
 mod tls;
 mod trimming;
 mod upcasting;
+
+use outbox_runtime::{Consumer, consumer::ConsumerBuilder, transport::StartFrom};
+
+/// Returns a consumer that also processes the events published before it connects.
+fn from_beginning(db: sea_orm::DatabaseConnection, name: &str) -> ConsumerBuilder {
+    Consumer::builder(db, name).start_from(StartFrom::Beginning)
+}
 
 /// Describes a consumer with the default order policy.
 fn reordering(name: &str) -> outbox_runtime::transport::ConsumerInfo {

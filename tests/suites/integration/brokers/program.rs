@@ -3,13 +3,16 @@
 use std::{env, time::Duration};
 
 use outbox_runtime::{
-    Consumer, Delivery, HandlerError, Relay, Tx,
+    Delivery, HandlerError, Relay, Tx,
     testing::conformance::Broker as _,
     transport::{Publisher, Source},
 };
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection};
 
-use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use super::{
+    adapters::{Kafka, Nats, Rabbit, Redis},
+    from_beginning,
+};
 use crate::{drill::notify_parent, fixtures::order::OrderEvent, support::ConsumerBuilderExt as _};
 
 fn setting(name: &str) -> String {
@@ -61,7 +64,7 @@ async fn relay(db: DatabaseConnection, publisher: impl Publisher) {
 /// Runs a consumer. Instance 0 applies events individually and instance 1 in batches.
 async fn consume(db: DatabaseConnection, source: impl Source) {
     let batch = if setting("INSTANCE") == "0" { 1 } else { 50 };
-    let consumer = Consumer::builder(db, "orders").concurrency(8).batch_size(batch).on(record_effect);
+    let consumer = from_beginning(db, "orders").concurrency(8).batch_size(batch).on(record_effect);
     let mut status = consumer.status();
     let report_progress = async {
         loop {

@@ -3,7 +3,7 @@
 use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider};
 use outbox_runtime::{
-    Consumer, Delivery, Relay, Tx,
+    Delivery, Relay, Tx,
     replay::{Replay, Selection},
     testing::conformance::Broker,
 };
@@ -11,7 +11,10 @@ use tracing::{Instrument as _, info_span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 
-use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use super::{
+    adapters::{Kafka, Nats, Rabbit, Redis},
+    from_beginning,
+};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
@@ -28,7 +31,7 @@ async fn assert_single_trace(broker: &impl Broker) {
     // SQLite's worker threads would keep spans open, and close them without this thread's subscriber.
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    let billing = Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+    let billing = from_beginning(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut status = billing.status();
     tokio::spawn(billing.run(broker.source("billing").await.unwrap()));
     let relay = Relay::builder(db.conn.clone(), broker.publisher().await.unwrap()).start().await.unwrap();
@@ -38,7 +41,7 @@ async fn assert_single_trace(broker: &impl Broker) {
     async { Order::place(4_200).save(&db.conn).await.unwrap() }.instrument(span).await;
     status.wait_for(|status| status.applied == 1).await.unwrap();
     relay.stop().await.unwrap();
-    Replay::publish_history(db.conn.clone(), Selection::all(), broker.publisher().await.unwrap()).run().await.unwrap();
+    Replay::publish(db.conn.clone(), Selection::all(), broker.publisher().await.unwrap()).run().await.unwrap();
     status.wait_for(|status| status.duplicates == 1).await.unwrap();
 
     let all = exporter.get_finished_spans().unwrap();

@@ -1,14 +1,12 @@
 //! Kafka consumer groups: resuming after a member leaves, and rebalancing while events arrive.
 
-use outbox_runtime::{
-    Consumer, consumer::ConsumerStatus, testing::conformance::Broker as _, transport::Publisher as _,
-};
+use outbox_runtime::{consumer::ConsumerStatus, testing::conformance::Broker as _, transport::Publisher as _};
 use tokio::{
     sync::{oneshot, watch},
     task::JoinHandle,
 };
 
-use super::adapters::Kafka;
+use super::{adapters::Kafka, from_beginning};
 use crate::{
     consumer::fixture::{add, effects, event, make_ledger},
     support::{ConsumerBuilderExt as _, Kind, TestDb},
@@ -25,7 +23,7 @@ struct Member {
 impl Member {
     fn join(kafka: &Kafka, db: &TestDb) -> Self {
         let source = kafka.member().group(kafka.group("ledger"));
-        let consumer = Consumer::builder(db.conn.clone(), "ledger").on(add::<1>);
+        let consumer = from_beginning(db.conn.clone(), "ledger").on(add::<1>);
         let (status, (stop, stopped)) = (consumer.status(), oneshot::channel());
         Self { status, stop, run: tokio::spawn(consumer.run_until(source, stopped)) }
     }

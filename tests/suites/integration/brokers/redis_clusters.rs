@@ -12,12 +12,12 @@ use outbox_brokers::{
     },
 };
 use outbox_runtime::{
-    Consumer, Delivery, Tx,
-    transport::{PublishError, Publisher as _},
+    Delivery, Tx,
+    transport::{PublishError, Publisher as _, StartFrom},
 };
 use tokio::time::{sleep, timeout};
 
-use super::adapters::Redis;
+use super::{adapters::Redis, from_beginning};
 use crate::{
     consumer::fixture::{Added, event, until, within},
     support::{
@@ -65,7 +65,9 @@ async fn publish(publisher: &RedisPublisher, first: i64) {
 /// Checks that one publisher and one consumer deliver events both before and after `disruption`.
 async fn assert_resumes(connector: RedisConnector, min_replicas: usize, disruption: LocalBoxFuture<'_, ()>) {
     let db = TestDb::new(Kind::Sqlite).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
+    let consumer = from_beginning(db.conn.clone(), "billing")
+        .start_from(StartFrom::Beginning)
+        .on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     let task = tokio::spawn(consumer.run(RedisSource::new(connector.clone())));
     let publisher = RedisPublisher::new(connector).min_replicas(min_replicas);

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use outbox_brokers::{NatsPublisher, NatsSource, async_nats};
 use outbox_runtime::{
-    Consumer,
     consumer::ConsumerStatus,
     testing::conformance::Broker,
     transport::{Publisher, Source},
 };
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
-use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use super::{
+    adapters::{Kafka, Nats, Rabbit, Redis},
+    from_beginning,
+};
 use crate::{
     consumer::fixture::{add, effects, event, make_ledger, within},
     support::{ConsumerBuilderExt as _, Kind, TestDb, broker_server::Server},
@@ -36,7 +38,7 @@ impl<P: Publisher> Group<P> {
     }
 
     fn join(&mut self, source: impl Source + 'static) {
-        let consumer = Consumer::builder(self.db.conn.clone(), "ledger").on(add::<1>);
+        let consumer = from_beginning(self.db.conn.clone(), "ledger").on(add::<1>);
         self.members.push(consumer.status());
         self.tasks.spawn(consumer.run(source));
     }

@@ -86,7 +86,7 @@ async fn replay(url: &str, dir: &Path) -> String {
     db.run("DELETE FROM outbox_pending").await;
     let [ca, cert, key] = ["ca.pem", "client.pem", "client.key"].map(|name| dir.join(name).display().to_string());
     let args =
-        ["replay", "--as", "history", "--yes", "--to", url, "--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key];
+        ["replay", "--all-consumers", "--yes", "--to", url, "--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key];
     timeout(DEADLINE, Box::pin(outbox_ok(&db, &args))).await.unwrap();
     id.to_string()
 }

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use outbox_brokers::redis;
 use outbox_runtime::{
-    Consumer,
     admin::verify::{EventState, Verdict, Verify},
     testing::conformance::Broker as _,
     transport::Publisher as _,
 };
 
-use super::adapters::Redis;
+use super::{adapters::Redis, from_beginning};
 use crate::{
     consumer::{
         fixture::{until, within},
@@ -39,7 +38,7 @@ async fn events_trimmed_while_consumer_was_stopped_are_repaired() {
     for event in kept {
         publisher.publish(event).await.unwrap();
     }
-    let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
+    let consumer = from_beginning(db.conn.clone(), "billing").on(book);
     let mut status = consumer.status();
     tokio::spawn(consumer.run(broker.source("billing").await.unwrap()));
     until(&mut status, |status| status.applied == 20).await;
@@ -49,6 +48,6 @@ async fn events_trimmed_while_consumer_was_stopped_are_repaired() {
     let report = within(verify().repair_outbox(db.conn.clone(), publisher).run()).await.unwrap();
     assert_eq!((report.count(EventState::Missing), report.ranges.len(), report.redelivered), (180, 180, 180));
     assert_eq!(until(&mut status, |status| status.applied == 200).await.duplicates, 0);
-    assert_eq!(db.count("SELECT count(*) FROM ledger WHERE consumer = 'live'").await, 200);
+    assert_eq!(db.count("SELECT count(*) FROM ledger").await, 200);
     assert_eq!(verify().outbox(db.conn.clone()).run().await.unwrap().verdict(), Verdict::Complete);
 }

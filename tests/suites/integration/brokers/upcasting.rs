@@ -1,11 +1,11 @@
 //! Upcasting of events that an older producer published through a broker.
 
 use outbox_brokers::NatsSource;
-use outbox_runtime::{Consumer, Envelope, prelude::*, testing::conformance::Broker as _};
+use outbox_runtime::{Envelope, prelude::*, testing::conformance::Broker as _};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::adapters::Nats;
+use super::{adapters::Nats, from_beginning};
 use crate::support::{Kind, TestDb};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -36,7 +36,7 @@ async fn consumer_upcasts_event_from_broker() {
 
     let (sender, mut receiver) = mpsc::unbounded_channel();
     let consumer =
-        Consumer::builder(db.conn.clone(), "shop").on(async move |event: PriceEvent, delivery: Delivery, _: &Tx| {
+        from_beginning(db.conn.clone(), "shop").on(async move |event: PriceEvent, delivery: Delivery, _: &Tx| {
             let PriceEvent::Set(price) = event;
             sender.send((price, delivery.schema_version()))?;
             Ok(())

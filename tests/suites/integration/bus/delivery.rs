@@ -6,14 +6,14 @@ use futures_util::future::join_all;
 use outbox_runtime::{
     Consumer, Delivery, Service, Tx, admin,
     retention::Retention,
-    transport::{DatabaseBus, PublishError, Publisher as _, Source as _, StartFrom},
+    transport::{DatabaseBus, PublishError, Publisher as _, Source as _},
 };
 use sea_orm::{ConnectionTrait as _, DbBackend};
 use tokio::sync::{Notify, Semaphore};
 
 use super::fixture::{
-    Calls, bus, connect, consumer, create_tables, envelope, next, open, publish_all, raise, receive, record,
-    start_relay, until_applied, until_empty, within,
+    Calls, bus, connect, consumer, create_tables, envelope, next, open, publish_all, raise, receive, record, register,
+    start_relay, subscribe, until_applied, until_empty, within,
 };
 use crate::{
     fixtures::tally::TallyEvent,
@@ -31,14 +31,14 @@ async fn old_replica_queues_events_for_a_consumer_that_it_does_not_know(db: Test
     let new = start_new().await.unwrap();
     db.until("SELECT count(*) FROM outbox_subscribers", 2).await;
     let mut tally = open(&db, 1, 2).await;
-    until_applied(&db, "mail", 0, 2).await;
+    until_applied(&db, "mail", 2).await;
 
     // A rollback, and another deployment.
     new.stop().await.unwrap();
     raise(&db, &mut tally).await;
-    until_applied(&db, "billing", 0, 3).await;
+    until_applied(&db, "billing", 3).await;
     let new = start_new().await.unwrap();
-    until_applied(&db, "mail", 0, 3).await;
+    until_applied(&db, "mail", 3).await;
     assert_eq!(calls.sequences(), [1, 2, 3]);
     new.stop().await.unwrap();
     old.stop().await.unwrap();
@@ -51,26 +51,27 @@ async fn consumers_that_start_after_their_producer_run_all_effects(db: TestDb) {
     let refused = bus(&db).publish(&envelope("1", 1)).await;
     assert!(matches!(refused, Err(PublishError::Unavailable { .. })), "{refused:?}");
     let _ = open(&db, 1, 2).await;
-    // The first consumer is not declared. The relay waits for it.
+    // The relay waits for the first consumer, which therefore needs no start.
     let relay = start_relay(&db, bus(&db)).await;
     within(relay.status().wait_for(|status| status.last_error.is_some())).await.map(drop).unwrap();
     let calls = Calls::default();
-    let first = calls.attach(consumer(&db.conn, "first")).start(bus(&db).source()).await.unwrap();
-    until_applied(&db, "first", 0, 2).await;
+    let first = calls.attach(Consumer::builder(db.conn.clone(), "first").on(record));
+    let first = first.start(bus(&db).source()).await.unwrap();
+    until_applied(&db, "first", 2).await;
     assert_eq!(calls.sequences(), [1, 2]);
     first.stop().await.unwrap();
     relay.stop().await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn declared_consumer_runs_the_effects_of_events_before_its_first_start(db: TestDb) {
+async fn late_consumer_runs_the_effects_of_events_before_its_first_start(db: TestDb) {
     create_tables(&db).await;
+    register(&db, "billing").await;
     let _ = open(&db, 1, 2).await;
-    bus(&db).subscribe("mail", StartFrom::Beginning).await.unwrap();
     publish_all(&db, bus(&db)).await;
     let calls = Calls::default();
     let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
-    until_applied(&db, "mail", 0, 2).await;
+    until_applied(&db, "mail", 2).await;
     assert_eq!(calls.sequences(), [1, 2]);
     mail.stop().await.unwrap();
 }
@@ -78,12 +79,12 @@ async fn declared_consumer_runs_the_effects_of_events_before_its_first_start(db:
 #[databases(sqlite, postgres, mariadb)]
 async fn stopped_consumer_delays_no_other_and_its_events_survive_retention(db: TestDb) {
     create_tables(&db).await;
-    bus(&db).subscribe("stopped", StartFrom::Beginning).await.unwrap();
-    bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
+    register(&db, "stopped").await;
+    register(&db, "billing").await;
     let billing = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
     let relay = fast_relay(&db.conn, bus(&db)).retention(Retention::None).start().await.unwrap();
     let _ = open(&db, 1, 3).await;
-    until_applied(&db, "billing", 0, 3).await;
+    until_applied(&db, "billing", 3).await;
     until_empty(&db, "outbox_events").await;
     relay.stop().await.unwrap();
     billing.stop().await.unwrap();
@@ -92,14 +93,14 @@ async fn stopped_consumer_delays_no_other_and_its_events_survive_retention(db: T
     let backlogs: Vec<_> = listed.iter().map(|s| (&*s.consumer, s.backlog > 0, s.oldest.is_some())).collect();
     assert_eq!(backlogs, [("billing", false, false), ("stopped", true, true)]);
     let stopped = consumer(&db.conn, "stopped").start(bus(&db).source()).await.unwrap();
-    until_applied(&db, "stopped", 0, 3).await;
+    until_applied(&db, "stopped", 3).await;
     stopped.stop().await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn events_queued_before_a_crash_of_the_relay_are_applied_once(db: TestDb) {
     create_tables(&db).await;
-    bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
+    register(&db, "billing").await;
     let _ = open(&db, 1, 3).await;
     db.run("CREATE TABLE unfinished AS SELECT lane, event_id FROM outbox_pending").await;
     publish_all(&db, bus(&db)).await;
@@ -118,7 +119,7 @@ async fn event_takes_effect_once_if_its_instance_is_replaced_during_the_handler(
     // A handler on SQLite blocks all writes to its database, so the inbox is in another.
     let (db, inbox) = (TestDb::new(kind).await, TestDb::new(kind).await);
     create_tables(&inbox).await;
-    bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
+    subscribe(&db, "billing").await.unwrap();
     bus(&db).publish(&envelope("1", 1)).await.unwrap();
     let (entered, gate) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
     let (notify, permits) = (Arc::clone(&entered), Arc::clone(&gate));
@@ -182,7 +183,7 @@ async fn envelopes_arrive_unchanged_and_dropped_ones_are_delivered_again(db: Tes
     let mut events = [envelope("1", 1), envelope("1", 2), envelope("1", 2)];
     events[0].payload = serde_json::json!({ "text": "\0\"\\ \u{1f600}".repeat(5_000) });
     events[2] = events[1].clone();
-    events[2].context.headers.insert("outbox-replay".into(), "again".into());
+    events[2].context.headers.insert("outbox-redelivery".into(), "again".into());
     assert!(matches!(bus.publish_batch(&events).await, (3, Ok(()))));
     drop(next(&mut source).await);
     for event in &events {
@@ -253,7 +254,7 @@ async fn service_runs_on_a_single_connection() {
     let service = Service::builder(pool.clone(), DatabaseBus::new(pool)).consumer("billing", |c| c.on(record));
     let service = service.start().await.unwrap();
     let _ = open(&db, 1, 5).await;
-    until_applied(&db, "billing", 0, 5).await;
+    until_applied(&db, "billing", 5).await;
     service.stop().await.unwrap();
 }
 

@@ -8,8 +8,7 @@ use std::{
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, Relay, Tx,
     consumer::{ConsumerBuilder, effects::Effects},
-    event::REPLAY_HEADER,
-    transport::{ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, Publisher, Source as _},
+    transport::{ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, Publisher, Source as _, SourceError, StartFrom},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use uuid::Uuid;
@@ -26,7 +25,7 @@ pub async fn within<T>(future: impl Future<Output = T>) -> T {
 
 pub async fn create_tables(db: &TestDb) {
     db.create_table(tally::Entity).await;
-    db.run("CREATE TABLE applied (consumer varchar(64) NOT NULL, is_history integer NOT NULL)").await;
+    db.run("CREATE TABLE applied (consumer varchar(64) NOT NULL)").await;
 }
 
 /// Returns a bus that shares nothing but the database with others, like that of another process.
@@ -64,20 +63,39 @@ pub async fn publish_all(db: &TestDb, publisher: impl Publisher) {
 }
 
 pub async fn record(_: TallyEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let (consumer, is_history) = (delivery.consumer(), i32::from(delivery.is_replay()));
-    tx.execute_unprepared(&format!("INSERT INTO applied VALUES ('{consumer}', {is_history})")).await?;
+    let consumer = delivery.consumer();
+    tx.execute_unprepared(&format!("INSERT INTO applied VALUES ('{consumer}')")).await?;
     Ok(())
 }
 
 pub fn consumer(db: &DatabaseConnection, name: &str) -> ConsumerBuilder {
-    Consumer::builder(db.clone(), name).on(record)
+    Consumer::builder(db.clone(), name).start_from(StartFrom::Beginning).on(record)
 }
 
-/// Waits until the consumer has applied these numbers of historical and live events.
-pub async fn until_applied(db: &TestDb, consumer: &str, history: i64, live: i64) {
-    let count = format!("SELECT count(*) FROM applied WHERE consumer = '{consumer}'");
-    db.until(&count, history + live).await;
-    assert_eq!(db.count(&format!("{count} AND is_history = 1")).await, history);
+/// Runs a consumer until it has caught up, so that later events reach it only through its queue.
+pub async fn register(db: &TestDb, name: &str) {
+    let running = consumer(&db.conn, name).start(bus(db).source()).await.unwrap();
+    let is_live = format!(r#"consumer_name = '{name}' AND record LIKE '%"stage":"live"%'"#);
+    db.until(&format!("SELECT count(*) FROM consumer_registry WHERE {is_live}"), 1).await;
+    running.stop().await.unwrap();
+}
+
+/// Stores the record of a projection that has subscribed to a broker, so that it can be rebuilt.
+pub async fn register_projection(db: &TestDb, name: &str) {
+    let record = r#"{"is_projection": true, "start": "1970-01-01T00:00:00Z", "subscription": 0, "stage": "live"}"#;
+    db.run(&format!("INSERT INTO consumer_registry (consumer_name, record) VALUES ('{name}', '{record}')")).await;
+}
+
+/// Creates a subscription without a consumer.
+pub async fn subscribe(db: &TestDb, name: &str) -> Result<(), SourceError> {
+    let mut source = bus(db).source();
+    source.connect(&ConsumerInfo::new(name)).await?;
+    source.disconnect().await;
+    Ok(())
+}
+
+pub async fn until_applied(db: &TestDb, consumer: &str, events: i64) {
+    db.until(&format!("SELECT count(*) FROM applied WHERE consumer = '{consumer}'"), events).await;
 }
 
 /// Records the sequence number of each event for which an external call was made.
@@ -112,13 +130,12 @@ pub async fn next(source: &mut DatabaseSource) -> Incoming {
     within(source.next()).await.unwrap().unwrap()
 }
 
-/// Acknowledges `count` deliveries. Returns the sequence number of each, and whether it is history.
-pub async fn receive(source: &mut DatabaseSource, count: usize) -> Vec<(i64, bool)> {
+/// Acknowledges `count` deliveries. Returns the sequence number of each.
+pub async fn receive(source: &mut DatabaseSource, count: usize) -> Vec<i64> {
     let mut received = Vec::new();
     for _ in 0..count {
         let incoming = next(source).await;
-        let context = &incoming.envelope().context;
-        received.push((context.aggregate_sequence, context.headers.contains_key(REPLAY_HEADER)));
+        received.push(incoming.envelope().context.aggregate_sequence);
         incoming.acknowledge().await.unwrap();
     }
     received

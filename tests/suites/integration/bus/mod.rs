@@ -1,8 +1,8 @@
 //! The database transport.
 
-mod backfill;
 mod delivery;
 pub mod fixture;
 mod operations;
 mod read_your_writes;
 mod schemas;
+mod subscribing;

@@ -6,15 +6,12 @@ use outbox_runtime::{
     Envelope,
     admin::{self, AdminError, AuditSubject, Severity, debezium, repair::Audit},
     relay::RelayError,
-    transport::{
-        DatabaseBus, DatabaseBusError, Incoming, PublishError, Publisher, Router, Routes, Source as _, SourceError,
-        StartFrom,
-    },
+    transport::{DatabaseBus, Incoming, PublishError, Publisher, Router, Routes, Source as _, SourceError},
 };
 
 use super::fixture::{
-    Calls, bus, connect, consumer, create_tables, envelope, messages, open, publish_all, raise, start_relay,
-    until_applied, until_empty, within,
+    Calls, bus, connect, consumer, create_tables, envelope, messages, open, publish_all, raise, register, start_relay,
+    subscribe, until_applied, until_empty, within,
 };
 use crate::{
     relay::fast_relay,
@@ -22,6 +19,11 @@ use crate::{
 };
 
 const AUDIT: Audit<'static> = Audit::new("ada", "no longer needed");
+
+async fn assert_other_transport(db: &TestDb) {
+    let error = messages(subscribe(db, "billing").await.unwrap_err());
+    assert!(error.contains("publishes this outbox to a broker"), "{error}");
+}
 
 #[databases(sqlite, postgres, mariadb)]
 async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestDb) {
@@ -37,7 +39,7 @@ async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestD
     assert_eq!(finding.severity, Severity::Warning);
     assert!(finding.found.contains("`legacy` is not running and has a backlog of 1 "), "{finding:?}");
 
-    bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
+    subscribe(&db, "billing").await.unwrap();
     bus(&db).publish(&envelope("1", 2)).await.unwrap();
     assert_eq!(admin::unsubscribe(&db.conn, "legacy", AUDIT).await.unwrap(), 2);
     assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_deliveries").await), (1, 1));
@@ -51,7 +53,7 @@ async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestD
 async fn source_fails_if_its_subscription_was_replaced(db: TestDb) {
     let mut source = connect(&bus(&db), "billing").await;
     db.run("DELETE FROM outbox_subscriptions").await;
-    bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
+    subscribe(&db, "billing").await.unwrap();
     let error = within(source.next()).await.unwrap_err();
     assert!(matches!(error, SourceError::Fatal { .. }), "{error:?}");
     assert!(messages(error).contains("was removed"));
@@ -78,8 +80,7 @@ async fn second_relay_with_another_transport_refuses_to_start(db: TestDb) {
     };
     let broker = start(Recorder::new().boxed()).await.unwrap();
     assert!(is_refused(bus(&db).boxed()).await && is_refused(both()).await);
-    let subscribed = bus(&db).subscribe("billing", StartFrom::Now).await;
-    assert!(matches!(subscribed, Err(DatabaseBusError::OtherTransport(_))), "{subscribed:?}");
+    assert_other_transport(&db).await;
     broker.stop().await.unwrap();
 
     let first = start(bus(&db).boxed()).await.unwrap();
@@ -88,7 +89,7 @@ async fn second_relay_with_another_transport_refuses_to_start(db: TestDb) {
     first.stop().await.unwrap();
 
     // Without a running relay, the subscription still records the transport.
-    bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
+    subscribe(&db, "billing").await.unwrap();
     assert!(is_refused(Recorder::new().boxed()).await);
 }
 
@@ -110,14 +111,14 @@ impl Publisher for Unconfirmed {
 async fn move_to_a_broker_leaves_no_gap_and_repeats_no_effect(db: TestDb) {
     create_tables(&db).await;
     let calls = Calls::default();
-    bus(&db).subscribe("mail", StartFrom::Beginning).await.unwrap();
+    register(&db, "mail").await;
     let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
     let mut tally = open(&db, 1, 2).await;
     publish_all(&db, bus(&db)).await;
     // The third event takes both transports, and the fourth is saved while no relay is running.
     raise(&db, &mut tally).await;
     let relay = start_relay(&db, Unconfirmed(bus(&db))).await;
-    until_applied(&db, "mail", 0, 3).await;
+    until_applied(&db, "mail", 3).await;
     relay.stop().await.unwrap();
     raise(&db, &mut tally).await;
     until_empty(&db, "outbox_deliveries").await;
@@ -135,7 +136,7 @@ async fn move_to_a_broker_leaves_no_gap_and_repeats_no_effect(db: TestDb) {
     }
     drop(sender);
     within(calls.attach(consumer(&db.conn, "mail")).run(receiver)).await.unwrap();
-    until_applied(&db, "mail", 0, 4).await;
+    until_applied(&db, "mail", 4).await;
     assert_eq!(calls.sequences(), [1, 2, 3, 4]);
 }
 
@@ -143,10 +144,9 @@ async fn move_to_a_broker_leaves_no_gap_and_repeats_no_effect(db: TestDb) {
 #[ignore = "requires PostgreSQL"]
 async fn subscriptions_and_debezium_exclude_each_other() {
     let db = TestDb::new(Kind::Postgres).await;
-    bus(&db).subscribe("billing", StartFrom::Now).await.unwrap();
+    subscribe(&db, "billing").await.unwrap();
     assert!(matches!(debezium::enable(&db.conn, "bus_test").await, Err(AdminError::Subscriptions)));
     admin::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
     debezium::enable(&db.conn, "bus_test").await.unwrap();
-    let subscribed = bus(&db).subscribe("billing", StartFrom::Now).await;
-    assert!(matches!(subscribed, Err(DatabaseBusError::OtherTransport(_))), "{subscribed:?}");
+    assert_other_transport(&db).await;
 }

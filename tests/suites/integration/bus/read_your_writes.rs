@@ -13,7 +13,7 @@ use outbox_runtime::{
     transport::StartFrom,
 };
 
-use super::fixture::{bus, consumer, create_tables, open, publish_all, raise, start_relay};
+use super::fixture::{bus, consumer, create_tables, open, publish_all, raise, register, start_relay};
 use crate::{
     fixtures::{
         order::OrderEvent,
@@ -40,14 +40,12 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
     create_tables(&db).await;
     create_tables(&remote).await;
     let bus = bus(&db);
-    for name in ["remote", "orders", "strict", "absent"] {
-        bus.subscribe(name, StartFrom::Beginning).await.unwrap();
-    }
-    let orders = Consumer::builder(db.conn.clone(), "orders").on(handle_order);
+    register(&db, "absent").await;
+    let builder = |name: &str| Consumer::builder(db.conn.clone(), name).start_from(StartFrom::Beginning);
     let consumers = [
         consumer(&remote.conn, "remote").start(bus.source()).await.unwrap(),
-        orders.start(bus.source()).await.unwrap(),
-        Consumer::builder(db.conn.clone(), "strict").on(reject_second).start(bus.source()).await.unwrap(),
+        builder("orders").on(handle_order).start(bus.source()).await.unwrap(),
+        builder("strict").on(reject_second).start(bus.source()).await.unwrap(),
     ];
     let relay = start_relay(&db, bus.clone()).await;
     let mut tally = open(&db, 1, 1).await;
@@ -74,18 +72,18 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
 #[databases(sqlite, postgres, mariadb)]
 async fn event_skipped_in_the_outbox_does_not_count_as_applied(db: TestDb) {
     create_tables(&db).await;
+    for name in ["single", "batched"] {
+        register(&db, name).await;
+    }
     let mut tally = Tally::open(1, 0);
     let opened = tally.save(&db.conn).await.unwrap().events[0].event_id;
-    for name in ["single", "batched"] {
-        bus(&db).subscribe(name, StartFrom::Beginning).await.unwrap();
-    }
     publish_all(&db, bus(&db)).await;
     let skipped = raise(&db, &mut tally).await;
     hold_for_an_hour(&db, "true").await;
     repair::apply(&db.conn, Target::Outbox, skipped, None, Change::Skip, RETRY).await.unwrap();
     publish_all(&db, bus(&db)).await;
 
-    for (name, batch_size) in [("single", 1), ("batched", 10), ("history", 1)] {
+    for (name, batch_size) in [("single", 1), ("batched", 10), ("late", 1)] {
         let running = consumer(&db.conn, name).batch_size(batch_size).start(bus(&db).source()).await.unwrap();
         assert_eq!(wait_for_consumer(&db.conn, name, opened, LONG).await.unwrap(), Consumption::Applied);
         assert_eq!(wait_for_consumer(&db.conn, name, skipped, LONG).await.unwrap(), Consumption::Skipped);

@@ -31,7 +31,8 @@ async fn create_tenant(db: &TestDb) -> (TestDb, String, String) {
 }
 
 async fn assert_library_tables_are_empty(tenant: &TestDb) {
-    for table in ["outbox_events", "outbox_sequences", "outbox_deliveries", "processed_events", "consumer_positions"] {
+    for table in ["outbox_events", "outbox_sequences", "outbox_deliveries", "consumer_processed", "consumer_positions"]
+    {
         assert_eq!(tenant.rows(table).await, 0, "{table}");
     }
 }
@@ -57,7 +58,7 @@ async fn assert_only_application_rows_follow_the_handler(db: &TestDb, tenant: &s
     assert_eq!(db.count("SELECT count(*) FROM applied").await, 0, "`{tenant}` is still selected on the pool");
     until_empty(db, "outbox_pending").await;
     until_empty(db, "outbox_deliveries").await;
-    assert_eq!((db.stored("tallies").await, db.rows("processed_events").await), ([20, 40, 0, 40], 40));
+    assert_eq!((db.stored("tallies").await, db.rows("consumer_processed").await), ([20, 40, 0, 40], 40));
     assert_eq!(db.count(&format!("SELECT count(*) FROM {tenant}.tallies")).await, 20);
     service.stop().await.unwrap();
 }
@@ -102,11 +103,11 @@ async fn application_selects_a_schema_on_the_pool(db: TestDb) {
     let service = Service::builder(shared.conn.clone(), bus(&shared)).consumer("billing", |c| c.on(record));
     let service = service.start().await.unwrap();
     let _ = open(&db, 1, 1).await;
-    db.until("SELECT count(*) FROM processed_events", 1).await;
+    db.until("SELECT count(*) FROM consumer_processed", 1).await;
 
     shared.run(&select).await;
     let _ = open(&db, 2, 20).await;
-    db.until("SELECT count(*) FROM processed_events", 21).await;
+    db.until("SELECT count(*) FROM consumer_processed", 21).await;
     until_empty(&db, "outbox_pending").await;
     until_empty(&db, "outbox_deliveries").await;
     assert_library_tables_are_empty(&tenant).await;

@@ -9,17 +9,12 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{
-    Consumer, Delivery, HandlerError, RetryPolicy, Tx,
-    replay::{Replay, Selection},
-    transport::PublishError,
-};
+use outbox_runtime::{Consumer, Delivery, RetryPolicy, Tx, transport::PublishError};
 
 use super::outbox::{outbox, outbox_ok};
 use crate::{
     consumer::fixture::*,
     fixtures,
-    fixtures::order::OrderEvent,
     relay::{age, fast_relay, save_orders},
     support::{
         ConsumerBuilderExt as _, TestDb,
@@ -111,42 +106,6 @@ async fn gap_is_reported_and_accepted(db: TestDb) {
     assert!(preview.stdout.contains("9223372036854775803 missing events"), "{preview:?}");
     outbox_ok(&db, &[&["quarantine", "discard", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
     assert_eq!((db.rows("consumer_parked").await, last_sequence(&db.conn, "a").await), (0, Some(3)));
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn abandoned_rebuild_is_reported(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    make_ledger(&db.conn).await;
-    save_orders(&db, 1, 1).await;
-    db.run("DELETE FROM outbox_pending").await;
-    let failing = Consumer::builder(db.conn.clone(), "billing")
-        .on(async |_: OrderEvent, _: Delivery, _: &Tx| Err(HandlerError::msg("no good")));
-    let reset = async |_: &Tx| Ok::<_, HandlerError>(());
-    let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing, reset);
-    let id = replay.id().to_string();
-    within(replay.run()).await.unwrap_err();
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
-    broker.settle(&event("a", 1)).await;
-    let status = outbox_ok(&db, &["status"]).await;
-    assert!(status.stdout.contains("blocked by rebuild") && status.stdout.contains(&id), "{status:?}");
-
-    assert_eq!(severity_of_rebuild(&db, &id).await, "problem");
-    db.run("UPDATE outbox_replays SET state = 'running'").await;
-    assert_eq!(severity_of_rebuild(&db, &id).await, "note");
-    // If the log is in another database, there is no replay row and only the rebuild's age is known.
-    db.run("DELETE FROM outbox_replays").await;
-    assert_eq!(severity_of_rebuild(&db, &id).await, "note");
-    age(&db, "consumer_rebuilds", "since", 1, "1 = 1").await;
-    assert_eq!(severity_of_rebuild(&db, &id).await, "problem");
-}
-
-/// Returns the severity of the `doctor` finding that mentions `replay`.
-async fn severity_of_rebuild(db: &TestDb, replay: &str) -> String {
-    let findings = outbox(db, &["doctor", "--json"]).await.json();
-    let mentions_replay = |finding: &&serde_json::Value| finding["found"].as_str().unwrap().contains(replay);
-    let finding = findings.as_array().unwrap().iter().find(mentions_replay).unwrap_or_else(|| panic!("{findings}"));
-    finding["severity"].as_str().unwrap().to_owned()
 }
 
 /// Returns SQL that parks one event per row of `numbers`, a table expression with the sequence in column `n`.

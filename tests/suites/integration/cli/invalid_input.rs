@@ -84,7 +84,7 @@ async fn assert_no_sql_injection(db: &TestDb) {
     let name = db.by_kind("?", "$1", "?");
     for text in texts {
         for sql in [
-            format!("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ({name})"),
+            format!("INSERT INTO consumer_registry (consumer_name, record) VALUES ({name}, '{{}}')"),
             format!("INSERT INTO outbox_sequences SELECT {name}, 'a', 1, 'shop', NULL"),
         ] {
             let insert = Statement::from_sql_and_values(db.conn.get_database_backend(), sql, [text.into()]);
@@ -140,7 +140,7 @@ async fn failed_tls_handshake_is_reported_as_error() {
             let _ = client.read(&mut [0; 16]).await;
         }
     });
-    let output = outbox(&db, &["replay", "--as", "history", "--to", &format!("tls://127.0.0.1:{port}"), "--yes"]).await;
+    let output = outbox(&db, &["replay", "--all-consumers", "--to", &format!("tls://127.0.0.1:{port}"), "--yes"]).await;
     assert_eq!(output.code, ExitCode::FAILURE, "{output:?}");
     assert!(!output.stderr.is_empty(), "{output:?}");
 }
@@ -149,7 +149,7 @@ async fn failed_tls_handshake_is_reported_as_error() {
 async fn tls_options_are_rejected_with_plaintext_url() {
     let db = TestDb::new(Kind::Sqlite).await;
     let output =
-        outbox(&db, &["replay", "--as", "history", "--to", "amqp://127.0.0.1:1", "--tls-ca", "ca.pem", "--yes"]).await;
+        outbox(&db, &["replay", "--all-consumers", "--to", "amqp://127.0.0.1:1", "--tls-ca", "ca.pem", "--yes"]).await;
     assert_eq!(output.code, ExitCode::FAILURE, "{output:?}");
     assert!(output.stderr.contains("amqps"), "{output:?}");
 }

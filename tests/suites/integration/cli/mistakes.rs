@@ -50,7 +50,7 @@ async fn consume(db: &TestDb, name: &'static str, events: &[Envelope]) {
     for event in events {
         broker.settle(event).await;
     }
-    db.until(&format!("SELECT count(*) FROM consumer_rebuild_locks WHERE consumer_name = '{name}'"), 1).await;
+    db.until(&format!("SELECT count(*) FROM consumer_registry WHERE consumer_name = '{name}'"), 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
 }
@@ -108,7 +108,7 @@ async fn misspelt_aggregate_type_fails_but_type_without_events_succeeds(db: Test
     let commands =
         ["events list", "quarantine retry --all", "quarantine retry --all --dry-run", "replay --to bus --dry-run"];
     let message = "unknown aggregate type `odrer`; known aggregate types: order\n";
-    for command in commands.into_iter().chain(["replay --as history --to bus --yes"]) {
+    for command in commands.into_iter().chain(["replay --all-consumers --to bus --yes"]) {
         assert_fails(&db, &format!("{command} --aggregate-type odrer"), FAILURE, message).await;
     }
 

@@ -4,6 +4,7 @@ pub mod consumers;
 pub mod help;
 pub mod invalid_input;
 pub mod leaks;
+pub mod lifecycle;
 pub mod mistakes;
 pub mod outbox;
 pub mod shards;

@@ -91,7 +91,7 @@ async fn poison_event_is_reported_and_skipped(db: TestDb) {
     assert!(shown.stdout.contains("the broker says 422") && shown.stdout.contains("quarantined"), "{shown:?}");
 
     // A replay sends the other aggregates and reports the held one.
-    let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--yes", "--json"];
+    let argv = ["outbox", "--database-url", &db.url, "replay", "--all-consumers", "--to", "bus", "--yes", "--json"];
     let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", Recorder::new());
     let mut stdout = Vec::new();
     assert_eq!(cli::run_to(cli, &mut stdout, &mut std::io::sink()).await, ExitCode::SUCCESS);
@@ -180,9 +180,9 @@ async fn migrate_is_incremental_and_idempotent(migrated: TestDb) {
     assert!(doctor.stdout.contains("outbox migrate") && doctor.code == ExitCode::from(3), "{doctor:?}");
     // An application table with the name of an inbox table makes the whole migration fail.
     let conflicting = TestDb::empty(db.kind).await;
-    conflicting.run("CREATE TABLE processed_events (theirs integer)").await;
+    conflicting.run("CREATE TABLE consumer_processed (theirs integer)").await;
     assert_eq!(outbox(&conflicting, &["migrate"]).await.code, ExitCode::FAILURE);
-    assert!(outbox(&conflicting, &["migrate", "--dry-run"]).await.stderr.contains("`processed_events`"));
+    assert!(outbox(&conflicting, &["migrate", "--dry-run"]).await.stderr.contains("`consumer_processed`"));
     assert_eq!(outbox(&conflicting, &["migrate", "--part", "outbox", "--dry-run"]).await.code, ExitCode::SUCCESS);
     let dry_run = outbox_ok(&db, &["migrate", "--part", "outbox", "--lanes", "16", "--dry-run", "--json"]).await.json();
     assert_eq!(dry_run["migrations"], serde_json::json!(["outbox"]));
@@ -231,15 +231,15 @@ async fn old_events_are_replayed_and_cleaned(db: TestDb) {
     relay.stop().await.unwrap();
     let dry_run = outbox_ok(&db, &["replay", "--to", "bus", "--dry-run", "--json"]).await.json();
     assert_eq!(dry_run["events"], 6);
-    let one = ["replay", "--as", "history", "--to", "bus", "--aggregate-type", "order", "--aggregate-id", &id];
+    let one = ["replay", "--all-consumers", "--to", "bus", "--aggregate-type", "order", "--aggregate-id", &id];
     let dry_run = outbox_ok(&db, &[&one[..], &["--dry-run", "--json"]].concat()).await.json();
     assert_eq!(dry_run["events"], 2);
-    let misspelt = ["replay", "--as", "history", "--to", "bus", "--event-type", "order.riased"];
+    let misspelt = ["replay", "--all-consumers", "--to", "bus", "--event-type", "order.riased"];
     for mode in ["--yes", "--dry-run"] {
         let failed = outbox(&db, &[&misspelt[..], &[mode]].concat()).await;
         assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
         assert!(failed.stderr.contains("log has no events of type `order.riased`"), "{failed:?}");
-        let unknown = outbox(&db, &["replay", "--as", "history", "--to", "buss", mode]).await;
+        let unknown = outbox(&db, &["replay", "--all-consumers", "--to", "buss", mode]).await;
         assert_eq!(unknown.code, ExitCode::FAILURE, "{unknown:?}");
         assert!(unknown.stderr.contains("unknown broker `buss`"), "{unknown:?}");
     }
@@ -270,7 +270,7 @@ async fn replay_with_only_an_end_time_reports_gaps(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 1, 4).await;
     db.run("DELETE FROM outbox_pending").await;
-    let args = ["replay", "--as", "history", "--to", "bus", "--until", "2100-01-01T00:00:00Z", "--yes", "--json"];
+    let args = ["replay", "--all-consumers", "--to", "bus", "--until", "2100-01-01T00:00:00Z", "--yes", "--json"];
     let complete = outbox_ok(&db, &args).await;
     assert_eq!(complete.json()["events"], 4);
     assert_eq!(serde_json::from_str::<Value>(&complete.stderr).unwrap()["replay_id"], complete.json()["replay_id"]);
@@ -287,7 +287,7 @@ async fn replay_prints_its_id_before_sending(db: TestDb) {
     save_orders(&db, 1, 1).await;
     db.run("DELETE FROM outbox_pending").await;
     let gated = Gated::new();
-    let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--yes"];
+    let argv = ["outbox", "--database-url", &db.url, "replay", "--all-consumers", "--to", "bus", "--yes"];
     let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", gated.clone());
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     tokio::select! {
@@ -310,7 +310,7 @@ async fn replay_prints_error_of_unavailable_broker(db: TestDb) {
         if was_up { Ok(()) } else { Err(PublishError::unavailable("invalid peer certificate")) }
     };
     let publisher = Failing { recorder: Recorder::new(), decide };
-    let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--yes"];
+    let argv = ["outbox", "--database-url", &db.url, "replay", "--all-consumers", "--to", "bus", "--yes"];
     let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", publisher);
     let mut stderr = Vec::new();
     assert_eq!(cli::run_to(cli, &mut std::io::sink(), &mut stderr).await, ExitCode::SUCCESS);
@@ -337,8 +337,7 @@ async fn replay_reports_rejected_events(db: TestDb) {
             "--database-url",
             &db.url,
             "replay",
-            "--as",
-            "history",
+            "--all-consumers",
             "--to",
             "bus",
             "--continue-on-error",
@@ -411,22 +410,21 @@ async fn redelivery_selects_events_by_their_publication(db: TestDb) {
     save_orders(&db, 1, 4).await;
     crate::consumer::shop::publish(&db).await;
     let from = (chrono::Utc::now() - chrono::TimeDelta::hours(1)).to_rfc3339();
-    let command = ["replay", "--as=redelivery", "--consumer=mail", "--to=bus", "--from", &from, "--yes", "--json"];
+    let command = ["replay", "--consumer=mail", "--to=bus", "--from", &from, "--yes", "--json"];
     assert_eq!(outbox_ok(&db, &command).await.json()["events"], 6);
 }
 
 #[test]
-fn replay_must_state_whether_it_is_history() {
+fn replay_must_state_its_recipients() {
     let parses = |extra: &[&str]| {
         let argv = [&["outbox", "--database-url", "sqlite::memory:", "replay", "--to", "bus"][..], extra].concat();
         cli::Cli::try_parse_from(argv).is_ok()
     };
     let id = "0193d7f0-0000-7000-8000-000000000000";
-    assert!(parses(&["--as", "history"]) && parses(&["--resume", id]));
-    let (from, consumer) = ("--from=2026-01-31T12:00:00Z", "--consumer=billing");
-    assert!(parses(&["--as", "redelivery", from, consumer]));
-    assert!(!parses(&["--as", "redelivery", from]) && !parses(&["--as", "redelivery", consumer]));
-    assert!(!parses(&[]) && !parses(&["--as", "history", "--resume", id]));
+    let (all, one) = ("--all-consumers", "--consumer=billing");
+    assert!(parses(&[all]) && parses(&[one]) && parses(&["--resume", id]));
+    assert!(!parses(&[]) && !parses(&[all, one]));
+    assert!(!parses(&[all, "--resume", id]) && !parses(&[one, "--resume", id]));
 }
 
 #[test]
@@ -436,8 +434,7 @@ fn debug_output_omits_passwords() {
         "--database-url",
         "postgres://ada:secret@db",
         "replay",
-        "--as",
-        "history",
+        "--all-consumers",
         "--to",
         "nats://ada:secret@broker",
     ];

@@ -51,6 +51,6 @@ async fn invalid_lists_of_databases_are_refused() {
 #[tokio::test]
 async fn min_replicas_is_refused_for_other_brokers() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let output = outbox(&db, &["replay", "--as", "history", "--to", "bus", "--min-replicas", "1", "--yes"]).await;
+    let output = outbox(&db, &["replay", "--all-consumers", "--to", "bus", "--min-replicas", "1", "--yes"]).await;
     assert!(output.code != ExitCode::SUCCESS && output.stderr.contains("requires a Redis URL"), "{output:?}");
 }

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::outbox::{outbox, outbox_ok};
 use crate::{
+    bus::fixture::subscribe,
     consumer::fixture::{until, within},
     fixtures::{self, order::OrderEvent},
     relay::save_orders,
@@ -20,10 +21,11 @@ use crate::{
 pub async fn start_billing(db: &TestDb) -> Service {
     fixtures::create_tables(db).await;
     let bus = DatabaseBus::new(db.conn.clone());
-    bus.subscribe("retired", StartFrom::Beginning).await.unwrap();
+    subscribe(db, "retired").await.unwrap();
     save_orders(db, 3, 1).await;
-    let builder = Service::builder(db.conn.clone(), bus)
-        .consumer("billing", |consumer| consumer.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(())));
+    let builder = Service::builder(db.conn.clone(), bus).consumer("billing", |consumer| {
+        consumer.start_from(StartFrom::Beginning).on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()))
+    });
     let service = within(builder.start()).await.unwrap();
     until(&mut service.status().consumer("billing").unwrap(), |status| status.applied == 3).await;
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
@@ -72,10 +74,10 @@ async fn replay_publishes_to_the_database_transport() {
     let db = TestDb::new(Kind::Sqlite).await;
     within(start_billing(&db).await.stop()).await.unwrap();
     let refused =
-        outbox(&db, &["replay", "--as", "history", "--to", "database", "--destination", "orders", "--yes"]).await;
+        outbox(&db, &["replay", "--all-consumers", "--to", "database", "--destination", "orders", "--yes"]).await;
     assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("do not apply"), "{refused:?}");
     assert_eq!(
-        outbox_ok(&db, &["replay", "--as", "history", "--to", "database", "--yes", "--json"]).await.json()["events"],
+        outbox_ok(&db, &["replay", "--all-consumers", "--to", "database", "--yes", "--json"]).await.json()["events"],
         3
     );
     let backlogs: Vec<_> = admin::subscriptions(&db.conn).await.unwrap().iter().map(|found| found.backlog).collect();
@@ -85,8 +87,7 @@ async fn replay_publishes_to_the_database_transport() {
 #[databases(sqlite, postgres, mariadb)]
 async fn replay_checks_its_recipient(db: TestDb) {
     within(start_billing(&db).await.stop()).await.unwrap();
-    let replay =
-        |to: &'static str, name: &'static str| ["replay", "--as", "history", "--to", to, "--consumer", name, "--yes"];
+    let replay = |to: &'static str, name: &'static str| ["replay", "--to", to, "--consumer", name, "--yes"];
     let refused = outbox(&db, &replay("database", "biling")).await;
     assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("billing, retired"), "{refused:?}");
     assert_eq!(db.rows("outbox_replays").await, 0);
@@ -101,7 +102,7 @@ async fn replay_checks_its_recipient(db: TestDb) {
 async fn relay_publishes_to_the_database_transport() {
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
-    DatabaseBus::new(db.conn.clone()).subscribe("billing", StartFrom::Beginning).await.unwrap();
+    subscribe(&db, "billing").await.unwrap();
     save_orders(&db, 3, 1).await;
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_outbox-cli"));
     command.args(["relay", "--to", "database", "--http-address", "127.0.0.1:0", "--database-url", &db.url]);

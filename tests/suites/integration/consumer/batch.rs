@@ -9,7 +9,7 @@ use std::{
 use outbox_runtime::{
     Consumer, Delivery, Envelope, EventSet, HandlerError, Tx,
     consumer::{ConsumerBuilder, ConsumerError, Next, effects::Effects, permanent},
-    event::{CAUSATION_HEADER, DecodeError, REPLAY_HEADER},
+    event::{CAUSATION_HEADER, DecodeError},
     transport::Incoming,
 };
 use sea_orm::{ConnectionTrait as _, Statement, TransactionTrait as _};
@@ -522,14 +522,13 @@ impl EventSet for Audited {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn batch_handler_receives_history_and_parked_events_separately(db: TestDb) {
+async fn batch_handler_receives_parked_events_separately(db: TestDb) {
     make_ledger(&db.conn).await;
-    let mut history = event_of("ledger.added_twice", 1, "a", 1);
-    history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
-    let source = prefilled_source(&[history, event("a", 3), event("a", 2)], &Log::default()).await;
+    let events = [event("a", 3), event_of("ledger.added_twice", 1, "a", 2), event("a", 1)];
+    let source = prefilled_source(&events, &Log::default()).await;
     let calls = Log::default();
     within(projection(&db, &calls).run(source)).await.unwrap();
-    assert_eq!(*calls.lock().unwrap(), ["a1 a1", "a2", "a3"]);
+    assert_eq!(*calls.lock().unwrap(), ["a1", "a2 a2", "a3"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -5,9 +5,8 @@ use std::{sync::Arc, time::Duration};
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Relay, Tx,
     aggregate::IdempotencyKey,
-    consumer::{GapAction, OrderPolicy},
+    consumer::{GapAction, OrderPolicy, RebuildError},
     prelude::*,
-    replay::{Replay, ReplayError, Selection},
     retention::{CleanupConfig, Retention},
     transact_once,
     transport::{Incoming, SourceError},
@@ -110,29 +109,20 @@ async fn rebuild_whose_reset_truncated_and_failed_does_not_apply_events_twice() 
         shop(&db, 3, 4).await;
         db.run("CREATE TABLE scratch (id integer)").await;
         db.run("CREATE PROCEDURE clear() TRUNCATE TABLE scratch").await;
-        let billing = Consumer::builder(db.conn.clone(), "billing").on(book);
-        soon(Replay::redeliver(db.conn.clone(), Selection::all(), billing).run()).await.unwrap();
+        let billing = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(book);
+        soon(billing().run(backlog(0).await)).await.unwrap();
         assert_eq!(db.rows("ledger").await, 12);
 
-        let billing = Consumer::builder(db.conn.clone(), "billing").on(book);
         let reset = async move |tx: &Tx| {
             tx.execute_unprepared(sql).await?;
             Err(HandlerError::msg("failed to clear the ledger"))
         };
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing, reset);
-        let id = replay.id();
-        let error = soon(replay.run()).await.unwrap_err();
-        assert!(matches!(&error, ReplayError::Reset(_)), "{error:?}");
-        let inbox = db.rows("processed_events").await;
+        let error = soon(billing().rebuild(reset)).await.unwrap_err();
+        assert!(matches!(&error, RebuildError::Reset(_)), "{error:?}");
+        assert_eq!(db.rows("consumer_processed").await, 12, "{sql}");
 
-        let billing = Consumer::builder(db.conn.clone(), "billing").on(book);
-        let resumed = soon(Replay::resume_rebuild(db.conn.clone(), id, billing, unbook).run()).await;
-        let is_ok = resumed.is_ok();
-        assert_eq!(
-            db.rows("ledger").await,
-            12,
-            "inbox rows after the failed reset: {inbox}; resume succeeded: {is_ok}"
-        );
+        soon(billing().rebuild(unbook)).await.unwrap();
+        assert_eq!(db.rows("ledger").await, 12, "{sql}");
     }
 }
 
@@ -247,6 +237,6 @@ async fn batch_injects_no_outside_transaction_error_that_a_handler_can_ignore() 
         );
         let source = backlog(2).await;
         soon(consumer.run(source)).await.unwrap();
-        assert_eq!((db.rows("processed_events").await, db.rows("outbox_events").await), (2, 2), "batch_size({size})");
+        assert_eq!((db.rows("consumer_processed").await, db.rows("outbox_events").await), (2, 2), "batch_size({size})");
     }
 }

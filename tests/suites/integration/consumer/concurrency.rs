@@ -1,11 +1,10 @@
-//! Consumers running concurrently with slow handlers, other instances and abandoned rebuilds.
+//! Consumers running concurrently with slow handlers and other instances.
 
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx,
     admin::repair::{self, RepairFilter, Target},
 };
 use sea_orm::{ConnectionTrait, TransactionTrait as _};
-use uuid::Uuid;
 
 use super::{fixture::*, shop::Gate};
 use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, proxy::Wiretap};
@@ -47,7 +46,7 @@ async fn slow_handler_does_not_block_startup_of_other_instance(db: TestDb) {
     db.until("SELECT count(*) FROM ledger", 1).await;
 }
 
-/// While a rebuild is requested, events are parked without locking their aggregate.
+/// Two copies of an event with different ordering keys do not wait for each other's position lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
 async fn concurrently_parked_event_counts_as_duplicate() {
@@ -58,10 +57,10 @@ async fn concurrently_parked_event_counts_as_duplicate() {
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.running).await;
-    request_rebuild(&db, Uuid::now_v7()).await;
-    let one = event("a", 1);
+    let mut one = event("z", 2);
     let other = db.begin().await;
     park(&other, &one).await;
+    one.context.aggregate_id = "a".into();
     broker.deliver(&one).await;
     let blocked_inserts = "SELECT count(*) FROM information_schema.processlist \
                  WHERE db = DATABASE() AND command <> 'Sleep' AND info LIKE 'INSERT INTO `%`.consumer_parked%'";
@@ -72,36 +71,7 @@ async fn concurrently_parked_event_counts_as_duplicate() {
     assert_eq!(status.write_errors, 0);
 }
 
-/// Inserts a rebuild request, as left behind by a crashed process.
-async fn request_rebuild(db: &TestDb, rebuild: Uuid) {
-    db.run(&format!("INSERT INTO consumer_rebuilds (consumer_name, replay_id) VALUES ('billing', '{rebuild}')")).await;
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn status_reports_blocking_rebuild(db: TestDb) {
-    make_ledger(&db.conn).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-    let mut status = consumer.status();
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
-    let abandoned = Uuid::now_v7();
-    request_rebuild(&db, abandoned).await;
-    broker.settle(&event("a", 1)).await;
-    until(&mut status, |status| status.blocked_by_rebuild == Some(abandoned)).await;
-    db.run("DELETE FROM consumer_rebuilds").await;
-    let seen = until(&mut status, |status| status.applied == 1).await;
-    assert_eq!(seen.blocked_by_rebuild, None);
-
-    // The status must also clear if the rebuild applied the parked events, leaving nothing to retry.
-    request_rebuild(&db, abandoned).await;
-    broker.settle(&event("a", 2)).await;
-    until(&mut status, |status| status.blocked_by_rebuild == Some(abandoned)).await;
-    db.run("DELETE FROM consumer_parked").await;
-    db.run("DELETE FROM consumer_rebuilds").await;
-    until(&mut status, |status| status.blocked_by_rebuild.is_none()).await;
-}
-
-/// After a long rebuild, thousands of parked events may be due at once.
+/// After an upgrade, thousands of parked events may be due at once.
 #[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
@@ -113,17 +83,15 @@ async fn next_retry_time_is_queried_only_when_nothing_is_due() {
     let mut status = first.status();
     let (broker, source) = Broker::new();
     let run = tokio::spawn(first.run(source));
-    request_rebuild(&db, Uuid::now_v7()).await;
     for nth in 0..PARKED {
-        broker.deliver(&event(&format!("a{nth}"), 1)).await;
+        broker.deliver(&event_of("ledger.added", 2, &format!("a{nth}"), 1)).await;
     }
     until(&mut status, |status| status.parked == PARKED).await;
     drop(broker);
     within(run).await.expect("task panicked").expect("consumer failed");
-    db.run("DELETE FROM consumer_rebuilds").await;
 
     let (tap, pool) = Wiretap::on(&db).await;
-    let second = Consumer::builder(pool, "billing").on(add::<1>);
+    let second = Consumer::builder(pool, "billing").on(add::<2>);
     let mut status = second.status();
     let (_broker, source) = Broker::new();
     tokio::spawn(second.run(source));

@@ -1,6 +1,6 @@
 //! Calls handlers with a `Delivery` that the test builds.
 
-use outbox_runtime::{event::REPLAY_HEADER, prelude::*, testing::DeliveryBuilder};
+use outbox_runtime::{prelude::*, testing::DeliveryBuilder};
 use uuid::Uuid;
 
 use crate::{
@@ -30,7 +30,7 @@ async fn handler_runs_in_transact_with_a_built_delivery() {
 fn built_delivery_returns_its_settings() {
     let default = DeliveryBuilder::new::<Credited>("account", 7).build().unwrap();
     assert_eq!((default.event_type(), default.schema_version()), ("account.credited", 1));
-    assert_eq!((default.aggregate_sequence(), default.attempt(), default.is_replay()), (1, 1, false));
+    assert_eq!((default.aggregate_sequence(), default.attempt()), (1, 1));
     assert_eq!(default.response::<i64>("fee").unwrap(), None);
 
     let (event_id, instant) = (Uuid::now_v7(), chrono::DateTime::UNIX_EPOCH);
@@ -38,13 +38,14 @@ fn built_delivery_returns_its_settings() {
         .event_id(event_id)
         .aggregate_sequence(4)
         .occurred_at(instant)
-        .header(REPLAY_HEADER, "first")
+        .header("class", "first")
         .consumer("billing")
         .attempt(2)
         .build()
         .unwrap();
     assert_eq!((delivery.aggregate_type(), delivery.aggregate_id()), ("seat", "a~1b/3"));
     assert_eq!((delivery.event_id(), delivery.aggregate_sequence(), delivery.occurred_at()), (event_id, 4, instant));
-    assert_eq!((delivery.replay(), delivery.consumer(), delivery.attempt()), (Some("first"), "billing", 2));
+    assert_eq!(delivery.headers()["class"], "first");
+    assert_eq!((delivery.consumer(), delivery.attempt()), ("billing", 2));
     assert!(DeliveryBuilder::new::<Credited>("account", 1.5_f64).build().is_err());
 }

@@ -11,7 +11,6 @@ use outbox_runtime::{
         ConsumerError,
         effects::{EffectError, Effects, MAX_EFFECT_RESPONSE},
     },
-    event::REPLAY_HEADER,
 };
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use uuid::Uuid;
@@ -140,10 +139,10 @@ async fn cancelled_journal_write_is_retried_without_repeating_call() {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn replay_uses_stored_responses_and_makes_no_calls(db: TestDb) {
+async fn event_that_the_inbox_has_lost_uses_its_stored_response(db: TestDb) {
     let gateway = Gateway::start().await;
     let responses = Arc::new(Mutex::new(Vec::new()));
-    for round in 0..2 {
+    for _ in 0..2 {
         let (client, responses) = (gateway.client(), Arc::clone(&responses));
         let call = async move |event: Added, _: Delivery, effects: Effects| {
             effects.idempotent("charge", async |key| client.charge(key, event.amount).await).await?;
@@ -157,19 +156,13 @@ async fn replay_uses_stored_responses_and_makes_no_calls(db: TestDb) {
         let (mut broker, source) = Broker::new();
         let consumer = Consumer::builder(db.conn.clone(), "billing");
         tokio::spawn(consumer.effects(call).on(record).run(source));
-        // The first event is charged live. The second is only ever replayed.
-        for sequence in 1..=2 {
-            let mut event = event("a", sequence);
-            event.context.event_id = Uuid::from_u128(u128::from(sequence.unsigned_abs()));
-            if round > 0 || sequence == 2 {
-                event.context.headers.insert(REPLAY_HEADER.into(), "7".into());
-            }
-            broker.settle(&event).await;
-        }
-        db.run("DELETE FROM processed_events").await;
+        let mut event = event("a", 1);
+        event.context.event_id = Uuid::from_u128(1);
+        broker.settle(&event).await;
+        db.run("DELETE FROM consumer_processed").await;
         db.run("DELETE FROM consumer_positions").await;
     }
-    assert_eq!(*responses.lock().unwrap(), [Some(1), None, Some(1), None]);
+    assert_eq!(*responses.lock().unwrap(), [Some(1), Some(1)]);
     assert_eq!((gateway.total(), gateway.request_counts()), (1, (1, 0)));
 }
 
@@ -216,7 +209,7 @@ async fn journal_rows_are_deleted_with_their_inbox_row(db: TestDb) {
     drop(broker);
     within(run).await.unwrap().unwrap();
     let id = |nth: usize| events[nth].context.event_id;
-    age(&db, "processed_events", "processed_at", 3, &format!("event_id <> '{}'", id(2))).await;
+    age(&db, "consumer_processed", "processed_at", 3, &format!("event_id <> '{}'", id(2))).await;
     db.run(&format!(
         "INSERT INTO consumer_parked \
          (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, \

@@ -77,7 +77,7 @@ async fn assert_no_error_is_swallowed(kind: Kind, rows: u32) {
         tokio::spawn(consumer.run(source));
         assert_eq!(deliver_backlog(&broker, &mut status).await.failures, 0);
         assert_eq!(db.count("SELECT CAST(sum(count) AS bigint) FROM total").await, 100, "{rows} rows");
-        assert_eq!((db.rows("ledger").await, db.rows("processed_events").await), (100, 200));
+        assert_eq!((db.rows("ledger").await, db.rows("consumer_processed").await), (100, 200));
     }
 }
 
@@ -260,8 +260,8 @@ async fn event_is_not_recorded_in_the_schema_that_a_reconciler_selects() {
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     broker.settle(&event("a", 2)).await;
-    assert_eq!((last_sequence(&db.conn, "a").await, db.rows("processed_events").await), (Some(2), 1));
-    assert_eq!(tenant.rows("processed_events").await, 0);
+    assert_eq!((last_sequence(&db.conn, "a").await, db.rows("consumer_processed").await), (Some(2), 1));
+    assert_eq!(tenant.rows("consumer_processed").await, 0);
 }
 
 /// Without `LOCAL`, the setting would outlive the transaction.

@@ -171,5 +171,5 @@ pub async fn last_sequence(db: &DatabaseConnection, aggregate: &str) -> Option<i
 }
 
 pub async fn inbox_rows(db: &DatabaseConnection) -> usize {
-    column::<String>(db, "SELECT CAST(event_id AS text) FROM processed_events").await.len()
+    column::<String>(db, "SELECT CAST(event_id AS text) FROM consumer_processed").await.len()
 }

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 
 use outbox_runtime::{
-    Consumer, Delivery, DomainEvent, Envelope, Tx,
+    Consumer, Delivery, DomainEvent, Envelope, Projection, Tx,
     admin::repair::{self, Audit, Change, RepairFilter, Target},
-    consumer::{ConsumerStatus, OrderPolicy},
+    consumer::{ConsumerStatus, OrderPolicy, RebuildError},
     event::{CloudEventError, CloudEvents},
-    replay::{Replay, ReplayError, Selection},
 };
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -151,13 +150,14 @@ async fn events_quarantined_before_the_opt_in_can_be_retried(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_is_refused_even_after_inbox_rows_expire(db: TestDb) {
     shop(&db, 1, 1).await;
-    let (mut broker, _) = start(&db, OrderPolicy::Ordered);
+    let billing = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add::<1>).on(book);
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(billing().accept_foreign_events(true).run(source));
     broker.settle(&foreign("1")).await;
-    db.run("DELETE FROM processed_events").await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>).on(book);
-    let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
-    let Err(ReplayError::OtherProducer { producer_id, .. }) = &result else { panic!("{result:?}") };
-    assert_eq!(producer_id, "outbox:foreign");
+    db.run("DELETE FROM consumer_processed").await;
+    let result = within(billing().rebuild(unbook)).await;
+    let Err(RebuildError::IncompleteHistory(problem)) = &result else { panic!("{result:?}") };
+    assert!(problem.contains("outbox:foreign"), "{problem}");
 }
 
 #[derive(Debug, serde::Serialize, serde::Deserialize, schemars::JsonSchema, DomainEvent)]

@@ -4,10 +4,9 @@ use std::{future::ready, process::ExitCode, time::Duration};
 
 use outbox_runtime::{
     Consumer,
-    admin::{self, AdminError, ConsumerHealth, ConsumerState, Severity, repair::Audit},
-    replay::{Replay, Selection},
+    admin::{self, AdminError, ConsumerHealth, ConsumerState, InboxPolicy, Severity, repair::Audit},
     testing::deliver_pending,
-    transport::{Incoming, Lag, LagFuture, Source, SourceError},
+    transport::{Incoming, Lag, LagFuture, Source, SourceError, StartFrom},
 };
 use tokio::sync::mpsc;
 
@@ -58,13 +57,13 @@ impl Source for Lagging {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn stopped_consumer_is_reported_until_it_is_retired(db: TestDb) {
+async fn stopped_consumer_is_reported_until_it_is_removed(db: TestDb) {
     let ((_first, old), (_second, new)) = (start(&db).await, start(&db).await);
     until_health(&db, |health| health.ready_instances() == 2).await;
     within(old.stop()).await.unwrap();
     let health = until_health(&db, |health| health.instances.len() == 1).await;
     assert_eq!((health.state, health.stopped_for), (ConsumerState::Running, None));
-    let refused = admin::retire_consumer(&db.conn, "billing", AUDIT).await;
+    let refused = admin::remove_consumer(&db.conn, "billing", InboxPolicy::Keep, AUDIT).await;
     assert!(matches!(refused, Err(AdminError::ConsumerRunning(_))), "{refused:?}");
 
     within(new.stop()).await.unwrap();
@@ -74,21 +73,21 @@ async fn stopped_consumer_is_reported_until_it_is_retired(db: TestDb) {
     assert_eq!(outbox(&db, &["doctor"]).await.code, ExitCode::from(3));
     assert!(outbox_ok(&db, &["status"]).await.stdout.contains("stopped for 2h"));
 
-    let retire = |flag| ["consumers", "retire", "billing", "--actor", "ada", "--reason", "obsolete", flag];
-    outbox_ok(&db, &retire("--dry-run")).await;
+    let remove = |flag| ["consumers", "remove", "billing", "--actor", "ada", "--reason", "obsolete", flag];
+    outbox_ok(&db, &remove("--dry-run")).await;
     assert_eq!(db.rows("consumer_instances").await, 2);
-    outbox_ok(&db, &retire("--yes")).await;
+    outbox_ok(&db, &remove("--yes")).await;
     assert!(findings(&db, Severity::Problem).await.is_empty());
-    assert!(outbox(&db, &retire("--yes")).await.stderr.contains("unknown consumer `billing`"));
+    assert!(outbox(&db, &remove("--yes")).await.stderr.contains("unknown consumer `billing`"));
     let entries = admin::audit_log(&db.conn, None, 10).await.unwrap();
-    assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["retire"]);
+    assert_eq!(entries.iter().map(|entry| entry.kind.as_str()).collect::<Vec<_>>(), ["remove"]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn heartbeat_has_the_lag_progress_and_last_error(db: TestDb) {
     make_ledger(&db.conn).await;
     let (mut broker, source) = Broker::new();
-    let builder = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+    let builder = Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Beginning).on(add::<1>);
     let _consumer = within(builder.start(Lagging(source, Lag::new(2_000, true)))).await.unwrap();
     broker.settle(&event("a", 1)).await;
     let newer = event_of("ledger.added", 2, "b", 1);
@@ -142,11 +141,10 @@ async fn consumer_that_fails_after_every_restart_is_reported() {
 }
 
 #[tokio::test]
-async fn replays_and_test_deliveries_register_no_consumer() {
+async fn test_deliveries_write_no_heartbeat() {
     let db = TestDb::new(Kind::Sqlite).await;
     let billing = || Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
     within(deliver_pending(&db.conn, [billing()])).await.unwrap();
-    within(Replay::redeliver(db.conn.clone(), Selection::all(), billing()).run()).await.unwrap();
     assert!(admin::consumers(&db.conn).await.unwrap().contains("billing"));
     assert!(admin::consumer_health(&db.conn).await.unwrap().is_empty());
 }

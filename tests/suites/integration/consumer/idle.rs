@@ -18,7 +18,7 @@ async fn idle_consumer_polls_once_per_second() {
     let mut status = consumer.status();
     let (_broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
-    until(&mut status, |status| status.running).await;
+    until(&mut status, |status| status.caught_up).await;
     tap.take();
     let started = Instant::now();
     db.run("SELECT pg_sleep(3)").await;

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use outbox_runtime::{
-    Consumer, Delivery, HandlerError, Tx,
-    consumer::{GapAction, OrderPolicy},
-    replay::{Replay, ReplayError, Selection},
+    Consumer, Delivery, HandlerError, Projection, Tx,
+    consumer::{GapAction, OrderPolicy, RebuildError},
 };
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use super::{
     fixture::*,
-    shop::{book, booked, bookings, shop, unbook},
+    shop::{book, booked, bookings, publish, raise, shop, unbook},
 };
 use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
@@ -80,24 +79,22 @@ async fn repeated_disconnect_during_reconciliation_counts_as_failed_attempt() {
 #[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn repeated_disconnect_during_reset_fails_rebuild() {
+async fn disconnect_during_reset_fails_rebuild() {
     let db = Arc::new(TestDb::new(Kind::MariaDb).await);
-    let (ids, live) = shop(&db, 1, 2).await;
-    let billing = || Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(book);
-    let consumer = billing();
-    let mut status = consumer.status();
+    let (ids, live) = shop(&db, 1, 1).await;
+    let billing = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(book);
     let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
+    tokio::spawn(billing().run(source));
     broker.settle(&live[0]).await;
     let observer = Arc::clone(&db);
     let reset = async move |tx: &Tx| {
         unbook(tx).await?;
         idle_until_disconnected(&observer, tx).await
     };
-    let result = within(Replay::rebuild(db.connect().await, Selection::all(), billing(), reset).run()).await;
-    assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");
-    broker.settle(&live[1]).await;
-    until(&mut status, |status| status.applied == 2).await;
+    let result = within(billing().rebuild(reset)).await;
+    assert!(matches!(result, Err(RebuildError::Reset(_))), "{result:?}");
+    raise(&db.conn, ids[0], 1).await;
+    broker.settle(&publish(&db).await[0]).await;
     assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=2));
 }
 

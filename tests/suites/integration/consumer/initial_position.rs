@@ -18,7 +18,7 @@ use sea_orm::ConnectionTrait as _;
 use super::fixture::*;
 use crate::support::{ConsumerBuilderExt as _, TestDb};
 
-/// Deletes the position of an aggregate with a parked event, like a rebuild that finds none of its events in the log.
+/// Deletes the position of an aggregate with a parked event.
 async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
     make_ledger(&db.conn).await;
     let repaired = Arc::new(AtomicBool::new(false));

@@ -6,6 +6,7 @@ pub mod shop;
 pub mod added_handler;
 pub mod aggregate_key;
 pub mod batch;
+pub mod check_rebuild;
 pub mod combinations;
 pub mod concurrency;
 pub mod deliver_pending;

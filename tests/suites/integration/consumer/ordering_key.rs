@@ -2,11 +2,11 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 use outbox_runtime::{
-    Consumer, Envelope,
+    Consumer, Envelope, Projection,
     admin::repair::{self, Audit, Change, Target},
-    consumer::ConsumerStatus,
+    consumer::{ConsumerStatus, RebuildError},
     event::UNREADABLE_EVENT,
-    replay::{Replay, ReplayError, Selection},
+    replay::{Replay, Selection},
 };
 use tokio::sync::watch;
 
@@ -39,7 +39,7 @@ fn renamed(mut event: Envelope) -> Envelope {
 
 /// Deletes the consumer's state, like a restore of a backup from before its first event.
 async fn restore_empty_backup(db: &TestDb) {
-    for table in ["ledger", "processed_events", "consumer_positions"] {
+    for table in ["ledger", "consumer_processed", "consumer_positions"] {
         db.run(&format!("DELETE FROM {table}")).await;
     }
 }
@@ -134,7 +134,7 @@ async fn restored_consumer_waits_for_the_replay(db: TestDb) {
 
     let recorder = Recorder::new();
     let since_backup = Selection::all().recorded(DateTime::UNIX_EPOCH, Utc::now() + TimeDelta::hours(1));
-    let replay = Replay::publish_redelivery(db.conn.clone(), since_backup.recipient("billing"), recorder.clone());
+    let replay = Replay::publish(db.conn.clone(), since_backup.recipient("billing"), recorder.clone());
     within(replay.run()).await.unwrap();
     for event in recorder.log() {
         broker.settle(&event).await;
@@ -146,27 +146,17 @@ async fn restored_consumer_waits_for_the_replay(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn rebuild_fills_an_initial_gap_as_a_replay(db: TestDb) {
-    let (ids, live) = shop(&db, 1, 3).await;
-    let (mut broker, _status) = start(&db, 1);
-    broker.settle(&live[2]).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>).on(book);
-    within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await.unwrap();
-    db.until("SELECT count(*) FROM consumer_parked", 0).await;
-    assert_eq!(booked(&db, ids[0]).await, ["replay 1", "replay 2", "live 3"]);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_with_several_producers_is_refused(db: TestDb) {
-    let (ids, live) = shop(&db, 1, 2).await;
-    let (mut broker, _status) = start(&db, 1);
-    broker.settle(&live[0]).await;
+    let (ids, _) = shop(&db, 1, 1).await;
+    let billing = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add::<1>).on(book);
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(billing().run(source));
     broker.settle(&from_producer("warehouse", event("a", 1))).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>).on(book);
-    let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
-    let Err(ReplayError::OtherProducer { producer_id, .. }) = &result else { panic!("{result:?}") };
-    assert_eq!(producer_id, "warehouse");
-    broker.settle(&live[1]).await;
+    let result = within(billing().rebuild(unbook)).await;
+    let Err(RebuildError::IncompleteHistory(problem)) = &result else { panic!("{result:?}") };
+    assert!(problem.contains("warehouse"), "{problem}");
+    raise(&db.conn, ids[0], 1).await;
+    broker.settle(&publish(&db).await[0]).await;
     assert_eq!(booked(&db, ids[0]).await, ["live 1", "live 2"]);
     assert_eq!(effects(&db.conn, "a").await, [1]);
 }

@@ -40,7 +40,7 @@ async fn cached_plans_use_indexes_after_a_burst() {
          SELECT 'billing', '/ledger/b' || n, 1 FROM generate_series(1, {PARKED}) n"
     ))
     .await;
-    let before = db.buffers("consumer_%|processed_events").await;
+    let before = db.buffers("consumer_%|consumer_processed").await;
     for sequence in 41..=140 {
         broker.settle(&event("a", sequence)).await;
     }
@@ -55,7 +55,7 @@ async fn cached_plans_use_indexes_after_a_burst() {
     let scanned =
         db.count(&format!("SELECT CAST(sum(seq_tup_read) AS bigint) FROM pg_stat_user_tables WHERE {tables}")).await;
     assert!(scanned <= 3 * PARKED, "{scanned} rows were scanned for 100 deliveries");
-    let per_event = (db.buffers("consumer_%|processed_events").await - before) / 100;
+    let per_event = (db.buffers("consumer_%|consumer_processed").await - before) / 100;
     crate::drill::report(&format!("{per_event} buffers per event"));
     assert!((1..=60).contains(&per_event), "{per_event} buffers per event");
 }
@@ -66,12 +66,12 @@ async fn cached_plans_use_indexes_after_a_burst() {
 async fn duplicates_after_vacuum_of_empty_tables_use_the_primary_key() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
-    for table in ["consumer_parked", "consumer_positions", "processed_events"] {
+    for table in ["consumer_parked", "consumer_positions", "consumer_processed"] {
         db.run(&format!("ALTER TABLE {table} SET (autovacuum_enabled = false)")).await;
         db.run(&format!("VACUUM ANALYZE {table}")).await;
     }
     db.run_and_flush(&format!(
-        "INSERT INTO processed_events (consumer_name, event_id)
+        "INSERT INTO consumer_processed (consumer_name, event_id)
          SELECT 'billing', gen_random_uuid() FROM generate_series(1, {PARKED});
          INSERT INTO consumer_parked
            (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
@@ -85,7 +85,7 @@ async fn duplicates_after_vacuum_of_empty_tables_use_the_primary_key() {
     // Exclude startup, which may read every parked event once.
     broker.settle(&event("b", 1)).await;
     pool.execute_unprepared("SELECT pg_stat_force_next_flush()").await.unwrap();
-    let before = [db.buffers("consumer_%").await, db.buffers("processed_events").await];
+    let before = [db.buffers("consumer_%").await, db.buffers("consumer_processed").await];
     for sequence in 1..=100 {
         let event = event("a", sequence);
         broker.settle(&event).await;
@@ -94,7 +94,7 @@ async fn duplicates_after_vacuum_of_empty_tables_use_the_primary_key() {
     drop(broker);
     within(run).await.unwrap().unwrap();
     pool.execute_unprepared("SELECT pg_stat_force_next_flush()").await.unwrap();
-    for (tables, before) in ["consumer_%", "processed_events"].into_iter().zip(before) {
+    for (tables, before) in ["consumer_%", "consumer_processed"].into_iter().zip(before) {
         let per_event = (db.buffers(tables).await - before) / 100;
         assert!((1..=60).contains(&per_event), "{per_event} buffers of {tables} per event");
     }

@@ -34,6 +34,7 @@ fn every_key_has_the_effect_of_its_method() {
         .shutdown_timeout(seconds(7))
         .max_buffer_bytes(8)
         .batch_size(9)
+        .lease(seconds(13))
         .start_from(StartFrom::Now)
         .join_mid_stream(true)
         .accept_foreign_events(true)
@@ -53,6 +54,7 @@ fn every_key_has_the_effect_of_its_method() {
         "shutdown_timeout": "7s",
         "max_buffer_bytes": 8,
         "batch_size": 9,
+        "lease": "13s",
         "start_from": "now",
         "join_mid_stream": true,
         "accept_foreign_events": true,

@@ -26,16 +26,15 @@ pub enum Change {
     Raised(OrderRaised),
 }
 
-/// Inserts one ledger row per event, recording whether the delivery was live or replayed.
+/// Inserts one ledger row per event.
 pub async fn book(change: Change, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let amount = match change {
         Change::Placed(placed) => placed.total_cents,
         Change::Raised(raised) => raised.by_cents,
     };
-    let origin = if delivery.is_replay() { "replay" } else { "live" };
     let (aggregate, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
     tx.execute_unprepared(&format!(
-        "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('{origin}', '{aggregate}', {sequence}, {amount})"
+        "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('live', '{aggregate}', {sequence}, {amount})"
     ))
     .await?;
     Ok(())
@@ -95,16 +94,6 @@ pub fn bookings(origin: &str, sequences: std::ops::RangeInclusive<i64>) -> Vec<S
     sequences.map(|sequence| format!("{origin} {sequence}")).collect()
 }
 
-/// Expires all replay leases.
-pub async fn end_leases(db: &TestDb) {
-    db.run(db.by_kind(
-        "UPDATE outbox_replays SET heartbeat_until = 0",
-        "UPDATE outbox_replays SET heartbeat_until = clock_timestamp()",
-        "UPDATE outbox_replays SET heartbeat_until = UTC_TIMESTAMP(6)",
-    ))
-    .await;
-}
-
 /// Blocks the handlers of matching deliveries until it is opened.
 #[derive(Clone)]
 pub struct Gate {
@@ -142,7 +131,7 @@ impl Gate {
 
 /// Lets the consumer `billing` delete all of its inbox rows, with a retention of less than two hours.
 pub async fn expire_inbox(db: &TestDb, retention: Duration) {
-    age(db, "processed_events", "processed_at", 2, "1 = 1").await;
+    age(db, "consumer_processed", "processed_at", 2, "1 = 1").await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .redelivery_window(retention)
         .inbox_retention(retention)
@@ -150,7 +139,7 @@ pub async fn expire_inbox(db: &TestDb, retention: Duration) {
         .on(book);
     let (broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));
-    db.until("SELECT count(*) FROM processed_events", 0).await;
+    db.until("SELECT count(*) FROM consumer_processed", 0).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
 }

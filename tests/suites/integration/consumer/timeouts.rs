@@ -7,15 +7,11 @@ use std::{future::pending, time::Duration};
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
     consumer::{ConsumerBuilder, ConsumerError, OrderPolicy, effects::Effects},
-    replay::{Replay, ReplayError, Selection},
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::sync::oneshot;
 
-use super::{
-    fixture::*,
-    shop::{Change, Gate, shop, unbook},
-};
+use super::{fixture::*, shop::Gate};
 use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 const LIMIT: Duration = Duration::from_millis(100);
@@ -130,15 +126,6 @@ async fn effects_closure_times_out_only_outside_steps(db: TestDb) {
     assert_eq!(status.borrow().applied, 1);
     broker.settle(&event("slow", 1)).await;
     assert_timed_out(&db, "1 quarantined 1").await;
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn handler_timeout_fails_rebuild(db: TestDb) {
-    shop(&db, 1, 2).await;
-    let consumer = billing(&db, 1).on(async |_: Change, _: Delivery, _: &Tx| pending().await);
-    let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
-    let Err(ReplayError::Failed { source, .. }) = &result else { panic!("{result:?}") };
-    assert!(source.to_string().contains("`handler_timeout`"), "{source}");
 }
 
 #[tokio::test]

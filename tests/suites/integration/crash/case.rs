@@ -28,8 +28,8 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 /// Number of events that a replay reads per page.
 const REPLAY_PAGE_SIZE: i64 = 200;
 
-/// Number of events that a backfill reads per page.
-const BACKFILL_PAGE_SIZE: i64 = 1_000;
+/// Number of events that a catch-up reads per page.
+const CATCH_UP_PAGE_SIZE: i64 = 512;
 
 const COUNT_LANE_OWNERS: &str = "SELECT count(DISTINCT claimed_by) FROM outbox_lanes";
 
@@ -71,6 +71,7 @@ struct Pipeline {
     batching: bool,
     /// Whether the consumers quarantine an event that arrives early, so that the checker counts it.
     rejects_early_events: bool,
+    is_projection: bool,
     writes: bool,
     /// Set if a planned fault did not occur or a process exited unexpectedly.
     scenario_error: Option<String>,
@@ -92,6 +93,7 @@ impl Case {
             long_holds,
             batching: self.batching,
             rejects_early_events: !self.backends.has_broker(),
+            is_projection: self.scenario == Scenario::Rebuild,
             writes: true,
             scenario_error: None,
         };
@@ -151,6 +153,9 @@ impl Pipeline {
         }
         if self.rejects_early_events {
             settings.push(("REJECT", "1"));
+        }
+        if self.is_projection {
+            settings.push(("PROJECTION", "1"));
         }
         if self.writes {
             settings.push(("WRITES", "1"));
@@ -272,12 +277,12 @@ impl Pipeline {
                 }
                 return (!is_enough).then(|| "too few events were committed for the replay".into());
             }
-            Scenario::Point(point) if scenario.backfills() => {
+            Scenario::Point(point) if scenario.catches_up() => {
                 self.spawn(Role::Writer, 0, None, None);
                 self.spawn(Role::Relay, 0, None, None);
-                // Kill a backfill on its second page, so that it has progress to resume from.
+                // Kill a catch-up on its second page, so that it has progress to resume from.
                 let (history, occurrence) =
-                    if point == FaultPoint::DuringBackfill { (BACKFILL_PAGE_SIZE + 50, 2) } else { (50, 1) };
+                    if point == FaultPoint::DuringCatchUp { (CATCH_UP_PAGE_SIZE + 50, 2) } else { (50, 1) };
                 let mut has_history = true;
                 // The writer is slow on a busy machine, so each step gets its own timeout.
                 for step in 1..=5 {
@@ -317,6 +322,7 @@ impl Pipeline {
                 pause(500, 1_000).await;
                 return (!was_reached).then(|| format!("{point} was never reached"));
             }
+            Scenario::Rebuild => return self.interrupt_rebuild().await,
             Scenario::Kills => {
                 self.start(None);
                 for _ in 0..8 {
@@ -392,6 +398,24 @@ impl Pipeline {
             }
         }
         None
+    }
+
+    /// Kills a rebuild before its second checkpoint, which leaves the catch-up to the running instances.
+    async fn interrupt_rebuild(&mut self) -> Option<String> {
+        self.start(None);
+        for step in 1..=5 {
+            let rows = 3 * CATCH_UP_PAGE_SIZE * step / 5;
+            if !self.until(async |pipeline| checker::effects(&pipeline.stack.consumer).await > rows).await {
+                return Some("too few events were applied for the rebuild".into());
+            }
+        }
+        let faults = format!("{}@2", FaultPoint::DuringCatchUp);
+        let mut child = self.child(Role::Rebuilder, 0, &[("FAULTS", &faults)], None);
+        child.read_to_end().await;
+        self.until(async |_| child.exit_status().is_some()).await;
+        let was_killed = child.exit_status().is_some_and(|status| status.signal() == Some(Signal::ABORT.as_raw()));
+        self.kills += usize::from(was_killed);
+        (!was_killed).then(|| format!("the rebuild was not killed: {:?}", child.output))
     }
 
     async fn stop_writing(&mut self) {

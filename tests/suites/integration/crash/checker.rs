@@ -8,7 +8,7 @@ use std::{
 use sea_orm::EntityTrait as _;
 
 use super::{journal::Journal, stack::Stack};
-use crate::{fixtures::order, support::TestDb};
+use crate::{end_to_end::catching_up, fixtures::order, support::TestDb};
 
 /// The outcome of a case.
 #[derive(Clone, Debug, Default)]
@@ -96,15 +96,15 @@ pub async fn effects(db: &TestDb) -> i64 {
     db.count("SELECT count(*) FROM effects").await
 }
 
-/// Counts pending, queued and parked events, holds and unfinished backfills.
+/// Counts pending, queued and parked events, holds and unfinished catch-ups.
 pub async fn backlog(stack: &Stack) -> i64 {
     let pending = stack.producer.count("SELECT count(*) FROM outbox_pending").await;
     let held = stack.producer.count("SELECT count(*) FROM outbox_holds").await;
     let queued = "SELECT count(*) FROM outbox_deliveries
         WHERE subscription_id IN (SELECT subscription_id FROM outbox_subscriptions WHERE consumer_name = 'orders')";
     let queued = stack.producer.count(queued).await;
-    let backfills = stack.producer.count("SELECT count(*) FROM outbox_subscriptions WHERE state <> 'live'").await;
-    pending + held + queued + backfills + stack.consumer.count("SELECT count(*) FROM consumer_parked").await
+    let catch_ups = i64::try_from(catching_up(&stack.consumer).await.len()).unwrap();
+    pending + held + queued + catch_ups + stack.consumer.count("SELECT count(*) FROM consumer_parked").await
 }
 
 /// Compares the event log, the broker's journal and the consumer's effects with the committed changes.

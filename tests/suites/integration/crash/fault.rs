@@ -22,12 +22,15 @@ pub enum Scenario {
     Network,
     /// Two writers, a relay and a consumer have clocks that are ten minutes ahead or behind.
     Clocks,
+    /// The consumer is a projection, and a process aborts while it rebuilds that projection under traffic.
+    Rebuild,
 }
 
 impl Scenario {
     pub fn all() -> Vec<Self> {
         let points = FaultPoint::ALL.into_iter().map(Self::Point);
-        points.chain([Self::Kills, Self::Frozen, Self::Database, Self::Broker, Self::Network, Self::Clocks]).collect()
+        let others = [Self::Kills, Self::Frozen, Self::Database, Self::Broker, Self::Network, Self::Clocks];
+        points.chain(others).chain([Self::Rebuild]).collect()
     }
 
     /// Returns whether this fault interrupts consumers or redelivers events to them.
@@ -35,14 +38,14 @@ impl Scenario {
         use FaultPoint::{AfterAcknowledgement, AfterApply, AfterInbox, DuringReplay};
         match self {
             Self::Point(point) => matches!(point, AfterAcknowledgement | DuringReplay | AfterInbox | AfterApply),
-            Self::Clocks => false,
+            Self::Clocks | Self::Rebuild => false,
             Self::Kills | Self::Frozen | Self::Database | Self::Broker | Self::Network => true,
         }
     }
 
     /// Returns whether the consumer subscribes after events have been published.
-    pub fn backfills(self) -> bool {
-        matches!(self, Self::Point(FaultPoint::AfterSubscription | FaultPoint::DuringBackfill))
+    pub fn catches_up(self) -> bool {
+        matches!(self, Self::Point(FaultPoint::AfterSubscription | FaultPoint::DuringCatchUp))
     }
 
     /// Returns whether the matrix runs this scenario on `backends`.
@@ -51,7 +54,10 @@ impl Scenario {
     /// concern the transport itself. Kafka cannot run with clock skew, because librdkafka waits for wall-clock
     /// deadlines and libfaketime does not change the kernel's clock.
     pub fn supports(self, backends: Backends) -> bool {
-        use FaultPoint::{AfterAcknowledgement, AfterSubscription, BeforeDequeue, DuringBackfill, DuringReplay};
+        use FaultPoint::{AfterAcknowledgement, AfterSubscription, BeforeDequeue, DuringCatchUp, DuringReplay};
+        if self == Self::Rebuild {
+            return matches!(backends, Backends::PostgresDatabase | Backends::PostgresNats | Backends::MariaRedis);
+        }
         match backends {
             Backends::SqliteDatabase => {
                 matches!(self, Self::Kills | Self::Point(_)) && self != Self::Point(DuringReplay)
@@ -61,10 +67,10 @@ impl Scenario {
                 Self::Kills | Self::Frozen | Self::Database | Self::Point(AfterSubscription | BeforeDequeue)
             ),
             Backends::MariaDatabase => {
-                matches!(self, Self::Kills | Self::Network | Self::Point(AfterAcknowledgement | DuringBackfill))
+                matches!(self, Self::Kills | Self::Network | Self::Point(AfterAcknowledgement | DuringCatchUp))
             }
             Backends::PostgresKafka if self == Self::Clocks => false,
-            _ => !matches!(self, Self::Point(AfterSubscription | DuringBackfill | BeforeDequeue)),
+            _ => !matches!(self, Self::Point(AfterSubscription | DuringCatchUp | BeforeDequeue)),
         }
     }
 }
@@ -79,6 +85,7 @@ impl fmt::Display for Scenario {
             Self::Broker => f.write_str("broker"),
             Self::Network => f.write_str("network"),
             Self::Clocks => f.write_str("clocks"),
+            Self::Rebuild => f.write_str("rebuild"),
         }
     }
 }
@@ -95,6 +102,8 @@ pub enum Role {
     Migrator,
     /// Replays all events.
     Replayer,
+    /// Rebuilds the projection.
+    Rebuilder,
 }
 
 impl Role {
@@ -118,6 +127,7 @@ impl Role {
             Self::All => "all",
             Self::Migrator => "migrator",
             Self::Replayer => "replayer",
+            Self::Rebuilder => "rebuilder",
         }
     }
 }

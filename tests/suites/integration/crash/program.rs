@@ -4,9 +4,9 @@ use std::{collections::HashSet, env, fs::File, io::Write as _, sync::Mutex, time
 
 use outbox_runtime::{
     __private::test_hooks::{Mutation, enable_mutation},
-    Consumer, Delivery, Envelope, HandlerError, Relay, RetryPolicy, Tx,
+    Consumer, Delivery, Envelope, HandlerError, Projection, Relay, RetryPolicy, Tx,
     aggregate::TxPolicy,
-    consumer::OrderPolicy,
+    consumer::{ConsumerBuilder, OrderPolicy, ProjectionBuilder},
     relay::DEFAULT_LANES,
     replay::{Replay, Selection},
     retention::{CleanupConfig, Retention},
@@ -15,7 +15,7 @@ use outbox_runtime::{
         fault::{Fault, FaultGuard, arm},
     },
     transact,
-    transport::{BoxPublisher, DatabaseBus, PublishError, Publisher, Routes, Source},
+    transport::{BoxPublisher, DatabaseBus, PublishError, Publisher, Routes, Source, StartFrom},
 };
 use rand::Rng as _;
 use sea_orm::{
@@ -102,6 +102,14 @@ async fn run(role: &str) {
             notify_parent("done");
         }
         "replayer" => replay(producer.clone(), publisher(&producer).await).await,
+        "rebuilder" => {
+            let reset = async |tx: &Tx| -> Result<(), HandlerError> {
+                tx.execute_unprepared("DELETE FROM effects").await?;
+                Ok(())
+            };
+            let db = connect(setting("CONSUMER").unwrap()).await;
+            Box::pin(projection(db, producer).rebuild(reset)).await.unwrap();
+        }
         "consumer" => {
             let db = connect(setting("CONSUMER").unwrap()).await;
             let port = numeric_setting("PORT").unwrap().try_into().unwrap();
@@ -260,7 +268,7 @@ async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
 
 async fn replay(db: DatabaseConnection, publisher: BoxPublisher) {
     let replay = match setting("RESUME") {
-        None => Replay::publish_history(db, Selection::all(), publisher),
+        None => Replay::publish(db, Selection::all(), publisher),
         Some(id) => Replay::resume(db, id.parse().unwrap(), publisher),
     };
     let replay = replay.lease(REPLAY_LEASE).publish_timeout(Duration::from_millis(6_200));
@@ -270,15 +278,31 @@ async fn replay(db: DatabaseConnection, publisher: BoxPublisher) {
     notify_parent("done");
 }
 
-async fn consume(db: DatabaseConnection, source: impl Source) {
-    let order = if setting("REJECT").is_some() { OrderPolicy::Reject } else { OrderPolicy::Ordered };
+fn configure<K: 'static>(builder: ConsumerBuilder<K>) -> ConsumerBuilder<K> {
     let retries =
         RetryPolicy::default().max_attempts(1_000).backoff(Duration::from_millis(5), Duration::from_millis(50));
-    let consumer = Consumer::builder(db, "orders").retries(retries).order(order).on(record_effect).on(record_booking);
-    let consumer = match numeric_setting("BATCH") {
+    builder.lease(Duration::from_secs(3)).retries(retries).on(record_effect).on(record_booking)
+}
+
+fn projection(db: DatabaseConnection, log: DatabaseConnection) -> ProjectionBuilder {
+    configure(Projection::builder(db, "orders").log(log))
+}
+
+fn consumer(db: DatabaseConnection) -> ConsumerBuilder {
+    let order = if setting("REJECT").is_some() { OrderPolicy::Reject } else { OrderPolicy::Ordered };
+    let consumer = configure(Consumer::builder(db, "orders").start_from(StartFrom::Beginning).order(order));
+    match numeric_setting("BATCH") {
         // With one transaction at a time, deliveries queue up and form batches.
         Some(batch) => consumer.concurrency(1).batch_size(batch.try_into().unwrap()),
         None => consumer.concurrency(4),
+    }
+}
+
+async fn consume(db: DatabaseConnection, source: impl Source) {
+    let consumer = if setting("PROJECTION").is_some() {
+        ConsumerBuilder::from(projection(db, connect(setting("PRODUCER").unwrap()).await))
+    } else {
+        consumer(db)
     };
     notify_parent("consumer");
     let result = consumer.run(source).await;
@@ -311,7 +335,7 @@ async fn record_booking(_: Booked, delivery: Delivery, tx: &Tx) -> Result<(), Ha
 /// Adds a row to `batches` if this transaction has written inbox rows for several events that it has yet to apply.
 async fn record_batch(tx: &Tx) -> Result<(), HandlerError> {
     let record = "INSERT INTO batches (size) SELECT size FROM \
-        (SELECT (SELECT count(*) FROM processed_events) - (SELECT count(*) FROM effects) AS size) batch WHERE size > 1";
+        (SELECT (SELECT count(*) FROM consumer_processed) - (SELECT count(*) FROM effects) AS size) batch WHERE size > 1";
     tx.execute_unprepared(record).await?;
     Ok(())
 }

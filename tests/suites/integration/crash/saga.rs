@@ -8,11 +8,7 @@ use checkout::{
     shop::{self, Checkout},
     warehouse,
 };
-use outbox_runtime::{
-    Consumer, Relay, ServiceBuilder, admin,
-    saga::{Saga, StartPoint},
-    testing::conformance::Broker as _,
-};
+use outbox_runtime::{Consumer, Relay, ServiceBuilder, admin, saga::Saga, testing::conformance::Broker as _};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::{Instant, sleep};
 
@@ -30,7 +26,7 @@ const ROLES: [&str; 4] = ["shop", "shop", "warehouse", "payments"];
 
 /// The checkout saga, except that it neither releases stock nor refunds a charge.
 fn without_compensations() -> Saga {
-    Saga::builder("checkout", StartPoint::Beginning)
+    Saga::builder("checkout")
         .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
         .step("reserve", TIMEOUT, |state| ReserveStock { order: state.order, discs: state.discs })
         .done_on(|event: &StockReserved| event.order)
@@ -58,6 +54,7 @@ async fn child_process() {
         .lease(Duration::from_secs(8))
         .publish_timeout(Duration::from_millis(6_200));
     let (consumer, source) = (Consumer::builder(db, &role), nats.source(&role).await.unwrap());
+    let consumer = consumer.start_from(outbox_runtime::transport::StartFrom::Beginning);
     let service = ServiceBuilder::default().add_relay(relay);
     let service = match &*role {
         "warehouse" => service.add_consumer(consumer.on(warehouse::handle), source),
@@ -65,9 +62,7 @@ async fn child_process() {
         _ if setting("COMPENSATE").unwrap() == "false" => {
             service.add_consumer(consumer.saga(without_compensations()), source)
         }
-        _ => {
-            service.add_consumer(consumer.saga(shop::checkout(StartPoint::Beginning, TIMEOUT).build().unwrap()), source)
-        }
+        _ => service.add_consumer(consumer.saga(shop::checkout(TIMEOUT).build().unwrap()), source),
     };
     service.start().await.unwrap().run_until(std::future::pending::<()>()).await.unwrap();
 }

@@ -4,13 +4,14 @@ use std::fmt;
 
 use outbox_runtime::{
     testing::{conformance::Broker as _, fault::FaultPoint},
-    transport::{DatabaseBus, StartFrom},
+    transport::{ConsumerInfo, DatabaseBus, Source as _},
 };
 use tempfile::NamedTempFile;
 
 use super::{fault::Scenario, journal, journal::Journal};
 use crate::{
     brokers::adapters::{Kafka, Nats, Rabbit, Redis},
+    end_to_end::register,
     fixtures,
     support::{Kind, TestDb, database_server::DatabaseServer, network::Link},
 };
@@ -168,15 +169,17 @@ impl Stack {
         stack
     }
 
-    /// Creates the subscriptions of the database transport: the journal's, and the consumer's unless it must backfill.
+    /// Creates the subscriptions of the database transport: the journal's, and the consumer's unless it must catch up.
     pub async fn subscribe(&self, scenario: Scenario) {
         if self.backends.has_broker() {
             return;
         }
         let bus = DatabaseBus::new(self.producer.conn.clone());
-        bus.subscribe(journal::SUBSCRIPTION, StartFrom::Now).await.unwrap();
-        if !scenario.backfills() {
-            bus.subscribe("orders", StartFrom::Now).await.unwrap();
+        let mut source = bus.source();
+        source.connect(&ConsumerInfo::new(journal::SUBSCRIPTION)).await.unwrap();
+        source.disconnect().await;
+        if !scenario.catches_up() && scenario != Scenario::Rebuild {
+            register(&self.consumer, "orders", bus.source()).await;
         }
     }
 

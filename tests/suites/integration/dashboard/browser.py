@@ -146,7 +146,7 @@ def redeliver_trimmed_message(url, last_refund):
     row = {**last_refund, "reason": "gap", "retry_at": None}
     with db:
         db.execute(
-            "DELETE FROM processed_events WHERE consumer_name = 'refunds' AND event_id IN"
+            "DELETE FROM consumer_processed WHERE consumer_name = 'refunds' AND event_id IN"
             " (SELECT event_id FROM outbox_events WHERE event_type = 'refund.requested' AND aggregate_sequence > 1)"
         )
         db.execute("UPDATE consumer_positions SET last_sequence = 1 WHERE consumer_name = 'refunds' AND ordering_key = :ordering_key", row)
@@ -180,12 +180,12 @@ def pause_and_resume(url):
     assert not shows("Paused for")
 
 
-def retire_killed_consumer(url):
+def remove_killed_consumer(url):
     """A consumer was killed, and 2,000 events have been queued for it since."""
     overview = f"{url}/overview?paused=true"
     with db:
-        db.execute("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ('archive')")
-        db.execute("INSERT INTO outbox_subscriptions (consumer_name, subscription_id, state) VALUES ('archive', 1, 'live')")
+        db.execute("INSERT INTO consumer_registry (consumer_name, record) VALUES ('archive', ?)", ['{"stage": "live"}'])
+        db.execute("INSERT INTO outbox_subscriptions (consumer_name, subscription_id) VALUES ('archive', 1)")
         queue = "INSERT INTO outbox_deliveries (subscription_id, key_hash, size_bytes, envelope) VALUES (1, 0, 2, '{}')"
         db.executemany(queue, [()] * 2000)
         add_dead_instance("archive", has_lost_messages=False)
@@ -198,10 +198,11 @@ def retire_killed_consumer(url):
     follow("archive")
     assert shows("No instance is running")
     capture("consumer-killed")
-    submit("Retire", "The archive is obsolete")
+    submit("Remove", "The archive is obsolete")
     assert shows("The archive is obsolete")
     wait_for(overview, "Not expected to run")
     assert not shows("consumer archive has been stopped")
+    assert not db.execute("SELECT 1 FROM outbox_subscriptions WHERE consumer_name = 'archive'").fetchone()
 
 
 def run(url):
@@ -209,7 +210,7 @@ def run(url):
     repair_quarantined_event(url)
     redeliver_trimmed_message(url, last_refund)
     pause_and_resume(url)
-    retire_killed_consumer(url)
+    remove_killed_consumer(url)
 
 
 quickstart, screenshots = sys.argv[1], pathlib.Path(sys.argv[2])

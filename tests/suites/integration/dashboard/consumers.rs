@@ -2,6 +2,7 @@
 
 use super::{Billing, Page, Site, audit_log};
 use crate::{
+    cli::lifecycle::{CATCHING_UP, store_catch_up},
     consumer::heartbeat::until_health,
     relay::age,
     support::{Kind, TestDb},
@@ -15,22 +16,22 @@ async fn submit(site: &Site, user: &str, action: &str) -> Page {
 }
 
 #[tokio::test]
-async fn stopped_consumer_is_shown_and_retired() {
+async fn stopped_consumer_is_shown_and_removed() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (site, billing) = (Site::start(&db.conn).await, Billing::start(&db));
     until_health(&db, |health| health.ready_instances() == 1).await;
     site.get("reader", PAGE).await.assert(200, "1 of 1");
-    submit(&site, "operator", "retire").await.assert(409, "it is running");
+    submit(&site, "operator", "remove").await.assert(409, "it is running");
 
     billing.stop().await;
     age(&db, "consumer_instances", "heartbeat_at", 2, "1 = 1").await;
     let overview = site.get("reader", "overview").await;
     overview.assert(200, "has been stopped");
     assert!(!overview.body.contains("Healthy."), "{overview:?}");
-    submit(&site, "reader", "retire").await.assert(403, "");
-    submit(&site, "operator", "retire").await.assert(303, "");
-    site.get("reader", PAGE).await.assert(404, "retired");
-    assert_eq!(audit_log(&db).await, ["operator retire ticket 7"]);
+    submit(&site, "reader", "remove").await.assert(403, "");
+    submit(&site, "operator", "remove").await.assert(303, "");
+    site.get("reader", PAGE).await.assert(404, "removed");
+    assert_eq!(audit_log(&db).await, ["operator remove ticket 7"]);
 }
 
 #[tokio::test]
@@ -46,4 +47,17 @@ async fn consumer_is_paused_and_resumed() {
     }
     assert_eq!(audit_log(&db).await, ["operator pause ticket 7", "operator resume ticket 7"]);
     billing.stop().await;
+}
+
+#[tokio::test]
+async fn renamed_projection_is_shown_with_its_remaining_time() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    store_catch_up(&db).await;
+    let site = Site::start(&db.conn).await;
+    for path in ["overview", "consumer?name=totals", "consumer?name=revenue"] {
+        let page = site.get("reader", path).await;
+        for text in ["totals (now revenue)", ">projection<", &format!(">{CATCHING_UP}<")] {
+            page.assert(200, text);
+        }
+    }
 }

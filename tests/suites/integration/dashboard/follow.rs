@@ -87,7 +87,7 @@ async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
 
     let page = Site::start(&db.conn).await.get("operator", &path(&id)).await;
     page.assert(200, "--sequences 2 3");
-    let replay = "replay --to bus --as redelivery --from 1970-01-01T00:00:00Z --aggregate-type=card --aggregate-id=a \
+    let replay = "replay --to bus --from 1970-01-01T00:00:00Z --aggregate-type=card --aggregate-id=a \
                   --sequences 2 3 --consumer=billing --dry-run --json";
     assert_eq!(outbox_ok(&db, &replay.split(' ').collect::<Vec<_>>()).await.json()["events"], 2);
 
@@ -115,14 +115,13 @@ async fn gap_offers_the_redelivery_of_exactly_the_missing_events(db: TestDb) {
 #[tokio::test]
 async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     let db = TestDb::new(crate::support::Kind::Sqlite).await;
-    let bus = outbox_runtime::transport::DatabaseBus::new(db.conn.clone());
     append(&db, "a", 1).await;
     let id = append(&db, "a", 2).await;
     let (live, mut billing) = (Recorder::new(), Billing::start(&db));
     let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
-    bus.subscribe("billing", outbox_runtime::transport::StartFrom::Now).await.unwrap();
+    crate::bus::fixture::subscribe(&db, "billing").await.unwrap();
     billing.broker.settle(&live.log()[1]).await;
     let (site, fields) = (Site::start(&db.conn).await, [("consumer", "billing"), ("id", id.as_str())]);
     Page::fetch(site.form("reader", "redeliver", &fields)).await.assert(403, "");

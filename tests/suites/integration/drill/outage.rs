@@ -75,7 +75,7 @@ async fn broker_outage_uses_no_attempts_and_few_statements() {
          published {total} events within {:?} of recovery",
         restored.elapsed()
     ));
-    assert!(per_relay < 4.0, "{per_relay} statements/s per relay");
+    assert!(per_relay < 4.0, "{per_relay} statements/s per relay: {statements:#?}");
     let counts = assert_once_and_in_order(&publisher.recorder.log());
     assert!(counts.values().all(|n| *n == 3));
     for relay in &relays {

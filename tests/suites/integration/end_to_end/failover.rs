@@ -13,6 +13,7 @@ use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbErr, Transac
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use super::register;
 use crate::{
     fixtures::{
         self,
@@ -45,12 +46,14 @@ async fn resumes_on_new_primary(kind: Kind) {
         // `read_only` does not apply to root.
         old.run("CREATE USER app; GRANT SELECT, INSERT, UPDATE, DELETE ON *.* TO app").await;
     }
+    // The copy of a MariaDB server is not a replica, so the consumer's record must precede it.
+    let bus = LocalBus::new(["billing"]).unwrap();
+    register(&old, "billing", bus.source("billing").unwrap()).await;
     let new_server = old_server.start_copy().await;
     let new = Database::connect(old.url_at(new_server.address())).await.unwrap();
     let link = Link::to(old_server.address().to_string()).await;
     let url = old.url_at(link.address).replace("root@", "app@");
 
-    let bus = LocalBus::new(["billing"]).unwrap();
     let consumer =
         Consumer::builder(full_pool(&url).await, "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut consumed = consumer.status();
@@ -76,9 +79,6 @@ async fn resumes_on_new_primary(kind: Kind) {
 
     if kind == Kind::Postgres {
         new.execute_unprepared("SELECT pg_promote()").await.unwrap();
-    } else {
-        // The copy is not a replica, so it lacks the row that the consumer created at startup.
-        new.execute_unprepared("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ('billing')").await.unwrap();
     }
     link.redirect(new_server.address().to_string());
     let recovery = async {

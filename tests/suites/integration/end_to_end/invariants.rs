@@ -25,6 +25,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement, Value}
 use tokio::{sync::watch, task::JoinHandle};
 use uuid::Uuid;
 
+use super::register;
 use crate::{
     drill::report,
     fixtures,
@@ -80,6 +81,7 @@ struct RunningConsumer {
 fn start_consumers(db: &DatabaseConnection, bus: &impl Transport) -> [RunningConsumer; 2] {
     CONSUMERS.map(|name| {
         let consumer = Consumer::builder(db.clone(), name)
+            .start_from(StartFrom::Beginning)
             .retries(
                 RetryPolicy::default().max_attempts(50).backoff(Duration::from_millis(5), Duration::from_millis(50)),
             )
@@ -232,7 +234,7 @@ async fn invariants_hold_with_the_database_transport(db: TestDb) {
     let pool = db.connect().await;
     let bus = DatabaseBus::new(pool.clone());
     for consumer in CONSUMERS {
-        bus.subscribe(consumer, StartFrom::Beginning).await.unwrap();
+        register(&db, consumer, bus.source()).await;
     }
     run_scenario(&db, &pool, &bus).await;
 }

@@ -67,6 +67,7 @@ impl MemorySource {
 impl Source for MemorySource {
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         self.consumer.clone_from(&consumer.name);
+        self.offset = 0;
         self.state.send_modify(|state| {
             let first = if consumer.start_from == StartFrom::Now { state.retained.len() } else { 0 };
             let retained = state.retained.iter().cloned().enumerate().skip(first);

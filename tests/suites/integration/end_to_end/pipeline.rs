@@ -12,20 +12,20 @@ use std::{
 
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, EventSet, HandlerError, Payload as _, RetryPolicy, Tx,
+    Consumer, Delivery, Envelope, EventSet, HandlerError, Payload as _, Projection, RetryPolicy, Tx,
     admin::{
         self, Cleanup,
         repair::{self, Audit, Change, Reason, Target},
     },
     aggregate::{Append as _, TxPolicy},
-    consumer::{ConsumerBuilder, effects::Effects, permanent, unavailable},
-    event::{Erased, RECIPIENT_HEADER, SKIPPED_EVENT},
+    consumer::{ConsumerBuilder, ProjectionBuilder, effects::Effects, permanent, unavailable},
+    event::{Erased, SKIPPED_EVENT},
     replay::{Gaps, Replay, Selection},
     transact,
     transport::{DatabaseBus, PublishError, Publisher, Routes, StartFrom},
     with_headers,
 };
-use sea_orm::{ConnectionTrait as _, EntityTrait as _};
+use sea_orm::{ConnectionTrait as _, EntityTrait as _, Statement};
 use serde_json::json;
 use tokio::{
     sync::Notify,
@@ -34,10 +34,9 @@ use tokio::{
 use uuid::Uuid;
 
 use super::{
+    catching_up,
     memory_broker::MemoryBroker,
-    reference::{
-        Key, ORDERS, Origin, REPLACED_CENTS, Reference, Repair, Role, Step, TimerChange, Transport, TxOutcome,
-    },
+    reference::{Key, ORDERS, REPLACED_CENTS, Reference, Repair, Role, Step, TimerChange, Transport, TxOutcome},
 };
 use crate::{
     fixtures::{
@@ -49,10 +48,8 @@ use crate::{
     support::{Failed, Kind, TestDb, publisher::Recorder, replace_json},
 };
 
-/// The message of a failure in which an effect ran too often.
-pub const EXCESS_EFFECT: &str = "unexpected effect";
-/// The message of a failure in which an event was stored too often.
-pub const EXCESS_EVENT: &str = "unexpected event";
+/// The message of a failure in which a read model lacks an event.
+pub const MISSING_ROW: &str = "missing row";
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -95,6 +92,8 @@ fn name(role: Role) -> &'static str {
         Role::Billing => "billing",
         Role::Shipping => "shipping",
         Role::Mailing => "mailing",
+        Role::Ledger => "ledger",
+        Role::Totals => "totals",
     }
 }
 
@@ -149,7 +148,18 @@ impl Publisher for FaultyPublisher {
     }
 }
 
-/// The application code of the consumers.
+/// Fails unless the ledger has the row of the event that caused a bill.
+async fn require_billed_row(bill_id: usize, tx: &Tx) -> Result<(), HandlerError> {
+    let (id, sequence) = (order_id(bill_id / 1_000 - 1), bill_id % 1_000);
+    let sql = format!(
+        "SELECT 1 FROM read_models WHERE consumer = 'ledger' AND aggregate_id = '{id}' AND sequence = {sequence}"
+    );
+    let row = tx.query_one_raw(Statement::from_string(tx.get_database_backend(), sql)).await?;
+    anyhow::ensure!(row.is_some(), "event {sequence} of order {id} has no row");
+    Ok(())
+}
+
+/// The application code of the consumers and projections.
 #[derive(Clone, Default)]
 struct Application {
     /// One entry for each call of an external service.
@@ -194,19 +204,26 @@ impl Application {
         consumer.effects(move |_: E, delivery: Delivery, effects: Effects| application.call(delivery, effects))
     }
 
-    fn configure(&self, role: Role, has_batch_handlers: bool, consumer: ConsumerBuilder) -> ConsumerBuilder {
-        let application = self.clone();
-        let consumer = match role {
-            Role::Shipping if !has_batch_handlers => self.add_effects::<OrderEvent>(consumer),
-            Role::Billing | Role::Shipping => self.add_effects::<OrderPlaced>(consumer),
-            Role::Mailing => self.add_effects::<AccountEvent>(consumer),
-        };
-        if role == Role::Mailing {
-            return consumer.on(async move |event: AccountEvent, delivery: Delivery, tx: &Tx| {
+    fn add_handlers<K: 'static>(
+        &self,
+        role: Role,
+        has_batch_handlers: bool,
+        mut consumer: ConsumerBuilder<K>,
+    ) -> ConsumerBuilder<K> {
+        if matches!(role, Role::Mailing | Role::Ledger) {
+            let application = self.clone();
+            consumer = consumer.on(async move |event: AccountEvent, delivery: Delivery, tx: &Tx| {
+                if role == Role::Ledger {
+                    require_billed_row(delivery.aggregate_id().parse().unwrap(), tx).await?;
+                }
                 let AccountEvent::Credited(credited) = event;
                 application.project(credited.cents, &delivery, tx).await
             });
         }
+        if role == Role::Mailing {
+            return consumer;
+        }
+        let application = self.clone();
         if has_batch_handlers {
             return consumer.on_batch(async move |events: Vec<(OrderEvent, Delivery)>, tx: &Tx| {
                 for (event, delivery) in events {
@@ -224,7 +241,7 @@ impl Application {
 /// The observable state, as one line per row, event or call.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Snapshot {
-    /// The consumer of each unacknowledged message and each unfinished backfill.
+    /// The consumer of each unacknowledged message and each unfinished catch-up.
     queued: Vec<String>,
     parked: Vec<String>,
     read_models: Vec<String>,
@@ -256,7 +273,7 @@ impl Snapshot {
                 all.effects.extend(effects.map(|sequence| format!("{prefix} {sequence}")));
                 all.read_models
                     .extend(inbox.rows.iter().map(|(sequence, cents)| format!("{prefix} {sequence} {cents}")));
-                for sequence in &inbox.parked {
+                for sequence in inbox.parked.keys() {
                     let is_quarantined = inbox.is_quarantined && *sequence == inbox.position + 1;
                     let state = if is_quarantined { "quarantined" } else { "waiting" };
                     all.parked.push(format!("{prefix} {sequence} {state}"));
@@ -268,7 +285,7 @@ impl Snapshot {
 
     /// Removes the differences that do not matter.
     fn normalized(mut self, reference: &Reference) -> Self {
-        // A rebuild may leave events to the consumer, so its tables are only defined while it is active.
+        // A rebuild may leave parked events to a stopped projection, so tables are only compared while it is active.
         for (role, _) in reference.subscribers.iter().filter(|(_, subscriber)| !subscriber.is_active()) {
             self.parked.retain(|line| !line.starts_with(name(*role)));
             self.read_models.retain(|line| !line.starts_with(name(*role)));
@@ -291,15 +308,9 @@ fn excess<'a>(actual: &'a [String], expected: &[String]) -> Option<&'a String> {
     actual.iter().find(|line| count(actual, line.as_str()) > count(expected, line.as_str()))
 }
 
-/// Removes the recipient, so that one redelivery has the result of one for each consumer.
-struct ToEveryConsumer(Bus);
-
-impl Publisher for ToEveryConsumer {
-    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        let mut event = event.clone();
-        event.context.headers.remove(RECIPIENT_HEADER);
-        self.0.publish(&event).await
-    }
+/// Returns retries that an outage of a few steps would outlast.
+fn retries() -> RetryPolicy {
+    RetryPolicy::default().backoff(Duration::from_millis(50), Duration::from_millis(200))
 }
 
 pub struct Pipeline {
@@ -345,7 +356,7 @@ impl Pipeline {
             let mut sources = vec![logged];
             for (role, subscriber) in reference.subscribers.iter().filter(|(_, subscriber)| subscriber.is_active()) {
                 let inbox = subscriber.inboxes.get(&Key::Order(order));
-                if inbox.is_some_and(|inbox| inbox.position >= sequence || inbox.parked.contains(&sequence)) {
+                if inbox.is_some_and(|inbox| inbox.position >= sequence || inbox.parked.contains_key(&sequence)) {
                     let own = format!("consumer_name = '{}'", name(*role));
                     sources.push(format!("consumer_parked WHERE {own} AND {earlier} AND CAST(envelope AS text)"));
                     sources.push(format!(
@@ -397,12 +408,8 @@ impl Pipeline {
             Step::Cleanup => {
                 Box::pin(Cleanup::older_than(Duration::ZERO).run(&db)).await.unwrap();
             }
-            Step::Replay(origin) => {
-                let bus = ToEveryConsumer(self.publisher.bus.clone());
-                let replay = match origin {
-                    Origin::Live => Replay::publish_redelivery(db, Selection::all().recipient("any"), bus),
-                    Origin::History => Replay::publish_history(db, Selection::all(), bus),
-                };
+            Step::Replay => {
+                let replay = Replay::publish(db, Selection::all(), self.publisher.bus.clone());
                 Box::pin(replay.gaps(Gaps::Accept).run()).await.unwrap();
             }
             Step::Join { role, batches, .. } | Step::Start { role, batches } => {
@@ -430,18 +437,13 @@ impl Pipeline {
                 }
                 Box::pin(self.start(reference, role, batches)).await;
             }
-            Step::Redeliver(role) => {
-                let replay = Replay::redeliver(db, Selection::all(), self.consumer(reference, role));
-                Box::pin(replay.gaps(Gaps::Accept).run()).await.unwrap();
-            }
             Step::Rebuild(role) => {
                 let reset = async move |tx: &Tx| -> Result<(), HandlerError> {
                     let sql = format!("DELETE FROM read_models WHERE consumer = '{}'", name(role));
                     tx.execute_unprepared(&sql).await?;
                     Ok(())
                 };
-                let replay = Replay::rebuild(db, Selection::all(), self.consumer(reference, role), reset);
-                Box::pin(replay.run()).await.unwrap();
+                Box::pin(self.projection(reference, role).rebuild(reset)).await.unwrap();
             }
         }
     }
@@ -551,16 +553,33 @@ impl Pipeline {
         relay.stop().await.unwrap();
     }
 
+    fn projection(&self, reference: &Reference, role: Role) -> ProjectionBuilder {
+        let mut builder = Projection::builder(self.db.conn.clone(), name(role));
+        if reference.transport == Transport::Broker {
+            builder = builder.log(self.db.conn.clone());
+        }
+        let builder = match role {
+            // A bill may wait for its row during any number of steps.
+            Role::Ledger => builder.retries(retries().max_attempts(100_000)),
+            _ => builder.retries(retries()).concurrency(4),
+        };
+        self.application.add_handlers(role, reference.has_batch_handlers, builder)
+    }
+
     fn consumer(&self, reference: &Reference, role: Role) -> ConsumerBuilder {
         let start = if reference.subscribers[&role].from_now { StartFrom::Now } else { StartFrom::Beginning };
-        let builder = Consumer::builder(self.db.conn.clone(), name(role)).start_from(start);
-        self.application.configure(role, reference.has_batch_handlers, builder)
+        let builder = Consumer::builder(self.db.conn.clone(), name(role)).start_from(start).retries(retries());
+        let builder = match role {
+            Role::Shipping if !reference.has_batch_handlers => self.application.add_effects::<OrderEvent>(builder),
+            Role::Billing | Role::Shipping => self.application.add_effects::<OrderPlaced>(builder),
+            Role::Mailing => self.application.add_effects::<AccountEvent>(builder),
+            Role::Ledger | Role::Totals => return self.projection(reference, role).into(),
+        };
+        self.application.add_handlers(role, reference.has_batch_handlers, builder)
     }
 
     async fn start(&mut self, reference: &Reference, role: Role, batches: bool) {
-        // An outage of a few steps lasts longer than all attempts.
-        let retries = RetryPolicy::default().backoff(Duration::from_millis(50), Duration::from_millis(200));
-        let builder = self.consumer(reference, role).retries(retries).batch_size(if batches { 16 } else { 1 });
+        let builder = self.consumer(reference, role).batch_size(if batches { 16 } else { 1 });
         let consumer = match &self.publisher.bus {
             Bus::Broker(broker) => builder.start(broker.source()).await.unwrap(),
             Bus::Database(bus) => builder.start(bus.source()).await.unwrap(),
@@ -596,29 +615,31 @@ impl Pipeline {
         let expected = Snapshot::expected(reference);
         loop {
             let actual = Box::pin(self.snapshot()).await.normalized(reference);
-            assert_eq!(excess(&actual.effects, &expected.effects), None, "{EXCESS_EFFECT}");
-            assert_eq!(excess(&actual.log, &expected.log), None, "{EXCESS_EVENT}");
+            assert_eq!(excess(&actual.effects, &expected.effects), None, "unexpected effect");
+            assert_eq!(excess(&actual.log, &expected.log), None, "unexpected event");
             if actual == expected {
                 return;
             }
-            assert!(Instant::now() < deadline, "expected {expected:#?}, got {actual:#?}");
+            let problem = excess(&expected.read_models, &actual.read_models).map_or("wrong state", |_| MISSING_ROW);
+            assert!(Instant::now() < deadline, "{problem}: expected {expected:#?}, got {actual:#?}");
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Reads the outstanding work first, so that the other fields include the results of any that has finished.
     async fn snapshot(&self) -> Snapshot {
-        let queued = "SELECT consumer_name FROM outbox_subscriptions WHERE state <> 'live' UNION ALL \
-                      SELECT s.consumer_name FROM outbox_deliveries d \
+        let queued = "SELECT s.consumer_name FROM outbox_deliveries d \
                       JOIN outbox_subscriptions s ON s.subscription_id = d.subscription_id";
         let parked = "SELECT consumer_name || ' ' || aggregate_id || ' ' || CAST(aggregate_sequence AS text) || \
                       CASE WHEN reason = 'quarantined' THEN ' quarantined' ELSE ' waiting' END FROM consumer_parked";
         let rows = "SELECT consumer || ' ' || aggregate_id || ' ' || CAST(sequence AS text) || ' ' || \
                     CAST(cents AS text) FROM read_models ORDER BY nth";
-        let queued = match &self.publisher.bus {
+        let catching_up = catching_up(&self.db).await;
+        let mut queued = match &self.publisher.bus {
             Bus::Broker(broker) => broker.queued(),
             Bus::Database(_) => self.db.texts(queued).await,
         };
+        queued.extend(catching_up);
         let (parked, read_models) = (self.db.texts(parked).await, self.db.texts(rows).await);
         let mut all = Snapshot { queued, parked, read_models, ..Snapshot::default() };
         for event in self.db.log().await {

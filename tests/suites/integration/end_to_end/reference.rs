@@ -1,7 +1,7 @@
 //! The operations of the state machine test, and an in-memory model of their results.
 //!
-//! The model's central rule is that an event causes its effects and emitted events once, when the consumer has both
-//! applied it and received it live. History applies an event, but is never live.
+//! A consumer causes the effects and emitted events of each event after its start once, however the event arrives. A
+//! projection has one row for each event, whenever it was added or rebuilt.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ pub enum Transport {
     Database,
 }
 
-/// A consumer. Each one has a read model of the events that it handles.
+/// A consumer or projection. Each one has a read model of the events that it handles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// Emits a bill for each event of an order. Only the first event has an effect, so the others can be batched.
@@ -34,13 +34,21 @@ pub enum Role {
     Shipping,
     /// Has an effect for each bill.
     Mailing,
+    /// A serial projection of orders and bills. A bill fails until the row of the event that caused it exists.
+    Ledger,
+    /// A concurrent projection of orders.
+    Totals,
 }
 
 impl Role {
-    const ALL: [Self; 3] = [Self::Billing, Self::Shipping, Self::Mailing];
+    const ALL: [Self; 5] = [Self::Billing, Self::Shipping, Self::Mailing, Self::Ledger, Self::Totals];
+
+    fn is_projection(self) -> bool {
+        matches!(self, Self::Ledger | Self::Totals)
+    }
 
     fn handles(self, key: Key) -> bool {
-        matches!(key, Key::Bill { .. }) == (self == Self::Mailing)
+        self == Self::Ledger || matches!(key, Key::Bill { .. }) == (self == Self::Mailing)
     }
 }
 
@@ -84,14 +92,6 @@ pub enum Repair {
     Skip,
 }
 
-/// The kind of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// A relay or a redelivery.
-    Live,
-    History,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Emits events in one transaction. An order's first event places it, and later events raise its total.
@@ -130,9 +130,9 @@ pub enum Step {
         order: usize,
     },
     Cleanup,
-    /// Publishes the log again, as a redelivery or as history.
-    Replay(Origin),
-    /// Deploys a new consumer.
+    /// Publishes the log again.
+    Replay,
+    /// Deploys a new consumer or projection.
     Join {
         role: Role,
         from_now: bool,
@@ -160,8 +160,7 @@ pub enum Step {
         role: Role,
         skips: bool,
     },
-    /// Redelivers the log directly to one consumer.
-    Redeliver(Role),
+    /// Rebuilds a projection in place, which may be running.
     Rebuild(Role),
 }
 
@@ -244,14 +243,14 @@ impl Stream {
 pub struct Message {
     key: Key,
     sequence: usize,
-    origin: Origin,
 }
 
 /// The result of calling a consumer's handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Handler {
     Succeeds,
-    Unavailable,
+    /// A dependency is unavailable, or a row is missing.
+    Retries,
     Broken,
 }
 
@@ -261,37 +260,34 @@ pub struct Inbox {
     pub position: usize,
     /// The sequence and amount of each row in the read model.
     pub rows: Vec<(usize, i64)>,
-    pub parked: BTreeSet<usize>,
+    /// Each payload as it first arrived. The outbox may be repaired after a catch-up has read a pending event.
+    pub parked: BTreeMap<usize, Payload>,
     /// Whether the event after the position awaits a repair.
     pub is_quarantined: bool,
     /// The events whose effect has run, if they [have one](Reference::has_effect).
     pub effects: BTreeSet<usize>,
-    /// The events up to this sequence precede the join. They have no effects, even after a rebuild.
-    joined_after: usize,
-    received_live: BTreeSet<usize>,
     skipped: BTreeSet<usize>,
 }
 
 impl Inbox {
-    fn receive(&mut self, sequence: usize, origin: Origin) {
-        if origin == Origin::Live && sequence > self.joined_after {
-            self.received_live.insert(sequence);
-        }
+    fn receive(&mut self, sequence: usize, payload: Payload) {
         if sequence > self.position {
-            self.parked.insert(sequence);
+            self.parked.entry(sequence).or_insert(payload);
         }
     }
 
     /// Applies parked events until one is missing or fails.
-    fn advance(&mut self, role: Role, key: Key, events: &[Payload], handler: Handler) {
-        while !self.is_quarantined && self.parked.contains(&(self.position + 1)) {
+    fn advance(&mut self, role: Role, key: Key, handler: Handler) {
+        while !self.is_quarantined
+            && let Some(&payload) = self.parked.get(&(self.position + 1))
+        {
             let sequence = self.position + 1;
-            if let Payload::Cents(cents) = events[sequence - 1]
+            if let Payload::Cents(cents) = payload
                 && role.handles(key)
                 && !self.skipped.contains(&sequence)
             {
                 // Effects precede the handler, so they also run if it fails.
-                self.run_effect(sequence);
+                self.effects.insert(sequence);
                 if handler != Handler::Succeeds {
                     self.is_quarantined = handler == Handler::Broken;
                     break;
@@ -301,17 +297,6 @@ impl Inbox {
             self.parked.remove(&sequence);
             self.position = sequence;
         }
-    }
-
-    fn run_effect(&mut self, sequence: usize) {
-        if self.received_live.contains(&sequence) {
-            self.effects.insert(sequence);
-        }
-    }
-
-    /// Returns the events that have been both applied and received live.
-    fn completed(&self) -> Vec<usize> {
-        self.rows.iter().map(|row| row.0).filter(|sequence| self.received_live.contains(sequence)).collect()
     }
 }
 
@@ -339,28 +324,33 @@ impl Subscriber {
     fn handler(&self) -> Handler {
         match (self.is_broken, self.is_unavailable) {
             (true, _) => Handler::Broken,
-            (false, true) => Handler::Unavailable,
+            (false, true) => Handler::Retries,
             (false, false) => Handler::Succeeds,
         }
     }
 
-    /// Processes the parked events and then the queue.
-    fn consume(&mut self, role: Role, streams: &BTreeMap<Key, Stream>) {
-        let handler = self.handler();
-        for (key, inbox) in &mut self.inboxes {
-            inbox.advance(role, *key, &streams[key].events, handler);
-        }
-        for Message { key, sequence, origin } in mem::take(&mut self.queue) {
-            let inbox = self.inboxes.entry(key).or_default();
-            if self.from_now && inbox.position == 0 && inbox.parked.is_empty() {
-                inbox.position = sequence - 1;
-                inbox.joined_after = inbox.position;
+    /// Receives the whole log, including pending events.
+    fn catch_up(&mut self, streams: &BTreeMap<Key, Stream>) {
+        for (key, stream) in streams {
+            for (sequence, payload) in (1..).zip(&stream.events) {
+                self.inboxes.entry(*key).or_default().receive(sequence, *payload);
             }
-            inbox.receive(sequence, origin);
-            inbox.advance(role, key, &streams[&key].events, handler);
         }
-        for inbox in self.inboxes.values_mut() {
-            inbox.completed().into_iter().for_each(|sequence| inbox.run_effect(sequence));
+    }
+
+    /// Processes the queue and the parked events.
+    fn consume(&mut self, role: Role, streams: &BTreeMap<Key, Stream>) {
+        for Message { key, sequence } in mem::take(&mut self.queue) {
+            self.inboxes.entry(key).or_default().receive(sequence, streams[&key].events[sequence - 1]);
+        }
+        let (handler, mut billable) = (self.handler(), BTreeSet::new());
+        // Orders sort before bills.
+        for (&key, inbox) in &mut self.inboxes {
+            let lacks_row = role == Role::Ledger && matches!(key, Key::Bill { .. }) && !billable.contains(&key);
+            inbox.advance(role, key, if lacks_row { Handler::Retries } else { handler });
+            if let Key::Order(order) = key {
+                billable.extend(inbox.rows.iter().map(|&(sequence, _)| Key::Bill { order, sequence }));
+            }
         }
     }
 }
@@ -432,8 +422,8 @@ impl Reference {
             operation(8, &repairs, |(order, repair)| Step::Repair { order, repair }),
             operation(3, &orders, |order| Step::Erase { order }),
             operation(1, &[Step::Cleanup], |step| step),
-            operation(6, &[Origin::Live, Origin::History], Step::Replay),
-            operation(10, &with_flag, |(role, batches)| Step::Join { role, from_now: false, batches }),
+            operation(6, &[Step::Replay], |step| step),
+            operation(16, &with_flag, |(role, batches)| Step::Join { role, from_now: false, batches }),
             operation(2, &with_flag, |(role, batches)| Step::Join { role, from_now: true, batches }),
             operation(4, &roles, Step::Stop),
             operation(4, &with_flag, |(role, batches)| Step::Start { role, batches }),
@@ -443,7 +433,6 @@ impl Reference {
             operation(4, &roles, |role| Step::SetUnavailable { role, unavailable: false }),
             operation(2, &roles, Step::Break),
             operation(4, &with_flag, |(role, skips)| Step::Fix { role, skips }),
-            operation(3, &roles, Step::Redeliver),
             operation(8, &roles, Step::Rebuild),
         ];
         let allowed = operations.into_iter().filter_map(|(weight, mut steps)| {
@@ -457,8 +446,6 @@ impl Reference {
         let is = |role: Role, test: fn(&Subscriber) -> bool| self.subscribers.get(&role).is_some_and(test);
         let can_publish = self.transport == Transport::Broker || !self.subscribers.is_empty();
         let is_log_complete = self.streams.values().all(|stream| stream.cleaned == 0);
-        // A replay would wait for a relay to publish or hold the pending events.
-        let can_replay = self.published() > 0 && !self.needs_relay();
         match step {
             Step::Change { .. } | Step::SetRejecting { .. } => true,
             Step::ChangeTimer { order, .. } => self.order(order).timer.is_some(),
@@ -469,14 +456,22 @@ impl Reference {
             }
             // A relay that stops at the outage may or may not have fired a due timer.
             Step::Outage => self.needs_relay() && !self.streams.values().any(Stream::is_timer_due),
-            Step::Repair { order, .. } => self.order(order).is_quarantined,
+            Step::Repair { order, repair } => {
+                // The ledger would wait forever for the row of an event that was billed in a catch-up and then skipped.
+                let bill = Key::Bill { order, sequence: self.order(order).published + 1 };
+                self.order(order).is_quarantined && !(repair == Repair::Skip && self.streams.contains_key(&bill))
+            }
             Step::Erase { order } | Step::Schedule { order } => !self.order(order).events.is_empty(),
             // Lost events could no longer be restored.
             Step::Cleanup => self.published() > 0 && self.subscribers.values().all(|one| !one.has_lost),
-            Step::Replay(_) => can_replay,
-            Step::Join { role, from_now, .. } => {
-                !self.subscribers.contains_key(&role)
-                    && (from_now || is_log_complete || self.transport == Transport::Broker)
+            Step::Replay => self.published() > 0 && !self.needs_relay(),
+            Step::Join { role, .. } if self.subscribers.contains_key(&role) => false,
+            Step::Join { role, from_now, .. } if role.is_projection() => !from_now && is_log_complete,
+            Step::Join { from_now, .. } => {
+                // If every event is pending, a second subscriber may get them from the log or wait for the relay.
+                let has_events = self.streams.values().any(|stream| !stream.events.is_empty());
+                let is_determined = self.published() > 0 || self.subscribers.is_empty() || !has_events;
+                from_now || self.transport == Transport::Broker || (is_log_complete && is_determined)
             }
             Step::Stop(role) => is(role, |one| one.is_running),
             Step::Start { role, .. } => is(role, |one| !one.is_running),
@@ -485,11 +480,15 @@ impl Reference {
                 self.subscribers.get(&role).is_some_and(|one| one.is_active() && one.is_unavailable != unavailable)
             }
             Step::Break(role) => is(role, |one| one.is_active() && !one.is_broken),
-            Step::Fix { role, .. } => is(role, |one| one.is_active() && one.is_broken),
-            Step::Redeliver(role) => {
-                can_replay && is(role, |one| one.is_active() && one.handler() == Handler::Succeeds)
+            // A skip would leave the ledger without a row that it needs.
+            Step::Fix { role, skips } => {
+                is(role, |one| one.is_active() && one.is_broken) && !(skips && role == Role::Ledger)
             }
-            Step::Rebuild(role) => can_replay && is_log_complete && is(role, |one| one.handler() == Handler::Succeeds),
+            Step::Rebuild(role) => {
+                role.is_projection()
+                    && is_log_complete
+                    && is(role, |one| !one.is_paused && one.handler() == Handler::Succeeds)
+            }
         }
     }
 
@@ -517,21 +516,11 @@ impl Reference {
             }
             Step::Erase { order } => self.order_mut(order).events.push(Payload::Erased),
             Step::Cleanup => self.streams.values_mut().for_each(|stream| stream.cleaned = stream.published),
-            Step::Replay(origin) => {
-                self.log(origin).into_iter().for_each(|message| self.send(message, None));
-                if origin == Origin::Live {
-                    self.subscribers.values_mut().for_each(|one| one.has_lost = false);
-                }
+            Step::Replay => {
+                self.log().into_iter().for_each(|message| self.send(message, None));
+                self.subscribers.values_mut().for_each(|one| one.has_lost = false);
             }
-            Step::Join { role, from_now, .. } => {
-                let queue = match self.transport {
-                    _ if from_now => Vec::new(),
-                    Transport::Broker => self.retained.clone(),
-                    Transport::Database => self.log(Origin::History),
-                };
-                let subscriber = Subscriber { is_running: true, from_now, queue, ..Subscriber::default() };
-                self.subscribers.insert(role, subscriber);
-            }
+            Step::Join { role, from_now, .. } => self.join(role, from_now),
             Step::Stop(role) => self.subscriber(role).is_running = false,
             Step::Start { role, .. } => self.subscriber(role).is_running = true,
             Step::SetPaused { role, paused } => self.subscriber(role).is_paused = paused,
@@ -546,22 +535,11 @@ impl Reference {
                     }
                 }
             }
-            Step::Redeliver(role) => {
-                let log = self.log(Origin::Live);
-                let subscriber = self.subscriber(role);
-                subscriber.queue.extend(log);
-                subscriber.has_lost = false;
-            }
             Step::Rebuild(role) => {
-                let log = self.log(Origin::History);
-                let inboxes = &mut self.subscriber(role).inboxes;
-                for inbox in inboxes.values_mut() {
-                    inbox.position = 0;
-                    inbox.rows.clear();
-                }
-                for Message { key, sequence, origin } in log {
-                    inboxes.entry(key).or_default().receive(sequence, origin);
-                }
+                let subscriber = self.subscribers.get_mut(&role).unwrap();
+                subscriber.inboxes.clear();
+                subscriber.catch_up(&self.streams);
+                subscriber.has_lost = false;
             }
         }
         self.consume();
@@ -590,8 +568,7 @@ impl Reference {
             ]);
         }
         steps.push(Step::Relay { lost_for: None });
-        steps.extend(self.subscribers.values().any(|one| one.has_lost).then_some(Step::Replay(Origin::Live)));
-        steps.extend(self.subscribers.iter().filter(|(_, one)| one.has_lost).map(|(role, _)| Step::Redeliver(*role)));
+        steps.extend(self.subscribers.values().any(|one| one.has_lost).then_some(Step::Replay));
         steps.into_iter().find(|step| self.allows(*step))
     }
 
@@ -600,7 +577,7 @@ impl Reference {
         self.streams.iter().all(|(key, stream)| {
             let is_current = |subscriber: &Subscriber| {
                 let position = subscriber.inboxes.get(key).map_or(0, |inbox| inbox.position);
-                subscriber.queue.is_empty() && (position == stream.published || position == 0 && subscriber.from_now)
+                subscriber.queue.is_empty() && position == stream.published
             };
             let is_published = stream.timer.is_none() && stream.published == stream.events.len();
             is_published && self.subscribers.values().all(is_current)
@@ -613,6 +590,7 @@ impl Reference {
             Role::Billing => sequence == 1,
             Role::Shipping => sequence == 1 || !self.has_batch_handlers,
             Role::Mailing => true,
+            Role::Ledger | Role::Totals => false,
         }
     }
 
@@ -641,12 +619,26 @@ impl Reference {
     }
 
     /// Returns a message for each published event in the log.
-    fn log(&self, origin: Origin) -> Vec<Message> {
+    fn log(&self) -> Vec<Message> {
         let mut log = Vec::new();
         for (&key, stream) in &self.streams {
-            log.extend((stream.cleaned + 1..=stream.published).map(|sequence| Message { key, sequence, origin }));
+            log.extend((stream.cleaned + 1..=stream.published).map(|sequence| Message { key, sequence }));
         }
         log
+    }
+
+    fn join(&mut self, role: Role, from_now: bool) {
+        let mut subscriber = Subscriber { is_running: true, from_now, ..Subscriber::default() };
+        if from_now {
+            for (key, stream) in &self.streams {
+                subscriber.inboxes.entry(*key).or_default().position = stream.events.len();
+            }
+        } else if role.is_projection() || (self.transport == Transport::Database && self.published() > 0) {
+            subscriber.catch_up(&self.streams);
+        } else {
+            subscriber.queue.clone_from(&self.retained);
+        }
+        self.subscribers.insert(role, subscriber);
     }
 
     fn relay(&mut self, lost_for: Option<Role>) {
@@ -654,11 +646,7 @@ impl Reference {
             let mut messages = Vec::new();
             for (&key, stream) in &mut self.streams {
                 let rejects = matches!(key, Key::Order(order) if self.rejects[order]);
-                messages.extend(stream.publish(rejects).map(|sequence| Message {
-                    key,
-                    sequence,
-                    origin: Origin::Live,
-                }));
+                messages.extend(stream.publish(rejects).map(|sequence| Message { key, sequence }));
             }
             messages.into_iter().for_each(|message| self.send(message, lost_for));
             self.consume();
@@ -685,7 +673,7 @@ impl Reference {
         }
         let Some(billing) = self.subscribers.get(&Role::Billing) else { return };
         for order in 0..ORDERS {
-            for sequence in billing.inboxes.get(&Key::Order(order)).map(Inbox::completed).unwrap_or_default() {
+            for &(sequence, _) in billing.inboxes.get(&Key::Order(order)).into_iter().flat_map(|inbox| &inbox.rows) {
                 let bill = || Stream { events: vec![Payload::Cents(1)], ..Stream::default() };
                 self.streams.entry(Key::Bill { order, sequence }).or_insert_with(bill);
             }

@@ -75,7 +75,7 @@ async fn shutdown_delivers_events_in_flight_to_local_consumers(db: TestDb) {
     assert!(check.health().live && !check.health().ready);
     gate.let_through(1);
     within(task).await.unwrap().unwrap();
-    assert_eq!((db.rows("processed_events").await, db.rows("outbox_pending").await), (2, 0));
+    assert_eq!((db.rows("consumer_processed").await, db.rows("outbox_pending").await), (2, 0));
     assert!(!check.health().live);
 }
 
@@ -259,7 +259,7 @@ async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM outbox_relays WHERE relay_id = 'configured'").await, 1);
     within(service.stop()).await.unwrap();
     assert!(!status.relay().unwrap().borrow().running);
-    assert_eq!((db.rows("processed_events").await, db.rows("outbox_pending").await), (2, 0));
+    assert_eq!((db.rows("consumer_processed").await, db.rows("outbox_pending").await), (2, 0));
 }
 
 #[tokio::test]

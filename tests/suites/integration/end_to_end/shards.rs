@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use checkout::events::Charged;
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, HandlerError, MigrateOptions, Tx,
+    Consumer, Delivery, Envelope, HandlerError, MigrateOptions, Projection, Tx,
     admin::{
         self, AdminError, erasure,
         repair::Audit,
         verify::{EventState, Report, Verdict, Verify},
     },
     aggregate::{Append as _, IdempotencyKey, NotCancelSafe, SaveError, TxPolicy, save_all, with_tenant},
+    consumer::{ConsumerBuilder, ProjectionBuilder, RebuildError},
     event::TENANT_HEADER,
     relay::{RelayError, lane_of},
-    replay::{Gaps, Replay, ReplayError, Selection},
     transact, transact_once,
     transport::{PublishError, Publisher, Router, Routes},
 };
@@ -76,10 +76,23 @@ impl Inbox {
         Self(db)
     }
 
-    /// Delivers `events`, and returns all applied events once there are `total`.
+    fn projection(&self, logs: &[&TestDb]) -> ProjectionBuilder {
+        let projection = Projection::builder(self.0.conn.clone(), "totals").on(record);
+        logs.iter().fold(projection, |projection, log| projection.log(log.conn.clone()))
+    }
+
     async fn consume(&self, events: &[Envelope], total: i64) -> Vec<String> {
+        self.deliver(Consumer::builder(self.0.conn.clone(), "billing").on(record), events, total).await
+    }
+
+    async fn project(&self, events: &[Envelope], total: i64) {
+        self.deliver(self.projection(&[]).into(), events, total).await;
+    }
+
+    /// Delivers `events`, and returns all applied events once there are `total`.
+    async fn deliver(&self, consumer: ConsumerBuilder, events: &[Envelope], total: i64) -> Vec<String> {
         let (mut broker, source) = Broker::new();
-        let running = tokio::spawn(Consumer::builder(self.0.conn.clone(), "billing").on(record).run(source));
+        let running = tokio::spawn(consumer.run(source));
         for event in events {
             broker.settle(event).await;
         }
@@ -89,6 +102,11 @@ impl Inbox {
         // A verification assumes that a stopped consumer's events are still in its broker.
         self.0.run("DELETE FROM consumer_instances").await;
         self.0.texts("SELECT event FROM seen ORDER BY rowid").await
+    }
+
+    async fn reset_positions(&self, shards: &[&TestDb]) -> Result<admin::ResetPositions, AdminError> {
+        let logs: Vec<_> = shards.iter().map(|db| db.conn.clone()).collect();
+        Box::pin(admin::reset_positions(&self.0.conn, "billing", &logs, Audit::new("ada", "failover"))).await
     }
 
     /// Returns the report and the redelivered events.
@@ -260,22 +278,19 @@ async fn split(a: &TestDb, b: &TestDb) {
 async fn other_half_of_a_split_is_not_accepted_as_lost(kind: Kind) {
     let (a, b, inbox) = (shard(kind, "a").await, shard(kind, "a").await, Inbox::new().await);
     let (_, mut second) = (open(&a, 1, 1).await, open(&a, 2, 1).await);
-    inbox.consume(&publish(&a).await, 2).await;
+    inbox.project(&publish(&a).await, 2).await;
     split(&a, &b).await;
     raise(&b, &mut second).await;
-    inbox.consume(&publish(&b).await, 3).await;
-    let rebuild = || {
-        let billing = Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
-        Replay::rebuild(a.conn.clone(), Selection::all(), billing, reset).accept_lost_events(true)
-    };
+    inbox.project(&publish(&b).await, 3).await;
 
-    let result = within(rebuild().run()).await;
-    assert!(matches!(result, Err(ReplayError::Moved { .. })), "{result:?}");
+    let result = within(inbox.projection(&[&a]).rebuild(reset)).await;
+    assert!(matches!(result, Err(RebuildError::IncompleteHistory(_))), "{result:?}");
     assert_eq!(inbox.0.rows("seen").await, 3);
     let error = Tally::open(2, 0).save(&a.conn).await.unwrap_err();
     assert!(error.to_string().contains("has moved"), "{error}");
     // `copy_tables` omits the log, so the second tally's first event is in neither half.
-    within(rebuild().add_log(b.conn.clone()).gaps(Gaps::Accept).run()).await.unwrap();
+    within(inbox.projection(&[&a, &b]).accept_partial_history(true).rebuild(reset)).await.unwrap();
+    assert_eq!(inbox.0.texts("SELECT event FROM seen ORDER BY event").await, ["a/tally/1 1", "a/tally/2 2"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -492,13 +507,11 @@ async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
     from.commit().await.unwrap();
     append_as(&b, "acme").await.unwrap();
     append_as(&b, "zeta").await.unwrap();
-    inbox.consume(&[publish(&a).await, publish(&b).await].concat(), 3).await;
+    inbox.project(&[publish(&a).await, publish(&b).await].concat(), 3).await;
 
-    let billing = || Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
-    let partial = within(Replay::rebuild(a.conn.clone(), Selection::all(), billing(), reset).run()).await;
-    assert!(matches!(partial, Err(ReplayError::ConsumerAhead { .. })), "{partial:?}");
-    let rebuild = Replay::rebuild(b.conn.clone(), Selection::all(), billing(), reset).add_log(a.conn.clone());
-    within(rebuild.run()).await.unwrap();
+    let partial = within(inbox.projection(&[&a]).rebuild(reset)).await;
+    assert!(matches!(partial, Err(RebuildError::IncompleteHistory(_))), "{partial:?}");
+    within(inbox.projection(&[&b, &a]).rebuild(reset)).await.unwrap();
     let seen = inbox.0.texts("SELECT event FROM seen ORDER BY event").await;
     assert_eq!(seen, ["a/tally/acme/1 1", "a/tally/acme/1 2", "b/tally/zeta/1 1"]);
 }
@@ -511,25 +524,28 @@ async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
     raise(&b, &mut tally).await;
     raise(&b, &mut tally).await;
     let (early, late) = (publish(&a).await, publish(&b).await);
-    let rebuild = || {
-        let billing = Consumer::builder(inbox.0.conn.clone(), "billing").on(record);
-        Replay::rebuild(a.conn.clone(), Selection::all(), billing, reset).accept_lost_events(true)
-    };
+    let projected = Inbox::new().await;
 
-    inbox.consume(&[early[0].clone(), late[1].clone()], 1).await;
-    within(rebuild().run()).await.unwrap();
-    assert_eq!(inbox.0.rows("consumer_parked").await, 1);
-
-    inbox.consume(&late[..1], 3).await;
-    let result = within(rebuild().run()).await;
-    assert!(matches!(result, Err(ReplayError::Moved { .. })), "{result:?}");
-    assert_eq!(inbox.0.rows("seen").await, 3);
+    // The second shard's event is first parked, and then applied.
+    for (events, applied, parked) in [(vec![early[0].clone(), late[1].clone()], 1, 1), (vec![late[0].clone()], 3, 0)] {
+        inbox.consume(&events, applied).await;
+        assert_eq!(inbox.reset_positions(&[&a]).await.unwrap(), admin::ResetPositions::default());
+        projected.project(&events, applied).await;
+        let result = within(projected.projection(&[&a]).rebuild(reset)).await;
+        assert!(matches!(result, Err(RebuildError::IncompleteHistory(_))), "{result:?}");
+        for Inbox(db) in [&inbox, &projected] {
+            assert_eq!((db.rows("seen").await, db.rows("consumer_parked").await), (applied, parked));
+        }
+    }
 
     // The second shard loses its last commit.
     b.run("DELETE FROM outbox_events WHERE aggregate_sequence = 3").await;
     b.run("UPDATE outbox_sequences SET last_sequence = 2").await;
-    within(rebuild().add_log(b.conn.clone()).run()).await.unwrap();
-    assert_eq!(inbox.0.rows("seen").await, 2);
+    within(projected.projection(&[&a, &b]).accept_partial_history(true).rebuild(reset)).await.unwrap();
+    assert_eq!(projected.0.rows("seen").await, 2);
+    assert_eq!(inbox.reset_positions(&[&a, &b]).await.unwrap().positions, 1);
+    raise(&b, &mut tally).await;
+    assert_eq!(inbox.consume(&publish(&b).await, 4).await[2..], ["a/tally/1 3"; 2]);
 }
 
 #[tokio::test]

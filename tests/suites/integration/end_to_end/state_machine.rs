@@ -22,8 +22,8 @@ use proptest::{
 use proptest_state_machine::Sequential;
 
 use super::{
-    pipeline::{EXCESS_EFFECT, EXCESS_EVENT, Pipeline},
-    reference::{Reference, Step, Transport},
+    pipeline::{MISSING_ROW, Pipeline},
+    reference::{Reference, Role, Step, Transport, TxOutcome},
 };
 use crate::{
     drill::{report, scale},
@@ -109,25 +109,40 @@ fn pipeline_with_database_transport_matches_reference_model(kind: Kind) {
     check(kind, Transport::Database);
 }
 
-/// Checks that a deliberate bug makes one of the first seeds fail with `message`.
-fn assert_detects(mutation: Mutation, message: &str) {
+#[databases(sqlite, extended(postgres, mariadb))]
+fn bill_waits_for_the_row_of_a_lost_order(kind: Kind) {
+    for repair in [Step::Replay, Step::Rebuild(Role::Ledger)] {
+        let steps = vec![
+            Step::Join { role: Role::Ledger, from_now: false, batches: true },
+            Step::Change { order: 0, events: 2, outcome: TxOutcome::Commit },
+            Step::Relay { lost_for: Some(Role::Ledger) },
+            Step::Join { role: Role::Billing, from_now: false, batches: false },
+            Step::Relay { lost_for: None },
+            repair,
+        ];
+        block_on(Box::pin(run_steps(kind, Reference::new(Transport::Broker, false), steps, || ())));
+    }
+}
+
+/// Checks that a deliberate bug makes one of the first seeds fail with a missing row.
+fn assert_detects(mutation: Mutation) {
     enable_mutation(mutation);
     let initial = Reference::new(Transport::Broker, false);
     let failure = (0..40).find_map(|seed| run_seed(Kind::Sqlite, initial.clone(), seed, false).err());
     let failure = failure.expect("no sequence detected the bug");
-    assert!(failure.contains(message), "{failure}");
+    assert!(failure.contains(MISSING_ROW), "{failure}");
 }
 
 #[stage(extended)]
 #[test]
 #[ignore = "enables a process-wide mutation; requires nextest"]
-fn detects_effects_of_history() {
-    assert_detects(Mutation::HistoryRunsEffects, EXCESS_EFFECT);
+fn detects_catch_up_that_drops_events() {
+    assert_detects(Mutation::CatchUpDropsEvents);
 }
 
 #[stage(extended)]
 #[test]
 #[ignore = "enables a process-wide mutation; requires nextest"]
-fn detects_events_emitted_for_history() {
-    assert_detects(Mutation::HistoryEmitsEvents, EXCESS_EVENT);
+fn detects_reset_that_keeps_progress() {
+    assert_detects(Mutation::ResetKeepsProgress);
 }

@@ -130,7 +130,7 @@ async fn searches_and_replays_see_the_real_aggregates(db: TestDb) {
     let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
-    let replay = |selection| Replay::publish_history(db.conn.clone(), selection, Recorder::new()).run();
+    let replay = |selection| Replay::publish(db.conn.clone(), selection, Recorder::new()).run();
     assert_eq!(within(replay(Selection::of("fee"))).await.unwrap().sent, 4);
     let partial = within(replay(Selection::of("wallet").aggregate("1"))).await;
     assert!(matches!(partial, Err(ReplayError::InvalidConfig(_))), "{partial:?}");

@@ -6,7 +6,7 @@ use meter_upcasters as _;
 use outbox_runtime::{
     Envelope,
     admin::{AdminError, repair::Replacement},
-    consumer::ConsumerError,
+    consumer::{ConsumerError, RebuildError},
     event::{EventDescriptor, UpcasterError},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
@@ -99,7 +99,11 @@ async fn add_reading(read: MeterRead, delivery: Delivery, tx: &Tx) -> anyhow::Re
 }
 
 fn toll_consumer(db: &TestDb, name: &str, rate: i64) -> ConsumerBuilder {
-    Consumer::builder(db.conn.clone(), name)
+    with_toll_upcasters(Consumer::builder(db.conn.clone(), name), rate)
+}
+
+fn with_toll_upcasters<K: 'static>(builder: ConsumerBuilder<K>, rate: i64) -> ConsumerBuilder<K> {
+    builder
         .json_upcaster::<Toll, 1>(|_, context| Ok(json!({ "amount": context.aggregate_sequence + 1 })))
         .upcaster(move |old: TollV3, _| Ok(TollV4 { cents: old.euros * rate }))
 }
@@ -187,19 +191,21 @@ async fn missing_or_duplicate_step_fails_at_startup() {
 async fn rebuild_uses_closures(db: TestDb) {
     shop(&db, 1, 1).await;
     rewrite_log(&db, "toll.charged", json!({})).await;
-    let rebuild =
-        |consumer: ConsumerBuilder| Replay::rebuild(db.conn.clone(), Selection::all(), consumer.on(add_toll), unbook);
-    within(rebuild(toll_consumer(&db, "billing", 100)).run()).await.unwrap();
+    let projection = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add_toll);
+    let (_, closed) = Broker::new();
+    within(with_toll_upcasters(projection(), 1).run(closed)).await.unwrap();
+    within(with_toll_upcasters(projection(), 100).rebuild(unbook)).await.unwrap();
     // Without the closures, the rebuild fails before it resets the ledger.
-    let error = within(rebuild(Consumer::builder(db.conn.clone(), "billing")).run()).await.unwrap_err();
-    assert!(matches!(&error, ReplayError::InvalidConfig(text) if text.contains("toll.charged")), "{error}");
+    let error = within(projection().rebuild(unbook)).await.unwrap_err();
+    assert!(matches!(error, RebuildError::Consumer(ConsumerError::Upcaster(_))), "{error}");
+    assert!(error.to_string().contains("toll.charged"), "{error}");
     assert_eq!(db.count("SELECT amount FROM ledger").await, 200);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn replay_checks_payloads_with_the_linked_upcasters(db: TestDb) {
     shop(&db, 1, 1).await;
-    let replay = || Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new());
+    let replay = || Replay::publish(db.conn.clone(), Selection::all(), Recorder::new());
     for event_type in ["meter.read", "toll.charged"] {
         rewrite_log(&db, event_type, json!({ "value": 7 })).await;
         assert_eq!(within(replay().run()).await.unwrap().sent, 1);

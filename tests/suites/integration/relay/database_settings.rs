@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, Delivery, Tx, aggregate::TxPolicy, testing::LocalBus, transact};
+use outbox_runtime::{Consumer, Delivery, Projection, Tx, aggregate::TxPolicy, testing::LocalBus, transact};
 use sea_orm::ConnectionTrait as _;
 
 use super::{fast_relay, long_lease_relay, pending};
 use crate::{
+    bus::fixture::register_projection,
     fixtures,
     fixtures::order::{Order, OrderEvent},
     support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, publisher::Recorder},
@@ -195,9 +196,7 @@ async fn relay_is_not_ready_while_row_level_security_hides_events() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn row_level_security_stops_cleanup_replays_and_consumers() {
-    use outbox_runtime::replay::{Replay, Selection};
-
+async fn row_level_security_stops_cleanup_rebuilds_and_consumers() {
     with_ordinary_role(async |db, pool| {
         let assert_refused = |result: anyhow::Result<()>| {
             let error = format!("{:#}", result.unwrap_err());
@@ -213,8 +212,10 @@ async fn row_level_security_stops_cleanup_replays_and_consumers() {
         let consumer =
             || Consumer::builder(pool.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
         db.run("ALTER TABLE outbox_events ENABLE ROW LEVEL SECURITY").await;
-        let rebuild = Replay::rebuild(pool.clone(), Selection::all(), consumer(), async |_: &Tx| Ok(()));
-        assert_refused(Box::pin(rebuild.run()).await.map(drop).map_err(Into::into));
+        register_projection(db, "totals").await;
+        let projection = Projection::builder(pool.clone(), "totals").log(pool.clone());
+        let projection = projection.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+        assert_refused(Box::pin(projection.rebuild(async |_: &Tx| Ok(()))).await.map_err(Into::into));
 
         for table in ["consumer_parked", "consumer_meta"] {
             db.run(&format!("ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")).await;
@@ -228,18 +229,17 @@ async fn row_level_security_stops_cleanup_replays_and_consumers() {
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn rebuild_fails_if_row_level_security_filters_its_reset() {
-    use outbox_runtime::replay::{Replay, Selection};
-
     with_ordinary_role(async |db, pool| {
         db.run("CREATE TABLE bills (tenant text); INSERT INTO bills VALUES ('acme'); GRANT ALL ON bills TO PUBLIC")
             .await;
         db.run("CREATE POLICY own ON bills USING (tenant = current_setting('app.tenant', true))").await;
         db.run("ALTER TABLE bills ENABLE ROW LEVEL SECURITY").await;
+        register_projection(db, "totals").await;
         let rebuild = async |sql: &'static str| {
-            let consumer =
-                Consumer::builder(pool.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+            let projection = Projection::builder(pool.clone(), "totals").log(pool.clone());
+            let projection = projection.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
             let reset = async move |tx: &Tx| Ok(tx.execute_unprepared(sql).await.map(drop)?);
-            Box::pin(Replay::rebuild(pool.clone(), Selection::all(), consumer, reset).run()).await
+            Box::pin(projection.rebuild(reset)).await
         };
         let error = format!("{:#}", anyhow::Error::from(rebuild("DELETE FROM bills").await.unwrap_err()));
         assert!(error.contains("row-level security"), "{error}");
@@ -255,10 +255,10 @@ async fn consumer_that_cannot_record_events_does_not_start() {
     with_ordinary_role(async |db, pool| {
         let current = sea_orm::Statement::from_string(pool.get_database_backend(), "SELECT CAST(current_user AS text)");
         let role: String = pool.query_one_raw(current).await.unwrap().unwrap().try_get_by_index(0).unwrap();
-        db.run(&format!("REVOKE INSERT ON processed_events FROM {role}")).await;
+        db.run(&format!("REVOKE INSERT ON consumer_processed FROM {role}")).await;
         let consumer = Consumer::builder(pool, "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
         let error = consumer.run(crate::consumer::fixture::Broker::new().1).await.unwrap_err();
-        assert!(format!("{:#}", anyhow::Error::from(error)).contains("processed_events"));
+        assert!(format!("{:#}", anyhow::Error::from(error)).contains("consumer_processed"));
     })
     .await;
 }

@@ -35,15 +35,14 @@ async fn fail_replay_at(db: &TestDb, aggregate: Uuid, sequence: i64) -> (Uuid, R
         if is_target { Err(PublishError::rejected("stop here")) } else { Ok(()) }
     };
     let publisher = Failing { recorder: recorder.clone(), decide };
-    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), publisher);
+    let replay = Replay::publish(db.conn.clone(), Selection::of("order"), publisher);
     let id = replay.id();
     let stopped = replay.run().await;
     assert!(matches!(stopped, Err(ReplayError::Rejected { .. })), "{stopped:?}");
     (id, recorder)
 }
 
-/// Asserts that resuming fails at the gap without sending the aggregate's later events, and succeeds with
-/// `Gaps::Accept`.
+/// Asserts that resuming fails at the gap without sending anything, and succeeds with `Gaps::Accept`.
 async fn assert_gap(db: &TestDb, replay: Uuid, aggregate: Uuid, first_missing: i64, found: Option<i64>) -> Recorder {
     let rest = Recorder::new();
     let gap = Replay::resume(db.conn.clone(), replay, rest.clone()).run().await;
@@ -51,7 +50,7 @@ async fn assert_gap(db: &TestDb, replay: Uuid, aggregate: Uuid, first_missing: i
         panic!("{gap:?}")
     };
     assert_eq!((sequence_id.as_str(), *missing, *next), (&*aggregate.to_string(), first_missing, found));
-    assert!(rest.sequences(&aggregate.to_string()).iter().all(|sent| *sent < first_missing), "{:?}", rest.log());
+    assert_eq!(rest.log().len(), 0);
     let outcome = Replay::resume(db.conn.clone(), replay, rest.clone()).gaps(Gaps::Accept).run().await.unwrap();
     assert!(!outcome.was_stopped);
     rest
@@ -64,9 +63,11 @@ async fn delete(db: &TestDb, aggregate: Uuid, condition: &str) {
 
 async fn published_orders(db: &TestDb) -> Vec<Uuid> {
     fixtures::create_tables(db).await;
-    let mut ids = save_orders(db, 4, 6).await;
+    let mut ids = Vec::new();
+    for _ in 0..4 {
+        ids.extend(save_orders(db, 1, 6).await);
+    }
     publish_all(db).await;
-    ids.sort_by_key(Uuid::to_string);
     ids
 }
 
@@ -93,7 +94,7 @@ async fn resume_detects_deleted_events_at_cursor(db: TestDb) {
     let ids = published_orders(&db).await;
     let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
     delete(&db, ids[1], "IN (3, 4, 5)").await;
-    let rest = assert_gap(&db, replay, ids[1], 4, None).await;
+    let rest = assert_gap(&db, replay, ids[1], 3, Some(6)).await;
     assert_eq!(rest.sequences(&ids[1].to_string()), [6]);
 }
 
@@ -127,39 +128,11 @@ async fn resume_reports_no_gap_in_complete_log(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn resume_detects_gap_in_deferred_aggregate(db: TestDb) {
-    let ids = published_orders(&db).await;
-    // Make sequences 5 and 6 pending, so that the replay defers the aggregate.
-    db.run(&format!(
-        "INSERT INTO outbox_pending (lane, event_id) SELECT 0, event_id FROM outbox_events \
-         WHERE aggregate_id = '{}' AND aggregate_sequence >= 5",
-        ids[2]
-    ))
-    .await;
-    let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
-    let recorder = Recorder::new();
-    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone()).on_progress(
-        move |progress| {
-            pass_tx.send_replace(progress.pass);
-        },
-    );
-    let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
-    let running = tokio::spawn(replay.run_until(stopped));
-    tokio::time::timeout(Duration::from_mins(1), passes.wait_for(|pass| *pass >= 2)).await.unwrap().unwrap();
-    stop.send(()).unwrap();
-    assert!(running.await.unwrap().unwrap().was_stopped);
-    db.run("DELETE FROM outbox_pending").await;
-    delete(&db, ids[2], "= 5").await;
-    let rest = assert_gap(&db, id, ids[2], 5, Some(6)).await;
-    assert_eq!(rest.sequences(&ids[2].to_string()), [6]);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
 async fn time_range_may_start_late_but_must_be_contiguous(db: TestDb) {
     let ids = published_orders(&db).await;
     let (now, hour) = (chrono::Utc::now(), chrono::TimeDelta::hours(1));
     let selection = Selection::all().recorded(now - hour, now + hour);
-    let replay = || Replay::publish_history(db.conn.clone(), selection.clone(), Recorder::new()).run();
+    let replay = || Replay::publish(db.conn.clone(), selection.clone(), Recorder::new()).run();
     delete(&db, ids[1], "<= 2").await;
     assert_eq!(replay().await.unwrap().sent, 22);
     delete(&db, ids[1], "= 4").await;
@@ -177,13 +150,13 @@ async fn retryable_rejection_is_retried_up_to_a_limit(db: TestDb) {
         _ => Ok(()),
     };
     let recorder = Recorder::new();
-    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), Failing { recorder, decide })
+    let replay = Replay::publish(db.conn.clone(), Selection::of("order"), Failing { recorder, decide })
         .backoff(Duration::from_millis(1), Duration::from_millis(5));
     assert_eq!(replay.run().await.unwrap().sent, 24);
     let decide = |_: &Envelope| Err(PublishError::rejected_retryable("quota"));
     let always_rejecting = Failing { recorder: Recorder::new(), decide };
     let one = Selection::of("order").aggregate(ids[0].to_string()).sequences(1, 1);
-    let replay = Replay::publish_history(db.conn.clone(), one, always_rejecting)
+    let replay = Replay::publish(db.conn.clone(), one, always_rejecting)
         .backoff(Duration::from_millis(1), Duration::from_millis(5))
         .on_rejected(OnBadEvent::Continue);
     let outcome = replay.run().await.unwrap();

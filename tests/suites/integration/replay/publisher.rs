@@ -15,11 +15,12 @@ use outbox_runtime::{
         repair::{self, Audit, Change, Target},
     },
     aggregate::{NotCancelSafe, TxPolicy},
-    event::REPLAY_HEADER,
-    replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
+    event::REDELIVERY_HEADER,
+    replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, Selection},
     transact,
     transport::{PublishError, Publisher as _},
 };
+use tokio::{sync::watch, task::JoinHandle};
 use uuid::Uuid;
 
 use crate::{
@@ -56,6 +57,17 @@ async fn raise(db: &TestDb, id: Uuid, by: &[i64]) {
     raised.await.unwrap();
 }
 
+/// Starts a replay, and returns when it has found pending events in its first page three times.
+async fn waiting_replay(db: &TestDb, recorder: &Recorder) -> JoinHandle<Result<Outcome, ReplayError>> {
+    let (sender, mut reports) = watch::channel(0);
+    let replay = Replay::publish(db.conn.clone(), Selection::all(), recorder.clone())
+        .on_progress(move |_| sender.send_modify(|count| *count += 1));
+    let running = tokio::spawn(replay.run());
+    tokio::time::timeout(TIMEOUT, reports.wait_for(|count| *count >= 3)).await.unwrap().unwrap();
+    assert_eq!(recorder.log().len(), 0);
+    running
+}
+
 fn assert_in_order(recorder: &Recorder, ids: &[Uuid], events: i64) {
     for id in ids {
         assert_eq!(recorder.sequences(&id.to_string()), (1..=events).collect::<Vec<_>>());
@@ -68,7 +80,7 @@ async fn replay_preserves_ids_sequences_and_payloads(db: TestDb) {
     let ids = save_orders(&db, 50, 7).await;
     let live = publish_all(&db).await;
     let recorder = Recorder::new();
-    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone());
+    let replay = Replay::publish(db.conn.clone(), Selection::of("order"), recorder.clone());
     let replay_id = replay.id();
     let outcome = replay.run().await.unwrap();
     assert_eq!((outcome.sent, outcome.held.len(), outcome.was_stopped), (350, 0, false));
@@ -77,7 +89,7 @@ async fn replay_preserves_ids_sequences_and_payloads(db: TestDb) {
         let mut first = live.log().into_iter().find(|e| e.context.event_id == event.context.event_id).unwrap();
         assert_eq!(first.deduplication_id(), event.context.event_id.to_string());
         assert_eq!(event.deduplication_id(), format!("{}:{replay_id}", event.context.event_id));
-        first.context.headers.insert(REPLAY_HEADER.into(), replay_id.to_string());
+        first.context.headers.insert(REDELIVERY_HEADER.into(), replay_id.to_string());
         assert_eq!(first, event);
     }
     let done = Replay::resume(db.conn.clone(), replay_id, recorder).run().await;
@@ -91,7 +103,7 @@ async fn replay_sends_only_selected_events(db: TestDb) {
     publish_all(&db).await;
     let replayed = async |selection: Selection| {
         let recorder = Recorder::new();
-        Replay::publish_history(db.conn.clone(), selection, recorder.clone()).run().await.unwrap();
+        Replay::publish(db.conn.clone(), selection, recorder.clone()).run().await.unwrap();
         recorder
     };
     let one = replayed(Selection::of("order").aggregate(ids[1].to_string()).sequences(3, 5)).await;
@@ -111,10 +123,10 @@ async fn interrupted_replay_resumes_without_losing_events(db: TestDb) {
     let ids = save_orders(&db, 60, 10).await;
     publish_all(&db).await;
     let gated = Gated::new();
-    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone()).lease(TIMEOUT);
+    let replay = Replay::publish(db.conn.clone(), Selection::all(), gated.clone()).lease(TIMEOUT);
     let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
     let running = tokio::spawn(replay.run_until(stopped));
-    // Block the replay in its second page.
+    // Block the replay after its first page.
     gated.let_through(255);
     tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(256)).await.unwrap();
     let concurrent = Replay::resume(db.conn.clone(), id, Recorder::new()).run().await;
@@ -139,8 +151,8 @@ async fn interrupted_replay_resumes_without_losing_events(db: TestDb) {
     assert!(!outcome.was_stopped);
     let before = gated.recorder.log().len();
     assert!((255..=256).contains(&before));
-    // At most one page is sent twice, and never the completed first page.
-    assert!(rest.log().len() <= 400 && rest.log().len() + before >= 600, "{} and {before}", rest.log().len());
+    // At most one page is sent twice.
+    assert!((600..=800).contains(&(rest.log().len() + before)), "{} and {before}", rest.log().len());
     let mut all: Vec<Uuid> = gated.recorder.ids();
     all.extend(rest.ids());
     all.sort_unstable();
@@ -158,7 +170,7 @@ async fn only_one_concurrent_resume_takes_over(db: TestDb) {
     save_orders(&db, 1, 3).await;
     publish_all(&db).await;
     let gated = Gated::new();
-    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone());
+    let replay = Replay::publish(db.conn.clone(), Selection::all(), gated.clone());
     let id = replay.id();
     let first = tokio::spawn(replay.run());
     tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(1)).await.unwrap();
@@ -182,20 +194,11 @@ async fn replay_waits_for_pending_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let ids = save_orders(&db, 4, 5).await;
     let recorder = Recorder::new();
-    let (pass_tx, mut passes) = tokio::sync::watch::channel(Vec::new());
-    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone())
-        .on_progress(move |progress| pass_tx.send_modify(|passes: &mut Vec<u64>| passes.push(progress.pass)));
-    let running = tokio::spawn(replay.run());
-    let third = passes.wait_for(|passes| passes.contains(&3));
-    let reported = tokio::time::timeout(TIMEOUT, third).await.unwrap().unwrap().clone();
-    // Progress is reported on every checkpoint. Expect one per pass, not one per deferred aggregate.
-    assert!(reported.windows(2).all(|pair| pair[0] < pair[1]), "{reported:?}");
-    assert_eq!(recorder.log().len(), 0);
+    let running = waiting_replay(&db, &recorder).await;
     publish_all(&db).await;
     let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
     assert_eq!(outcome.sent, 20);
     assert_in_order(&recorder, &ids, 5);
-    assert_eq!(db.rows("outbox_replay_deferred").await, 0);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -218,7 +221,7 @@ async fn replay_reports_quarantined_aggregate_as_held(db: TestDb) {
     let held = quarantined_rx.recv().await.unwrap();
     assert_ne!(held, event_id);
     let recorder = Recorder::new();
-    let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
+    let outcome = Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
     assert_eq!(outcome.held, [("order".to_owned(), ids[0].to_string(), 2)]);
     assert_eq!(outcome.sent, 3);
     // After the repair, a replay sends the replacement.
@@ -227,7 +230,7 @@ async fn replay_reports_quarantined_aggregate_as_held(db: TestDb) {
         .await
         .unwrap();
     let after_repair = Recorder::new();
-    let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
+    let outcome = Replay::publish(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
     relay.stop().await.unwrap();
     assert_eq!((outcome.sent, outcome.held.len()), (5, 0));
     assert_eq!(after_repair.sequences(&ids[0].to_string()), [1, 2, 3]);
@@ -249,14 +252,8 @@ async fn replay_reports_long_failing_aggregate_as_held(db: TestDb) {
     db.until("SELECT count(*) FROM outbox_holds WHERE state = 'retrying'", 1).await;
     db.until("SELECT count(*) FROM outbox_pending", 2).await;
     relay.stop().await.unwrap();
-    let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
-    let replay =
-        Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
-            pass_tx.send_replace(progress.pass);
-        });
-    let running = tokio::spawn(replay.run());
     // The replay keeps waiting while the hold is recent.
-    tokio::time::timeout(TIMEOUT, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
+    let running = waiting_replay(&db, &Recorder::new()).await;
     age(&db, "outbox_holds", "since", 1, "1 = 1").await;
     let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
     assert_eq!((outcome.sent, outcome.held), (2, vec![("order".to_owned(), ids[0].to_string(), 1)]));
@@ -271,16 +268,29 @@ async fn replay_reports_long_failing_aggregate_as_held(db: TestDb) {
     )
     .await
     .unwrap();
-    let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
-    let replay =
-        Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
-            pass_tx.send_replace(progress.pass);
-        });
-    let running = tokio::spawn(replay.run());
-    tokio::time::timeout(TIMEOUT, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
+    let running = waiting_replay(&db, &Recorder::new()).await;
     publish_all(&db).await;
     let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
     assert_eq!((outcome.sent, outcome.held.len()), (4, 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn held_aggregate_stays_omitted_after_release_and_resume(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let held = save_orders(&db, 1, 1).await[0];
+    crate::relay::hold_for_an_hour(&db, "1 = 1").await;
+    age(&db, "outbox_holds", "since", 1, "1 = 1").await;
+    save_orders(&db, 1, 250).await;
+    db.run("DELETE FROM outbox_pending WHERE NOT held").await;
+    raise(&db, held, &[1]).await;
+    let decide = |_: &Envelope| Err(PublishError::rejected("stop here"));
+    let replay = Replay::publish(db.conn.clone(), Selection::all(), Failing { recorder: Recorder::new(), decide });
+    let id = replay.id();
+    replay.run().await.unwrap_err();
+    db.run("DELETE FROM outbox_holds").await;
+    db.run("DELETE FROM outbox_pending").await;
+    let outcome = Replay::resume(db.conn.clone(), id, Recorder::new()).run().await.unwrap();
+    assert_eq!((outcome.sent, outcome.held), (250, vec![("order".to_owned(), held.to_string(), 1)]));
 }
 
 /// SQLite allows only one writer at a time.
@@ -291,7 +301,7 @@ async fn open_save_transaction_does_not_block_replay(db: TestDb) {
     publish_all(&db).await;
     let open = db.begin().await;
     Order::place(1).save(&NotCancelSafe(&open)).await.unwrap();
-    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new());
+    let replay = Replay::publish(db.conn.clone(), Selection::all(), Recorder::new());
     // Well below MariaDB's lock wait timeout of 50 s.
     let outcome = tokio::time::timeout(TIMEOUT / 2, replay.run()).await.expect("the replay should not block").unwrap();
     assert_eq!(outcome.sent, 6);
@@ -305,14 +315,14 @@ async fn history_gap_fails_replay_before_sending(db: TestDb) {
     publish_all(&db).await;
     db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence < 4", ids[1])).await;
     let recorder = Recorder::new();
-    let gap = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone()).run().await;
+    let gap = Replay::publish(db.conn.clone(), Selection::of("order"), recorder.clone()).run().await;
     let Err(ReplayError::HistoryGap { sequence_id, expected: 1, found: Some(4), .. }) = &gap else { panic!("{gap:?}") };
     assert_eq!(*sequence_id, ids[1].to_string());
     assert!(gap.unwrap_err().to_string().contains("history gap"));
     assert_eq!(recorder.log().len(), 0);
     let fourth = Selection::of("order").aggregate(ids[1].to_string()).sequences(4, 5);
-    assert_eq!(Replay::publish_history(db.conn.clone(), fourth, recorder.clone()).run().await.unwrap().sent, 2);
-    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder).gaps(Gaps::Accept);
+    assert_eq!(Replay::publish(db.conn.clone(), fourth, recorder.clone()).run().await.unwrap().sent, 2);
+    let replay = Replay::publish(db.conn.clone(), Selection::of("order"), recorder).gaps(Gaps::Accept);
     assert_eq!(replay.run().await.unwrap().sent, 7);
 }
 
@@ -328,7 +338,7 @@ async fn one_bad_row_is_reported_and_handled_by_policy(db: TestDb) {
     ))
     .await;
     let recorder = Recorder::new();
-    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone());
+    let replay = Replay::publish(db.conn.clone(), Selection::of("order"), recorder.clone());
     let id = replay.id();
     let stopped = replay.run().await.unwrap_err();
     let ReplayError::Undecodable { event, .. } = &stopped else { panic!("{stopped:?}") };
@@ -347,7 +357,8 @@ async fn one_bad_row_is_reported_and_handled_by_policy(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn replay_retries_outages_and_applies_rejection_policy(db: TestDb) {
     fixtures::create_tables(&db).await;
-    save_orders(&db, 2, 3).await;
+    save_orders(&db, 1, 3).await;
+    save_orders(&db, 1, 3).await;
     publish_all(&db).await;
     let calls = Arc::new(AtomicUsize::new(0));
     let decide = move |event: &Envelope| match calls.fetch_add(1, Ordering::SeqCst) {
@@ -356,7 +367,7 @@ async fn replay_retries_outages_and_applies_rejection_policy(db: TestDb) {
         _ => Ok(()),
     };
     let publisher = Failing { recorder: Recorder::new(), decide };
-    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), publisher.clone().boxed())
+    let replay = Replay::publish(db.conn.clone(), Selection::all(), publisher.clone().boxed())
         .backoff(Duration::from_millis(1), Duration::from_millis(5));
     let id = replay.id();
     let rejected = replay.run().await.unwrap_err();
@@ -378,7 +389,7 @@ async fn replay_respects_retry_after_of_unavailable_publisher(db: TestDb) {
         _ => Ok(()),
     };
     let publisher = Failing { recorder: Recorder::new(), decide };
-    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), publisher)
+    let replay = Replay::publish(db.conn.clone(), Selection::all(), publisher)
         .backoff(Duration::from_millis(1), Duration::from_millis(5));
     let started = Instant::now();
     assert_eq!(replay.run().await.unwrap().sent, 1);
@@ -391,18 +402,14 @@ async fn byte_budget_limits_pages_when_large_events_follow_small_ones(db: TestDb
     let ids = save_orders(&db, 1, 230).await;
     let payload = serde_json::json!({ "by_cents": 1, "note": "x".repeat(100_000) });
     db.run(&format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence > 210")).await;
-    // The first replay reads a deferred sequence, and the others read it in the initial scan.
-    for (budget, max_large_events, is_deferred) in [(250_000, 3, true), (250_000, 3, false), (50_000, 1, false)] {
+    db.run("DELETE FROM outbox_pending").await;
+    for (budget, max_large_events) in [(250_000, 3), (50_000, 1)] {
         let (progress_tx, progress) = std::sync::mpsc::channel();
         let recorder = Recorder::new();
-        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone())
+        let replay = Replay::publish(db.conn.clone(), Selection::all(), recorder.clone())
             .max_buffer_bytes(budget)
             .on_progress(move |progress| progress_tx.send(progress.sent.saturating_sub(210)).unwrap());
         let running = tokio::spawn(replay.run());
-        if is_deferred {
-            db.until("SELECT count(*) FROM outbox_replay_deferred", 1).await;
-            db.run("DELETE FROM outbox_pending").await;
-        }
         assert_eq!(tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap().sent, 230);
         assert_in_order(&recorder, &ids, 230);
         // Progress is reported after each page.
@@ -417,7 +424,7 @@ async fn replay_respects_rate_limit(db: TestDb) {
     save_orders(&db, 3, 7).await;
     publish_all(&db).await;
     let started = Instant::now();
-    Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).rate(20).run().await.unwrap();
+    Replay::publish(db.conn.clone(), Selection::all(), Recorder::new()).rate(20).run().await.unwrap();
     // 21 events are separated by 20 intervals of 50 ms.
     assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
 }
@@ -429,7 +436,7 @@ async fn concurrent_replays_and_relay_each_keep_order(db: TestDb) {
     let live = Recorder::new();
     let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
     let (a, b) = (Recorder::new(), Recorder::new());
-    let replay = |to: &Recorder| Replay::publish_history(db.conn.clone(), Selection::all(), to.clone()).run();
+    let replay = |to: &Recorder| Replay::publish(db.conn.clone(), Selection::all(), to.clone()).run();
     let writing = async {
         for id in &ids {
             raise(&db, *id, &[1]).await;
@@ -456,7 +463,7 @@ async fn cleanup_keeps_events_while_replay_runs(db: TestDb) {
     save_orders(&db, 3, 2).await;
     publish_all(&db).await;
     let gated = Gated::new();
-    let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone());
+    let replay = Replay::publish(db.conn.clone(), Selection::all(), gated.clone());
     let running = tokio::spawn(replay.run());
     gated.wait_for_arrivals(1).await;
     let retention = Duration::from_millis(1);

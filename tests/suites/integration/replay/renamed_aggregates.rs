@@ -1,16 +1,9 @@
 //! Replays of renamed aggregates. The sequence counter keeps the old name, while later events use the new one.
 
-use outbox_runtime::{
-    Consumer,
-    replay::{Replay, ReplayError, Selection},
-};
+use outbox_runtime::replay::{Replay, ReplayError, Selection};
 use uuid::Uuid;
 
 use crate::{
-    consumer::{
-        fixture::{make_ledger, within},
-        shop::{book, booked, bookings, unbook},
-    },
     fixtures,
     relay::save_orders,
     support::{TestDb, publisher::Recorder},
@@ -39,7 +32,7 @@ async fn replay_keeps_order_across_rename(db: TestDb) {
     rename(&db, ids[0], 4).await;
     rename(&db, ids[1], 1).await;
     let recorder = Recorder::new();
-    let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
+    let outcome = Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
     assert_eq!((outcome.sent, outcome.held.len()), (18, 0));
     for id in ids {
         assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3, 4, 5, 6]);
@@ -52,13 +45,13 @@ async fn missing_first_event_is_detected_after_rename(db: TestDb) {
     rename(&db, ids[0], 1).await;
     rename(&db, ids[1], 3).await;
     let recorder = Recorder::new();
-    let replay = || Replay::publish_history(db.conn.clone(), Selection::of("basket"), recorder.clone());
+    let replay = || Replay::publish(db.conn.clone(), Selection::of("basket"), recorder.clone());
     assert_eq!(replay().run().await.unwrap().sent, 12);
     db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence = 1", ids[0])).await;
     let gap = replay().run().await;
     assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
     // The gap is also detected when the selection includes the old name.
-    let gap = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await;
+    let gap = Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run().await;
     assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
 }
 
@@ -84,7 +77,7 @@ async fn either_name_replays_whole_sequences_after_rolling_deploy(db: TestDb) {
     ];
     for (selection, selected) in cases {
         let recorder = Recorder::new();
-        let replay = Replay::publish_history(db.conn.clone(), selection.clone(), recorder.clone());
+        let replay = Replay::publish(db.conn.clone(), selection.clone(), recorder.clone());
         assert_eq!(replay.run().await.unwrap().sent, selection.count(&db.conn).await.unwrap());
         assert_eq!(recorder.log().len(), selected.len() * 6, "{selection:?}");
         assert!(recorder.log().iter().all(|event| event.context.ordering_key().name == "order"));
@@ -95,28 +88,12 @@ async fn either_name_replays_whole_sequences_after_rolling_deploy(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn redelivery_and_rebuild_keep_order_after_rolling_deploy(db: TestDb) {
-    let ids = orders_after_rolling_deploy(&db).await;
-    make_ledger(&db.conn).await;
-    let billing = || Consumer::builder(db.conn.clone(), "billing").on(book);
-    within(Replay::redeliver(db.conn.clone(), Selection::of("basket"), billing()).run()).await.unwrap();
-    assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=6));
-    for selection in [Selection::all(), Selection::of("order"), Selection::of("basket")] {
-        let outcome = within(Replay::rebuild(db.conn.clone(), selection, billing(), unbook).run()).await.unwrap();
-        assert_eq!((outcome.sent, db.rows("consumer_parked").await), (18, 0));
-        for id in &ids {
-            assert_eq!(booked(&db, *id).await, bookings("replay", 1..=6));
-        }
-    }
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
 async fn deleted_sequence_is_detected_under_new_name_before_sending(db: TestDb) {
     let ids = orders_after_rolling_deploy(&db).await;
     db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}'", ids[2])).await;
     for selection in [Selection::of("basket"), Selection::of("basket").aggregate(ids[2].to_string())] {
         let recorder = Recorder::new();
-        let gap = Replay::publish_history(db.conn.clone(), selection, recorder.clone()).run().await;
+        let gap = Replay::publish(db.conn.clone(), selection, recorder.clone()).run().await;
         assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: None, .. })), "{gap:?}");
         assert_eq!(recorder.log().len(), 0);
     }

@@ -57,7 +57,7 @@ async fn expired_inbox_rows_are_deleted_and_positions_kept(db: TestDb) {
         within(running).await.unwrap().unwrap();
     }
     let id = |nth: usize| events[nth].context.event_id;
-    age(&db, "processed_events", "processed_at", 3, &format!("event_id NOT IN ('{}', '{}')", id(6), id(7))).await;
+    age(&db, "consumer_processed", "processed_at", 3, &format!("event_id NOT IN ('{}', '{}')", id(6), id(7))).await;
     // An event that is both processed and parked keeps its inbox row, which deduplicates the retry.
     db.run(&format!(
         "INSERT INTO consumer_parked \
@@ -98,23 +98,23 @@ async fn expired_inbox_rows_are_deleted_and_positions_kept(db: TestDb) {
         within(run).await.unwrap().unwrap();
     }
     assert_eq!(cleaned(&one.borrow()) + cleaned(&two.borrow()), 5);
-    assert_eq!(db.count("SELECT count(*) FROM processed_events WHERE consumer_name = 'loyalty'").await, 8);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_processed WHERE consumer_name = 'loyalty'").await, 8);
     let mut remaining =
-        db.texts("SELECT CAST(event_id AS text) FROM processed_events WHERE consumer_name = 'billing'").await;
+        db.texts("SELECT CAST(event_id AS text) FROM consumer_processed WHERE consumer_name = 'billing'").await;
     remaining.sort_unstable();
     let mut expected = [id(2), id(6), id(7)].map(|id| id.to_string());
     expected.sort_unstable();
     assert_eq!(remaining, expected);
     assert_eq!(last_sequence(&db.conn, "a").await, Some(8));
-    assert_eq!(db.count("SELECT count(*) FROM consumer_cleanup_leases WHERE owner IS NOT NULL").await, 0);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_registry WHERE owner IS NOT NULL").await, 0);
 }
 
 /// The rows of one statement have the same time, like those of a batch.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn one_pass_deletes_more_simultaneous_rows_than_fit_a_page(db: TestDb) {
     let rows: Vec<_> = (1..=8).rev().map(|nth| format!("('billing', '{}')", Uuid::from_u128(nth))).collect();
-    db.run(&format!("INSERT INTO processed_events (consumer_name, event_id) VALUES {}", rows.join(", "))).await;
-    age(&db, "processed_events", "processed_at", 2, "1 = 1").await;
+    db.run(&format!("INSERT INTO consumer_processed (consumer_name, event_id) VALUES {}", rows.join(", "))).await;
+    age(&db, "consumer_processed", "processed_at", 2, "1 = 1").await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .redelivery_window(HOUR)
         .inbox_retention(HOUR)
@@ -124,7 +124,7 @@ async fn one_pass_deletes_more_simultaneous_rows_than_fit_a_page(db: TestDb) {
     let (_broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.cleaned == 8).await;
-    assert_eq!(db.rows("processed_events").await, 0);
+    assert_eq!(db.rows("consumer_processed").await, 0);
 }
 
 /// Checks the documented behaviour for a duplicate that arrives after the redelivery window.
@@ -142,7 +142,7 @@ async fn duplicate_after_inbox_retention_is_parked_as_conflict(db: TestDb) {
     let (one, two, three) = (event("a", 1), event("a", 2), event("a", 3));
     broker.settle(&one).await;
     broker.settle(&two).await;
-    age(&db, "processed_events", "processed_at", 2, "1 = 1").await;
+    age(&db, "consumer_processed", "processed_at", 2, "1 = 1").await;
     until(&mut status, |status| status.cleaned == 2).await;
     broker.settle(&one).await;
     let snapshot = until(&mut status, |status| status.conflicts == 1).await;

@@ -2,5 +2,6 @@
 
 pub mod archive;
 pub mod cleanup;
+mod expired;
 pub mod inbox;
 pub mod policy;

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use checkout::{events::*, shop::Checkout};
 use expect_test::expect;
-use outbox_runtime::saga::{Saga, SagaBuilder, StartPoint};
+use outbox_runtime::saga::{Saga, SagaBuilder};
 
 use super::fixture::{HOUR, saga};
 
 type Builder = SagaBuilder<Checkout, i32>;
 
 fn started(name: &'static str) -> Builder {
-    Saga::builder(name, StartPoint::Beginning).starts_on(|event: PurchasePlaced| (event.order, event.into()))
+    Saga::builder(name).starts_on(|event: PurchasePlaced| (event.order, event.into()))
 }
 
 fn ship(builder: Builder, name: &'static str, timeout: Duration) -> Builder {
@@ -31,7 +31,7 @@ fn invalid_definition_names_the_step() {
     let mistakes = [
         ship(started("a/b"), "ship", HOUR).irreversible(),
         ship(started("order"), "ship", HOUR).irreversible(),
-        ship(Saga::builder("test", StartPoint::Beginning), "ship", HOUR).irreversible(),
+        ship(Saga::builder("test"), "ship", HOUR).irreversible(),
         started("test"),
         shipped().disabled(),
         shipped().retention(Duration::ZERO),

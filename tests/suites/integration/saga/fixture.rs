@@ -11,7 +11,7 @@ use outbox_runtime::{
     admin::sagas::{self, SagaInstance},
     consumer::{ConsumerError, ConsumerStatus},
     event::CAUSATION_HEADER,
-    saga::{Saga, SagaBuilder, StartPoint},
+    saga::{Saga, SagaBuilder},
 };
 use sea_orm::DatabaseConnection;
 use tokio::{sync::watch, task::JoinHandle};
@@ -26,7 +26,7 @@ pub const HOUR: Duration = Duration::from_hours(1);
 
 /// The example's saga, in which every command times out after an hour.
 pub fn builder() -> SagaBuilder<Checkout, i32> {
-    shop::checkout(StartPoint::Beginning, HOUR)
+    shop::checkout(HOUR)
 }
 
 pub fn saga() -> Saga {

@@ -7,7 +7,6 @@ use outbox_runtime::{
         repair::{self, RepairFilter, Target},
         sagas,
     },
-    event::REPLAY_HEADER,
     saga::{HistoryChange, Phase, Repair, Saga},
     testing::{SagaTest, advance_clock},
 };
@@ -45,11 +44,9 @@ async fn parked_outside_event_holds_only_the_timeout_of_its_instance(db: TestDb)
         shop.send(placed(order)).await;
         shop.send(StockReserved { order }).await;
     }
-    let (mut after_gap, mut history) = (envelope(&charged(1)), envelope(&charged(2)));
+    let mut after_gap = envelope(&charged(1));
     after_gap.context.aggregate_sequence = 2;
-    history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
     shop.broker.settle(&after_gap).await;
-    shop.broker.settle(&history).await;
     advance_clock(&db.conn, HOUR).await.unwrap();
     wait_for(&db.conn, 2, "compensating charge").await;
     wait_for(&db.conn, 1, "running charge stuck").await;

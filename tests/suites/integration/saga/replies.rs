@@ -8,7 +8,7 @@ use outbox_runtime::{
         repair::{self, Audit, Change, Target},
         sagas,
     },
-    event::{CAUSATION_HEADER, REPLAY_HEADER},
+    event::CAUSATION_HEADER,
     saga::Repair,
     testing::advance_clock,
 };
@@ -120,15 +120,4 @@ async fn operator_can_start_a_used_key_with_a_delayed_event(db: TestDb) {
     repair::apply(&db.conn, Target::Consumer("shop"), event_id, None, Change::Retry, audit).await.unwrap();
     db.until("SELECT count(*) FROM consumer_parked", 0).await;
     assert_eq!(sent(&db, 1).await[2..], [ReserveStock::TYPE]);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn history_neither_starts_nor_advances_a_saga(db: TestDb) {
-    let mut shop = Orchestrator::start(&db.conn, saga()).await;
-    shop.send(placed(1)).await;
-    for mut event in [envelope(&placed(2)), shop.reply(&StockReserved { order: 1 }).await] {
-        event.context.headers.insert(REPLAY_HEADER.into(), "7".into());
-        shop.broker.settle(&event).await;
-        assert_eq!(db.rows("outbox_events").await, 1);
-    }
 }

@@ -1,4 +1,4 @@
-//! Sagas in a consumer: atomicity, races, start points, deployments and retention.
+//! Sagas in a consumer: atomicity, races, starts, deployments and retention.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -19,9 +19,10 @@ use outbox_runtime::{
     event::{CAUSATION_HEADER, CORRELATION_HEADER},
     in_reply_to,
     prelude::*,
-    replay::{Replay, ReplayError, Selection},
-    saga::{HistoryChange, Repair, Saga, StartPoint},
+    replay::{Replay, Selection},
+    saga::{HistoryChange, Repair, Saga},
     testing::{LocalBus, advance_clock, deliver_pending},
+    transport::StartFrom,
 };
 
 use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for};
@@ -41,7 +42,7 @@ async fn concurrent_starts_create_one_instance_and_one_command(db: TestDb) {
         tokio::join!(first.send(placed(order)), second.send(placed(order)));
     }
     assert_eq!(db.count(INSTANCES).await, 40);
-    assert_eq!(db.stored("processed_events").await, [80, 40, 40, 40]);
+    assert_eq!(db.stored("consumer_processed").await, [80, 40, 40, 40]);
     let statuses = [*first.status.borrow(), *second.status.borrow()];
     assert_eq!(statuses.map(|status| status.parked), [0, 0]);
     assert_eq!(statuses[0].ignored + statuses[1].ignored, 40);
@@ -90,7 +91,7 @@ async fn failed_transition_rolls_back_state_deadline_and_inbox(db: TestDb) {
     db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key = '2'").await;
     wait_for(&db.conn, 2, "running reserve stuck").await;
     db.run("ALTER TABLE unavailable RENAME TO outbox_pending").await;
-    assert_eq!((db.count(INSTANCES).await, db.stored("processed_events").await), (2, [2; 4]));
+    assert_eq!((db.count(INSTANCES).await, db.stored("consumer_processed").await), (2, [2; 4]));
 
     repair::retry_all(&db.conn, Target::Consumer("shop"), &repair::RepairFilter::default(), crate::support::RETRY)
         .await
@@ -104,16 +105,17 @@ async fn failed_transition_rolls_back_state_deadline_and_inbox(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn events_before_the_start_point_start_nothing_even_in_a_replay(db: TestDb) {
-    let define = |start_point| shop::checkout(start_point, HOUR).build().unwrap();
+async fn events_before_the_start_create_no_instance_even_in_a_replay(db: TestDb) {
+    let define = |name: &str, start| Consumer::builder(db.conn.clone(), name).saga(saga()).start_from(start);
     shop::place(&db.conn, 1, 1, 100).await.unwrap();
     tokio::time::sleep(Duration::from_millis(5)).await;
-    Orchestrator::start(&db.conn, define(StartPoint::At(Utc::now()))).await.stop().await;
+    let (_, closed) = Broker::new();
+    within(define("shop", StartFrom::At(Utc::now())).run(closed)).await.unwrap();
     shop::place(&db.conn, 2, 1, 100).await.unwrap();
 
-    // Neither a restart nor another definition moves the start point.
+    // Neither a restart nor another name moves the start.
     let bus = LocalBus::new(["shop"]).unwrap();
-    let consumer = Consumer::builder(db.conn.clone(), "shop").saga(define(StartPoint::At(Utc::now())));
+    let consumer = define("shop", StartFrom::At(Utc::now()));
     let mut status = consumer.status();
     let service = ServiceBuilder::default()
         .add_relay(fast_relay(&db.conn, bus.clone()))
@@ -121,27 +123,30 @@ async fn events_before_the_start_point_start_nothing_even_in_a_replay(db: TestDb
         .start()
         .await
         .unwrap();
-    until(&mut status, |status| (status.applied, status.ignored) == (1, 2)).await;
-    within(Replay::publish_history(db.conn.clone(), Selection::of("purchase"), bus).run()).await.unwrap();
-    until(&mut status, |status| status.duplicates >= 2).await;
+    until(&mut status, |status| (status.applied, status.ignored, status.omitted) == (1, 1, 1)).await;
     service.stop().await.unwrap();
-    let renamed = Consumer::builder(db.conn.clone(), "renamed").saga(define(StartPoint::Beginning));
-    let outcome = within(Replay::redeliver(db.conn.clone(), Selection::of("purchase"), renamed).run()).await;
+    let bus = LocalBus::new(["shop"]).unwrap();
+    let renamed = define("renamed", StartFrom::Beginning).renamed_from("shop");
+    let renamed = renamed.start(bus.source("shop").unwrap()).await.unwrap();
+    let outcome = within(Replay::publish(db.conn.clone(), Selection::of("purchase"), bus.clone()).run()).await;
     assert_eq!(outcome.unwrap().sent, 2);
+    until(&mut renamed.status(), |status| status.omitted + status.duplicates == 2).await;
+    renamed.stop().await.unwrap();
 
     assert_eq!(db.count(INSTANCES).await, 1);
     assert_eq!((sent(&db, 1).await.len(), sent(&db, 2).await.len()), (0, 1));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn fixed_start_point_is_inclusive(db: TestDb) {
+async fn fixed_start_is_inclusive(db: TestDb) {
     let at = "2026-01-31T12:00:00.000500Z".parse().unwrap();
-    let saga = shop::checkout(StartPoint::At(at), HOUR).build().unwrap();
-    let mut shop = Orchestrator::start(&db.conn, saga).await;
+    let (mut broker, source) = Broker::new();
+    let consumer = Consumer::builder(db.conn.clone(), "shop").saga(saga()).start_from(StartFrom::At(at));
+    let _consumer = consumer.start(source).await.unwrap();
     for (order, offset) in [(1, -1), (2, 0)] {
         let mut event = envelope(&placed(order));
         event.context.occurred_at = at + TimeDelta::microseconds(offset);
-        shop.broker.settle(&event).await;
+        broker.settle(&event).await;
     }
     assert_eq!(db.texts("SELECT aggregate_id FROM outbox_events").await, ["2"]);
 }
@@ -171,7 +176,7 @@ struct NewCheckout {
 
 /// Returns a saga with the newer state, whose first step has the given name.
 fn new_release(step: &'static str) -> Saga {
-    Saga::builder("checkout", StartPoint::Beginning)
+    Saga::builder("checkout")
         .starts_on(|event: PurchasePlaced| (event.order, NewCheckout { order: event.order, total: event.cents }))
         .step(step, HOUR, |state| ReserveStock { order: state.order, discs: 1 })
         .done_on(|event: &StockReserved| event.order)
@@ -231,7 +236,7 @@ async fn old_release_waits_for_a_newer_state_or_an_unknown_step(db: TestDb) {
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn panic_or_corrupt_record_at_a_deadline_affects_only_that_instance(db: TestDb) {
-    let saga = Saga::builder("checkout", StartPoint::Beginning)
+    let saga = Saga::builder("checkout")
         .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
         .step("reserve", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
         .done_on(|event: &StockReserved| event.order)
@@ -310,7 +315,7 @@ async fn another_consumer_can_run_a_saga_but_not_reuse_its_name(db: TestDb) {
         within(Consumer::builder(db.conn.clone(), name).saga(saga).run(closed)).await
     };
     let other = || {
-        Saga::builder("checkout", StartPoint::Beginning)
+        Saga::builder("checkout")
             .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
             .step("collect", HOUR, |state| Ship { order: state.order })
             .done_on(|event: &Shipped| event.order)
@@ -384,7 +389,7 @@ async fn trace_continues_across_replies_and_timeouts() {
 #[tokio::test]
 async fn invalid_key_quarantines_a_start_but_not_a_reply() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let saga = Saga::builder("checkout", StartPoint::Beginning)
+    let saga = Saga::builder("checkout")
         .starts_on(|event: PurchasePlaced| ("", Checkout::from(event)))
         .step("charge", HOUR, |state| Charge { order: state.order, cents: 1 })
         .done_on(|_: &Charged| "")
@@ -431,12 +436,11 @@ async fn participant_replies_through_a_chain_of_events_or_from_another_transacti
 }
 
 #[tokio::test]
-async fn rebuild_is_refused() {
+async fn projection_with_a_saga_is_refused() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let consumer = Consumer::builder(db.conn.clone(), "shop").saga(saga());
-    let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, async |_: &Tx| Ok(()));
-    assert!(matches!(within(rebuild.run()).await, Err(ReplayError::HasSagas)));
-    assert_eq!(db.rows("consumer_rebuilds").await, 0);
+    let projection: ConsumerBuilder = Projection::builder(db.conn.clone(), "shop").into();
+    let error = within(projection.saga(saga()).run(Broker::new().1)).await.unwrap_err();
+    assert!(matches!(&error, ConsumerError::InvalidConfig(text) if text.contains("use a consumer")), "{error}");
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use checkout::{events::*, shop::Checkout};
 use outbox_runtime::{
     Payload as _,
-    saga::{Cause, HistoryChange, Phase, Repair, Saga, SagaBuilder, StartPoint},
+    saga::{Cause, HistoryChange, Phase, Repair, Saga, SagaBuilder},
     testing::SagaTest,
 };
 
@@ -168,7 +168,7 @@ fn running_saga_can_be_aborted_but_not_retried_or_resolved() {
 
 /// Returns a saga that charges the card, after the steps that `prefix` adds.
 fn charge_after(prefix: impl FnOnce(SagaBuilder<Checkout, i32>) -> SagaBuilder<Checkout, i32>) -> Saga {
-    prefix(Saga::builder("checkout", StartPoint::Beginning))
+    prefix(Saga::builder("checkout"))
         .starts_on(|event: PurchasePlaced| (event.order, event.into()))
         .step("charge", HOUR, |state| Charge { order: state.order, cents: state.cents })
         .done_on(|event: &Charged| event.order)

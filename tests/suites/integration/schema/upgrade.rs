@@ -47,7 +47,7 @@ async fn newer_events_are_parked_until_consumer_is_upgraded(db: TestDb) {
     let parked = "SELECT aggregate_id || ' ' || reason || ' ' || CAST(attempt_count AS text) FROM consumer_parked \
         ORDER BY aggregate_sequence";
     assert_eq!(db.texts(parked).await, ["2 newer_version 0", "2 behind_parked 0"]);
-    let inbox = "SELECT count(*) FROM processed_events JOIN consumer_parked USING (event_id)";
+    let inbox = "SELECT count(*) FROM consumer_processed JOIN consumer_parked USING (event_id)";
     assert_eq!(db.count(inbox).await, 0, "parked events must not be recorded as processed");
 
     let _new = ConsumerProcess::start(AFTER, &db);

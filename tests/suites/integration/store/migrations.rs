@@ -174,7 +174,7 @@ async fn unrelated_table_is_reported_until_it_is_renamed(kind: Kind) {
     db.run("CREATE VIEW outbox_status AS SELECT 1 AS state").await;
     assert_conflict(&db, "outbox_status").await;
     db.run("DROP VIEW outbox_status").await;
-    for table in ["processed_events", "consumer_meta", "consumer_effects"] {
+    for table in ["consumer_processed", "consumer_meta", "consumer_effects"] {
         db.run(&format!("CREATE TABLE {table} (revision integer)")).await;
         db.run(&format!("INSERT INTO {table} VALUES (1)")).await;
         assert_conflict(&db, table).await;
@@ -182,7 +182,7 @@ async fn unrelated_table_is_reported_until_it_is_renamed(kind: Kind) {
         db.run(&format!("ALTER TABLE {table} RENAME TO old_{table}")).await;
     }
     db.migrate().await;
-    assert_eq!((db.rows("old_processed_events").await, db.rows("processed_events").await), (1, 0));
+    assert_eq!((db.rows("old_consumer_processed").await, db.rows("consumer_processed").await), (1, 0));
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -245,7 +245,7 @@ async fn schema_stores_no_transaction_ids_or_snapshots() {
     let types = db
         .texts(
             "SELECT DISTINCT CAST(udt_name AS text) FROM information_schema.columns WHERE table_schema = 'public' \
-             AND (table_name LIKE 'outbox%' OR table_name LIKE 'consumer%' OR table_name = 'processed_events') \
+             AND (table_name LIKE 'outbox%' OR table_name LIKE 'consumer%' OR table_name = 'consumer_processed') \
              ORDER BY 1",
         )
         .await;

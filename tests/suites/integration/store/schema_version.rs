@@ -3,18 +3,17 @@
 use std::process::ExitCode;
 
 use outbox_runtime::{
-    Consumer, MigrateError, MigrateOptions, Service, StoreError, Tx,
+    Consumer, MigrateError, MigrateOptions, Projection, Service, StoreError, Tx,
     admin::{self, Severity},
-    consumer::ConsumerError,
+    consumer::{ConsumerError, RebuildError},
     relay::RelayError,
-    replay::{Replay, ReplayError, Selection},
     testing::fault::{Fault, FaultPoint, arm},
 };
 use sea_orm::ConnectionTrait as _;
 
 use super::migrations::library_tables;
 use crate::{
-    bus::fixture::{bus, create_tables, open, raise, record, until_applied},
+    bus::fixture::{bus, create_tables, open, raise, record, register_projection, until_applied},
     cli::outbox::{outbox, outbox_ok},
     consumer::fixture::{Broker, add, make_ledger, within},
     relay::fast_relay,
@@ -63,38 +62,40 @@ async fn consumer_rejects_other_inbox_versions(db: TestDb) {
         let ConsumerError::Tables(cause @ StoreError::SchemaVersion { .. }) = &error else { panic!("{error:?}") };
         assert_mismatch(&cause.to_string(), "inbox", version);
         assert!(!error.to_string().contains("::migrate"), "{error}");
-        assert_eq!(db.rows("consumer_rebuild_locks").await, 0);
+        assert_eq!(db.rows("consumer_registry").await, 0);
     }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_rejects_other_inbox_versions_before_resetting(db: TestDb) {
+    register_projection(&db, "billing").await;
     make_ledger(&db.conn).await;
     db.run("INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('billing', 'a', 1, 1)").await;
     for version in OTHER_VERSIONS {
         set_version(&db, "inbox", version).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+        let projection = Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add::<1>);
         let reset = async |tx: &Tx| {
             tx.execute_unprepared("DELETE FROM ledger").await?;
             Ok(())
         };
-        let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, reset);
-        let error = within(rebuild.run()).await.unwrap_err();
-        let ReplayError::Consumer(ConsumerError::Tables(cause)) = &error else { panic!("{error:?}") };
+        let rebuild = projection.rebuild(reset);
+        let error = within(rebuild).await.unwrap_err();
+        let RebuildError::Consumer(ConsumerError::Tables(cause)) = &error else { panic!("{error:?}") };
         assert_mismatch(&cause.to_string(), "inbox", version);
-        assert_eq!((db.rows("ledger").await, db.rows("consumer_rebuilds").await), (1, 0));
+        assert_eq!((db.rows("ledger").await, db.rows("consumer_generations").await), (1, 0));
     }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_and_cleanup_reject_other_outbox_versions(db: TestDb) {
+    register_projection(&db, "billing").await;
     for version in OTHER_VERSIONS {
         set_version(&db, "outbox", version).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-        let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, async |_: &Tx| Ok(()));
+        let projection = Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add::<1>);
+        let rebuild = projection.rebuild(async |_: &Tx| Ok(()));
         let cleanup = admin::Cleanup::older_than(std::time::Duration::ZERO);
         let errors: [anyhow::Error; 2] =
-            [within(rebuild.run()).await.unwrap_err().into(), within(cleanup.run(&db.conn)).await.unwrap_err().into()];
+            [within(rebuild).await.unwrap_err().into(), within(cleanup.run(&db.conn)).await.unwrap_err().into()];
         for error in errors {
             assert_mismatch(&format!("{error:#}"), "outbox", version);
         }
@@ -105,13 +106,13 @@ async fn rebuild_and_cleanup_reject_other_outbox_versions(db: TestDb) {
 async fn cli_commands_check_the_schemas_they_use(kind: Kind) {
     let db = TestDb::empty(kind).await;
     outbox_ok(&db, &["migrate"]).await;
-    db.run("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ('billing')").await;
+    register_projection(&db, "billing").await;
     let shared = ["status", "top --count 1", "migrate", "migrate --dry-run"];
     let outbox_only = vec![
         "events list",
         "quarantine list",
         "quarantine retry --all",
-        "replay --to bus --dry-run",
+        "replay --to bus --all-consumers --dry-run",
         "cleanup --older-than 1d --yes",
     ];
     let inbox_only = vec!["quarantine list --consumer billing", "quarantine retry --all --consumer billing"];
@@ -214,18 +215,18 @@ async fn service_runs_and_restarts_during_a_compatible_migration(db: TestDb) {
     let replica = Box::pin(start_replica(&db)).await;
     // The service prepares its statements before the tables change.
     let (mut tally, mut events) = (open(&db, 1, 1).await, 1);
-    until_applied(&db, "billing", 0, events).await;
+    until_applied(&db, "billing", events).await;
     for statement in &statements {
         db.run(statement).await;
         raise(&db, &mut tally).await;
         events += 1;
     }
-    until_applied(&db, "billing", 0, events).await;
+    until_applied(&db, "billing", events).await;
     replica.stop().await.unwrap();
 
     let replica = Box::pin(start_replica(&db)).await;
     raise(&db, &mut tally).await;
-    until_applied(&db, "billing", 0, events + 1).await;
+    until_applied(&db, "billing", events + 1).await;
     replica.stop().await.unwrap();
     for command in ["migrate", "status"] {
         outbox_ok(&db, &[command]).await;

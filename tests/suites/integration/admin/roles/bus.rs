@@ -1,20 +1,23 @@
-//! The additional privileges of the database transport.
+//! The additional privileges for reading a log and for the database transport.
 
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, HandlerError, Tx,
+    Consumer, Delivery, HandlerError, Projection, Tx,
     admin::{self, Consumption},
     transport::{DatabaseBus, StartFrom},
 };
 
 use super::{grants, on_both_databases};
 use crate::{
+    bus::fixture::subscribe,
+    consumer::fixture::{Broker, until, within},
     fixtures::order::{Order, OrderEvent},
     relay::fast_relay,
     support::RETRY,
 };
 
+const READING_A_LOG: &str = "\n## Reading a log\n";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn handle(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
@@ -26,33 +29,23 @@ async fn handle(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> 
 async fn database_transport_privileges_are_sufficient() {
     on_both_databases(false, async |fixture| {
         let db = &fixture.db;
-        for statement in grants::statements("\n## Database transport\n", true) {
+        let transport = grants::statements("\n## Database transport\n", true);
+        for statement in [grants::statements(READING_A_LOG, false), transport].concat() {
             db.run(&fixture.prefix_roles(&statement)).await;
         }
         let relay = fixture.login_as(&["outbox_relay"]).await.db;
         let consumer = fixture.login_as(&["outbox_consumer"]).await.db;
         let operator = fixture.login_as(&["outbox_operator"]).await.db;
         let bus = DatabaseBus::new(consumer.clone());
-        bus.subscribe("obsolete", StartFrom::Now).await.unwrap();
-        let builder = || fast_relay(&relay, DatabaseBus::new(relay.clone()));
-        // The first event becomes history. The second stays pending, so that subscribing revokes a lease.
+        subscribe(db, "obsolete").await.unwrap();
+        // The consumer must read this event from the log.
         Order::place(1).save(&db.conn).await.unwrap();
-        let first = builder().start().await.unwrap();
+        let relay = fast_relay(&relay, DatabaseBus::new(relay.clone())).start().await.unwrap();
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        first.stop().await.unwrap();
-        Order::place(2).save(&db.conn).await.unwrap();
-        db.run("UPDATE outbox_pending SET held = true").await;
-        db.run(
-            "INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state) \
-             SELECT sequence_name, sequence_id, lane, event_id, 1, 'quarantined' \
-             FROM outbox_pending JOIN outbox_events USING (event_id)",
-        )
-        .await;
-        let relay = builder().start().await.unwrap();
-        db.until("SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NULL", 0).await;
 
-        let billing = Consumer::builder(consumer, "billing").on(handle).start(bus.source()).await.unwrap();
-        db.until("SELECT count(*) FROM processed_events", 1).await;
+        let billing = Consumer::builder(consumer, "billing").start_from(StartFrom::Beginning).on(handle);
+        let billing = billing.start(bus.source()).await.unwrap();
+        db.until("SELECT count(*) FROM consumer_processed", 1).await;
         let event_id = Order::place(1).save(&db.conn).await.unwrap().events[0].event_id;
         let consumption = admin::wait_for_consumer(&operator, "billing", event_id, TIMEOUT).await.unwrap();
         assert_eq!(consumption, Consumption::Applied);
@@ -62,6 +55,29 @@ async fn database_transport_privileges_are_sufficient() {
 
         assert_eq!(admin::subscriptions(&operator).await.unwrap().len(), 2);
         assert!(admin::unsubscribe(&operator, "obsolete", RETRY).await.unwrap() >= 2);
+    })
+    .await;
+}
+
+#[stage(extended)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn log_privileges_are_sufficient_to_catch_up_and_rebuild() {
+    on_both_databases(true, async |fixture| {
+        for statement in grants::statements(READING_A_LOG, true) {
+            fixture.db.run(&fixture.prefix_roles(&statement)).await;
+        }
+        Order::place(1).save(&fixture.db.conn).await.unwrap();
+        let consumer = fixture.login_as(&["outbox_consumer"]).await.db;
+        let totals = |db| Projection::builder(db, "totals").log(consumer.clone()).on(handle);
+        let (_broker, source) = Broker::new();
+        let projection = within(totals(consumer.clone()).start(source)).await.unwrap();
+        until(&mut projection.status(), |status| status.applied == 1).await;
+        projection.stop().await.unwrap();
+
+        let combined = fixture.login_as(&["outbox_operator", "outbox_consumer"]).await.db;
+        within(totals(combined).rebuild(async |_: &Tx| Ok(()))).await.unwrap();
+        assert_eq!(fixture.db.rows("consumer_processed").await, 1);
     })
     .await;
 }

@@ -4,16 +4,14 @@ use std::time::Duration;
 
 use checkout::events::OutOfStock;
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, HandlerError, Tx,
+    Consumer, Delivery, Envelope, HandlerError, Projection, Tx,
     admin::Sampler,
     consumer::{
         OrderPolicy,
         effects::{CallError, Effects},
     },
-    event::REPLAY_HEADER,
     retention::CleanupConfig,
     testing::advance_clock,
-    transport::StartFrom,
 };
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
@@ -31,12 +29,10 @@ async fn handle(added: Added, delivery: Delivery, tx: &Tx) -> Result<(), Handler
     if added.amount == 13 {
         anyhow::bail!("unlucky");
     }
-    // For history, the consumer records that this response is missing.
-    delivery.response::<i64>("mail")?;
     add(added, delivery, tx).await
 }
 
-/// Exercises delivery, deduplication, gaps, retries, quarantine, history, erasure and batching.
+/// Exercises delivery, deduplication, gaps, retries, quarantine, erasure and batching.
 async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let consumer = Consumer::builder(db.clone(), "billing").retries(fast_retries()).batch_size(10).on(handle);
     let mut status = consumer.status();
@@ -54,9 +50,6 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     }
     until(&mut status, |status| status.applied == 12 && status.quarantined == 1).await;
     assert_eq!(parked(&fixture.db.conn, "a").await, ["13 quarantined 3", "14 behind_parked 0"]);
-    let mut history = event("h", 1);
-    history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
-    broker.settle(&history).await;
     let retry = "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason, \
                  aggregate_key, aggregate_sequence) SELECT event_id, consumer_name, event_id, 'retry', envelope, \
                  'ada', 'again', ordering_key, aggregate_sequence FROM consumer_parked";
@@ -78,10 +71,9 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     Sampler::new(db.clone()).sample().await.unwrap();
 }
 
-/// Exercises the effect journal, inbox cleanup and starting from now.
+/// Exercises the effect journal and inbox cleanup.
 async fn run_effects_and_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let consumer = Consumer::builder(db.clone(), "mail")
-        .start_from(StartFrom::Now)
         .redelivery_window(HOUR)
         .inbox_retention(HOUR)
         .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0))
@@ -101,10 +93,18 @@ async fn run_effects_and_cleanup(fixture: &RoleFixture, Client { db, .. }: &Clie
     broker.settle(&event("b", 1)).await;
     broker.settle(&event("b", 2)).await;
     until(&mut status, |status| status.quarantined == 1).await;
-    age(&fixture.db, "processed_events", "processed_at", 2, "consumer_name = 'mail'").await;
+    age(&fixture.db, "consumer_processed", "processed_at", 2, "consumer_name = 'mail'").await;
     until(&mut status, |status| status.cleaned == 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
+}
+
+async fn run_projection(Client { db, .. }: &Client) {
+    let (mut broker, source) = Broker::new();
+    let projection = within(Projection::builder(db.clone(), "totals").on(handle).start(source)).await.unwrap();
+    broker.settle(&event("p", 1)).await;
+    until(&mut projection.status(), |status| status.applied == 1).await;
+    projection.stop().await.unwrap();
 }
 
 /// Exercises a saga's replies, deadlines and retention, which also need the writer role.
@@ -130,10 +130,11 @@ async fn run_saga(fixture: &RoleFixture, client: &Client) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn consumer_privileges_are_sufficient_and_minimal() {
-    assert_sufficient("outbox_consumer", consume, &["DELETE FROM processed_events"]).await;
+    assert_sufficient("outbox_consumer", consume, &["DELETE FROM consumer_processed"]).await;
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
         consume(fixture, client).await;
         run_effects_and_cleanup(fixture, client).await;
+        run_projection(client).await;
         run_saga(fixture, client).await;
     };
     let denied = [
@@ -144,10 +145,10 @@ async fn consumer_privileges_are_sufficient_and_minimal() {
         "UPDATE outbox_sequences SET last_sequence = 0",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
         "SELECT response FROM outbox_idempotency_keys",
-        "UPDATE consumer_rebuild_locks SET locked_by = 'x'",
+        "DELETE FROM consumer_registry",
         "DELETE FROM consumer_positions",
         "DELETE FROM consumer_repairs",
-        "DROP TABLE processed_events",
+        "DROP TABLE consumer_processed",
     ];
     assert_minimal("outbox_consumer", full_workload, &denied).await;
 }

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, HandlerError, RetryPolicy, Tx, admin,
+    Consumer, Delivery, Envelope, HandlerError, Projection, RetryPolicy, Tx, admin,
     admin::{
         Cleanup, IDEMPOTENCY_KEY_RETENTION, Publication, Sampler, Severity, delete_expired_idempotency_keys, events,
         repair::{self, Audit, Change, RepairFilter, Target},
     },
-    replay::{Replay, ReplayError, Selection},
+    replay::{Replay, Selection},
     saga::Repair,
-    transport::PublishError,
+    transport::{PublishError, StartFrom},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde_json::json;
@@ -133,7 +133,7 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     until(&mut status, |status| status.quarantined == 4).await;
     assert!(admin::consumers(db).await.unwrap().contains("billing"));
     let verify = admin::verify::Verify::new(db.clone(), "billing").outbox(db.clone()).aggregate_type("order");
-    assert!(!verify.run().await.unwrap().is_rebuilding);
+    assert_eq!(verify.run().await.unwrap().progress, None);
     assert!(admin::aggregate_types(db, admin::Schema::Inbox).await.unwrap().contains("ledger"));
     let listed = repair::list(db, Target::Consumer("billing"), None, 10).await.unwrap();
     let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);
@@ -181,37 +181,38 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     repair::apply(db, Target::Consumer("billing"), second.context.event_id, None, Change::Skip, AUDIT).await.unwrap();
     drop(broker);
     within(running).await.unwrap().unwrap();
+    admin::start_consumer(db, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
+    assert!(admin::drop_event_type(db, "billing", "order.raised", AUDIT).await.unwrap());
+    admin::reset_positions(db, "billing", std::slice::from_ref(db), AUDIT).await.unwrap();
     assert!(admin::pause_consumer(db, "billing", AUDIT).await.unwrap());
     // The last heartbeat is not guaranteed.
     age(&fixture.db, "consumer_instances", "heartbeat_at", 1, "1 = 1").await;
-    admin::retire_consumer(db, "billing", AUDIT).await.unwrap();
+    admin::remove_consumer(db, "billing", admin::InboxPolicy::Keep, AUDIT).await.unwrap();
 }
 
-/// Exercises a replay that waits for pending events, then a redelivery and rebuilds, which also need the consumer role.
+/// Exercises a replay that waits for pending events, then a rebuild, which also needs the consumer role.
 async fn run_replays(fixture: &RoleFixture, operator: &Client) {
     let (owner, db) = (&fixture.db, &operator.db);
     save_orders(owner, 1, 3).await;
-    let replay = tokio::spawn(Replay::publish_history(db.clone(), Selection::of("order"), Recorder::new()).run());
-    owner.until("SELECT count(*) FROM outbox_replay_deferred", 1).await;
+    let replay = tokio::spawn(Replay::publish(db.clone(), Selection::of("order"), Recorder::new()).run());
+    owner.until("SELECT count(*) FROM outbox_replays", 1).await;
     let relay = fast_relay(&owner.conn, Recorder::new()).start().await.unwrap();
     assert_eq!(within(replay).await.unwrap().unwrap().sent, 78);
     relay.stop().await.unwrap();
 
     let combined = fixture.login_as(&["outbox_operator", "outbox_consumer"]).await;
-    let books = || Consumer::builder(combined.db.clone(), "books").on(handle);
-    let outcome = within(Replay::redeliver(db.clone(), Selection::all(), books()).run()).await.unwrap();
-    assert_eq!(outcome.sent, 78);
+    let books = || Projection::builder(combined.db.clone(), "books").log(db.clone()).on(handle);
+    let (_broker, source) = Broker::new();
+    let projection = within(books().start(source)).await.unwrap();
+    // Three of the events were skipped.
+    until(&mut projection.status(), |status| status.applied == 75).await;
+    projection.stop().await.unwrap();
     let reset = async |tx: &Tx| {
         tx.execute_unprepared("DELETE FROM ledger").await?;
         Ok(())
     };
-    let broken = Consumer::builder(combined.db.clone(), "books")
-        .on(async |_: OrderEvent, _: Delivery, _: &Tx| Err(HandlerError::msg("not today")));
-    let previous = Replay::rebuild(db.clone(), Selection::all(), broken, reset);
-    let previous_id = previous.id();
-    assert!(matches!(within(previous.run()).await, Err(ReplayError::Failed { .. })));
-    let rebuild = Replay::rebuild(db.clone(), Selection::all(), books(), reset).replaces(previous_id);
-    assert_eq!(within(rebuild.run()).await.unwrap().sent, 78);
+    within(books().rebuild(reset)).await.unwrap();
+    assert_eq!(owner.rows("ledger").await, 75);
     operator.merge_statements(&combined, "");
 }
 
@@ -250,11 +251,12 @@ async fn operator_privileges_are_sufficient_and_minimal() {
         repair_outbox(fixture, &operator.db).await;
         repair_inbox(fixture, &operator.db).await;
     };
-    let denied = ["DELETE FROM outbox_events", "DELETE FROM outbox_repairs", "DELETE FROM processed_events"];
+    let denied = ["DELETE FROM outbox_events", "DELETE FROM outbox_repairs", "DELETE FROM consumer_processed"];
     assert_sufficient("outbox_operator", repairs, &denied).await;
     let full_workload = async |fixture: &RoleFixture, operator: &Client| {
         repairs(fixture, operator).await;
         run_replays(fixture, operator).await;
+        admin::remove_consumer(&operator.db, "billing", admin::InboxPolicy::Delete, AUDIT).await.unwrap();
         run_cleanup(fixture, &operator.db).await;
         repair_saga(fixture, &operator.db).await;
         change_timer(fixture, &operator.db).await;

@@ -8,13 +8,14 @@ use outbox_runtime::{
     aggregate::{Append as _, IdempotencyKey, SaveError, TxPolicy, save_all},
     notify::Notifier,
     transact, transact_once,
-    transport::{DatabaseBus, Publisher as _, StartFrom},
+    transport::{DatabaseBus, Publisher as _},
 };
 use sea_orm::ConnectionTrait as _;
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     admin::erasure::{admit, erase},
+    bus::fixture::subscribe,
     consumer::fixture::event,
     fixtures::{
         account::Account,
@@ -125,7 +126,7 @@ async fn writer_privileges_are_sufficient_and_minimal() {
          VALUES ('00000000-0000-7000-8000-000000000000', 'skip', 'x', 'x')",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
         "SELECT envelope FROM consumer_parked",
-        "DELETE FROM processed_events",
+        "DELETE FROM consumer_processed",
         "DELETE FROM outbox_idempotency_keys",
         "DROP TABLE outbox_events",
     ];
@@ -156,7 +157,7 @@ async fn erasing_needs_its_own_privileges() {
         let (bus, mut queued) = (DatabaseBus::new(db.conn.clone()), event("1", 1));
         queued.context.aggregate_type = "patient".into();
         queued.context.producer_id = admin::producer_id(&db.conn).await.unwrap();
-        bus.subscribe("stopped", StartFrom::Now).await.unwrap();
+        subscribe(db, "stopped").await.unwrap();
         bus.publish(&queued).await.unwrap();
 
         assert!(erase(&fixture.login_as(&["outbox_writer"]).await.db, 1).await.is_err());

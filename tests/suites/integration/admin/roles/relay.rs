@@ -159,7 +159,7 @@ async fn relay_privileges_are_sufficient_and_minimal() {
         "DELETE FROM outbox_sequences",
         "SELECT response FROM outbox_idempotency_keys",
         "SELECT envelope FROM consumer_parked",
-        "DELETE FROM processed_events",
+        "DELETE FROM consumer_processed",
         "SELECT last_sequence FROM consumer_positions",
         "DROP TABLE outbox_events",
     ];

@@ -25,7 +25,7 @@ struct Ours {
 impl Contender for Ours {
     async fn install(settings: &Settings) -> Result<()> {
         outbox_runtime::migrate(&Self::open(settings).await?.db).await?;
-        // The first start subscribes. Events that were saved earlier would be delivered as history.
+        // The first start subscribes. Events that were saved earlier could be read by a catch-up.
         if settings.consumers > 0 {
             Self::start(settings).await?.stop().await?;
         }
@@ -47,7 +47,7 @@ impl Contender for Ours {
         let service = builder.start().await?;
         for handler in Handler::all(settings) {
             let mut status = service.status().consumer(&handler.name()).context("unknown consumer")?;
-            status.wait_for(|status| status.source_connected).await?;
+            status.wait_for(|status| status.source_connected && !status.catching_up).await?;
         }
         Ok(Self { service: Some(service), ..ours })
     }

@@ -1,0 +1,494 @@
+//! The life of an instance: it registers, subscribes, reads the logs and then processes live events.
+//!
+//! The consumer's stored record decides what an instance does. Each *turn* reads that record and acts on it until it
+//! changes, so a start, a takeover and the recovery from an error take the same path.
+
+use std::{
+    collections::BTreeSet,
+    future::pending,
+    pin::pin,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use futures_util::future::{BoxFuture, OptionFuture, join, join_all, join3};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    catch_up,
+    config::OrderPolicy,
+    error::ConsumerError,
+    heartbeat::{self, Heartbeat},
+    instance::Instance,
+    logs::Logs,
+    processor::Processor,
+    reader::Reader,
+    retry::{UNRESPONSIVE_AFTER, outage_backoff, try_with_retry},
+    runner::{warn_if_pool_is_small, work},
+    startup,
+    types::Halt,
+};
+use crate::{
+    backoff::Backoff,
+    db::{StoreError, failover::reconnect_if_read_only, is_outage},
+    store::{
+        inbox::{
+            instances::ConsumerState,
+            record::{BEGINNING, Record, Stage},
+            registry::Entry,
+        },
+        outbox::history,
+    },
+    telemetry::{chain, quiet},
+    transport::{ConsumerInfo, Source, StartFrom},
+};
+
+/// How much of a broker's history a new projection reads besides its logs. This covers the difference between their
+/// clocks, and reveals an active producer whose log was not given.
+const OVERLAP: TimeDelta = TimeDelta::minutes(10);
+
+const NEEDS_START: &str = "older events exist and it has no start; set `start_from` or run `outbox consumers start`, \
+                           or set `renamed_from` if it had another name";
+const HAS_NO_LOG: &str = "it has read only what its broker retained; pass each outbox to `log` and rebuild it";
+
+/// Why a turn has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TurnError {
+    /// Another turn may succeed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Fatal(#[from] ConsumerError),
+}
+
+/// What follows a turn.
+enum Next {
+    Turn,
+    /// The instance has nothing to do until the record changes.
+    Wait,
+    End,
+}
+
+/// Runs until the source closes, `shutdown` completes or a fatal error occurs, and then waits for running jobs.
+///
+/// Jobs are not spawned, so reaching the shutdown timeout or dropping this future rolls back their transactions and
+/// leaves them unacknowledged.
+pub(super) async fn run<S: Source>(
+    processor: Processor,
+    source: S,
+    shutdown: impl Future,
+) -> Result<(), ConsumerError> {
+    let instance = processor.instance();
+    let mut running = Box::pin(run_until_shutdown(&processor, Reader::new(source, instance.status.clone())));
+    tokio::select! {
+        result = &mut running => return result,
+        _ = shutdown => instance.shutdown.cancel(),
+    }
+    running.await
+}
+
+async fn run_until_shutdown<S: Source>(processor: &Processor, mut reader: Reader<S>) -> Result<(), ConsumerError> {
+    let instance = processor.instance();
+    let Instance { name, db, config, quota, sagas, status, .. } = instance;
+    let limit = UNRESPONSIVE_AFTER.min(config.shutdown_timeout);
+    let mut lifecycle = Lifecycle::new(processor);
+    let entry = match instance.finish_within(limit, lifecycle.start()).await {
+        Some(Ok(entry)) if !instance.shutdown.is_cancelled() => entry,
+        Some(Err(Halt::Fatal(error))) => return Err(error),
+        _ => return Ok(()),
+    };
+    if !config.is_serial() && config.logs.is_empty() {
+        reader.prepare(lifecycle.describe(&entry.record), entry.record.is_undecided()).await;
+    }
+    let _running = status.running_guard();
+    // Rebound so that the source is dropped before the consumer is reported as stopped.
+    let mut reader = reader;
+    let (stop, mut heartbeat) = (instance.shutdown.child_token(), Heartbeat::new(instance));
+    let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
+    let deadlines = join_all(sagas.iter().map(|saga| saga.run_timers(db, quota, status, &stop)));
+    let maintenance = Box::pin(join3(heartbeat.run(stop.clone()), OptionFuture::from(cleanup), deadlines));
+    let turns = async {
+        let _stop = stop.clone().drop_guard();
+        let result = Box::pin(lifecycle.take_turns(&mut reader)).await;
+        // Unfinished jobs have been dropped by now. They may have held the connection that the source needs.
+        let _ = timeout(limit, reader.disconnect()).await;
+        result
+    };
+    let (result, _) =
+        join(lifecycle.with_lease(turns), instance.finish_within(config.shutdown_timeout, maintenance)).await;
+    if let Err(error) = &result {
+        status.record_error(&chain(error));
+    }
+    heartbeat.finish(result.is_err()).await;
+    result
+}
+
+pub(super) struct Lifecycle<'a> {
+    processor: &'a Processor,
+    instance: &'a Instance,
+    inbox_id: String,
+    /// Whether the outbox of the consumer's service has published events that predate the consumer.
+    has_older_events: bool,
+    /// Whether the lease must be renewed.
+    is_reader: AtomicBool,
+}
+
+impl<'a> Lifecycle<'a> {
+    pub(super) fn new(processor: &'a Processor) -> Self {
+        let (instance, is_reader) = (processor.instance(), AtomicBool::new(false));
+        Self { processor, instance, inbox_id: String::new(), has_older_events: false, is_reader }
+    }
+
+    fn start(&mut self) -> BoxFuture<'_, Result<Entry, Halt>> {
+        Box::pin(async move {
+            let (instance, has_effects) = (self.instance, self.processor.has_effects());
+            self.inbox_id = startup::check(instance, has_effects).await?;
+            let entry = startup::register(instance).await?;
+            heartbeat::register(instance).await?;
+            warn_if_pool_is_small(instance, has_effects);
+            if instance.config.is_in_service && entry.record.is_undecided() {
+                // A broker's new queue cannot show older events. The service may have no outbox, or no access to it.
+                let oldest =
+                    try_with_retry(instance, || history::oldest_published(&instance.db)).await?.unwrap_or_default();
+                self.has_older_events = oldest.is_some_and(|at| at <= entry.record.created_at);
+            }
+            Ok(entry)
+        })
+    }
+
+    /// Runs `future` while renewing the lease, if this instance has it, and then releases the lease.
+    pub(super) async fn with_lease<T>(&self, future: impl Future<Output = T>) -> T {
+        let Instance { name, db, config, store, .. } = self.instance;
+        let renewals: BoxFuture<'_, std::convert::Infallible> = Box::pin(async {
+            loop {
+                sleep(config.lease / 3).await;
+                if self.is_reader.load(Ordering::Relaxed)
+                    && let Err(error) = quiet(store.registry.renew(db, config.lease)).await
+                {
+                    tracing::warn!(consumer = &**name, error = chain(&error), "failed to renew the lease; retrying");
+                }
+            }
+        });
+        let output = tokio::select! {
+            output = future => output,
+            never = renewals => match never {},
+        };
+        if self.is_reader.load(Ordering::Relaxed) {
+            let _ =
+                timeout(UNRESPONSIVE_AFTER.min(config.shutdown_timeout), Box::pin(store.registry.release(db))).await;
+        }
+        output
+    }
+
+    pub(super) async fn claim(&self, entry: &mut Entry) -> Result<bool, StoreError> {
+        let Instance { db, config, store, .. } = self.instance;
+        let is_reader = Box::pin(store.registry.claim(db, entry, config.lease)).await?;
+        self.is_reader.store(is_reader, Ordering::Relaxed);
+        Ok(is_reader)
+    }
+
+    /// Returns the delays between two reads of the record.
+    fn poll_delays(&self) -> Backoff {
+        Backoff::new(Duration::from_millis(20), Duration::from_secs(1).min(self.instance.config.lease / 3))
+    }
+
+    async fn take_turns<S: Source>(&self, reader: &mut Reader<S>) -> Result<(), ConsumerError> {
+        let Instance { db, config, status, .. } = self.instance;
+        let (mut polls, mut retries, mut outage) = (self.poll_delays(), outage_backoff(), None);
+        loop {
+            let limit = UNRESPONSIVE_AFTER.min(config.shutdown_timeout);
+            let prepared = self.instance.finish_within(limit, Box::pin(quiet(self.prepare(reader)))).await;
+            let result = match prepared.transpose().map(Option::flatten) {
+                Ok(turn) => {
+                    drop(outage.take());
+                    Box::pin(self.take_turn(reader, turn)).await
+                }
+                Err(error) => Err(error),
+            };
+            let delay = match result {
+                Ok(Next::End) => return Ok(()),
+                Ok(Next::Turn) => Duration::ZERO,
+                Ok(Next::Wait) => polls.next(),
+                Err(TurnError::Fatal(error)) => return Err(error),
+                Err(TurnError::Store(error)) if error.is_closed() => return Err(ConsumerError::Closed(error)),
+                Err(TurnError::Store(error)) => {
+                    // The outage of another database's log must not affect readiness.
+                    if let Some(cause) = error.database_error().filter(|cause| is_outage(cause)) {
+                        reconnect_if_read_only(db, cause);
+                        outage = config.logs.is_empty().then(|| status.outage_guard());
+                    }
+                    self.report(&error);
+                    retries.next()
+                }
+            };
+            if self.instance.shutdown.is_cancelled() || self.instance.sleep(delay).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn report(&self, error: &StoreError) {
+        let (consumer, error) = (&*self.instance.name, chain(error));
+        tracing::warn!(consumer, error, "failed to read a log or the consumer's record; retrying");
+        self.instance.status.record_error(&error);
+    }
+
+    /// Subscribes, and returns the record to act on, with the logs if it is a catch-up. Returns `None` if this instance
+    /// has nothing to do.
+    async fn prepare<S: Source>(&self, reader: &mut Reader<S>) -> Result<Option<(Record, Logs)>, TurnError> {
+        let Instance { db, config, store, status, .. } = self.instance;
+        let mut entry = store.registry.load(db).await?;
+        if config.is_serial() && !self.claim(&mut entry).await? {
+            status.set_state(ConsumerState::Standby, &entry);
+            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
+            return Ok(None);
+        }
+        let Some(mut entry) = Box::pin(self.subscribe(reader, entry)).await? else { return Ok(None) };
+        let is_reader = entry.record.stage == Stage::Reading && self.claim(&mut entry).await?;
+        let mut logs = Logs::default();
+        let state = match entry.record.stage {
+            Stage::New => ConsumerState::Waiting,
+            Stage::Reading if !is_reader => ConsumerState::Standby,
+            Stage::Reading => {
+                logs = Box::pin(Logs::open(&config.logs, reader.log().as_ref())).await?;
+                if self.plan(&logs, &mut entry).await? { ConsumerState::CatchingUp } else { ConsumerState::Waiting }
+            }
+            Stage::Finishing | Stage::Live => {
+                if !config.is_serial() && store.registry.is_reader(&entry) {
+                    store.registry.release(db).await?;
+                    self.is_reader.store(false, Ordering::Relaxed);
+                }
+                ConsumerState::Running
+            }
+        };
+        let has_work = matches!(state, ConsumerState::Running | ConsumerState::CatchingUp);
+        if has_work && status.current().standby {
+            // An older release may have parked events while this one stood by.
+            store.parked.reschedule_on_startup(db).await?;
+        }
+        status.set_state(state, &entry);
+        Ok(has_work.then_some((entry.record, logs)))
+    }
+
+    /// Describes the consumer to its source.
+    fn describe(&self, record: &Record) -> ConsumerInfo {
+        let config = &self.instance.config;
+        // If the transport has lost the subscription, starting from now again would skip events.
+        let is_now = record.subscription.is_none() && record.start == Some(record.created_at);
+        let overlap = (config.is_projection && !config.logs.is_empty()).then(|| record.created_at - OVERLAP);
+        ConsumerInfo {
+            inbox_id: self.inbox_id.clone(),
+            allows_reordering: config.order == OrderPolicy::Ordered && !config.joins_mid_stream(record),
+            read_ahead: config.read_ahead(),
+            start_from: if is_now { StartFrom::Now } else { StartFrom::Beginning },
+            started_at: record.start.filter(|start| *start > BEGINNING).or(overlap),
+            ..ConsumerInfo::new(&*self.instance.name)
+        }
+    }
+
+    /// Connects the source. For a new subscription, decides where the consumer starts and whether it must catch up.
+    /// Returns `None` on shutdown.
+    async fn subscribe<S: Source>(&self, reader: &mut Reader<S>, entry: Entry) -> Result<Option<Entry>, TurnError> {
+        let Instance { db, config, store, shutdown, .. } = self.instance;
+        let (is_undecided, created_at) = (entry.record.is_undecided(), entry.record.created_at);
+        let mut oldest = Vec::new();
+        if is_undecided {
+            for log in &config.logs {
+                oldest.extend(history::oldest_published(log).await?);
+            }
+        }
+        reader.prepare(self.describe(&entry.record), is_undecided).await;
+        tokio::select! {
+            biased;
+            result = reader.connect() => result.map_err(ConsumerError::Source)?,
+            () = shutdown.cancelled() => return Ok(None),
+        }
+        let subscription = reader.subscription();
+        let id = subscription.as_ref().map(|subscription| subscription.id);
+        let is_new = |record: &Record| record.stage == Stage::New || (id.is_some() && id != record.subscription);
+        if !is_new(&entry.record) || (entry.record.start.is_none() && !is_undecided) {
+            return Ok(Some(entry));
+        }
+        oldest.extend(subscription.as_ref().and_then(|subscription| subscription.oldest_published));
+        let has_older = self.has_older_events || reader.had_backlog() || oldest.iter().any(|at| *at <= created_at);
+        let logs = Logs::open(&config.logs, reader.log().as_ref()).await?;
+        let is_complete = subscription.is_some_and(|subscription| subscription.is_complete) && logs.ids().count() == 1;
+        let decide = |Entry { record, .. }: &mut Entry| {
+            if !is_new(record) {
+                return;
+            }
+            let is_first = record.stage == Stage::New;
+            record.subscription = id.or(Some(0));
+            if record.start.is_none() && has_older {
+                record.waiting = Some(NEEDS_START.to_owned());
+                return;
+            }
+            let start = *record.start.get_or_insert(BEGINNING);
+            if logs.is_empty() || (is_first && is_complete && !record.is_projection) {
+                (record.stage, record.waiting) = (Stage::Live, None);
+                if record.is_projection {
+                    record.unknown = Some(HAS_NO_LOG.to_owned());
+                    record.join_mid_stream();
+                }
+            } else {
+                record.begin_catch_up(logs.ids());
+                record.catch_up.is_repeated = !is_first;
+                record.catch_up.is_covered = is_first && (is_complete || start >= record.created_at);
+            }
+        };
+        let entry = store.registry.update(db, &decide).await?;
+        reader.prepare(self.describe(&entry.record), false).await;
+        Ok(Some(entry))
+    }
+
+    /// Checks and measures the logs, and stores the result. Returns whether the catch-up can proceed.
+    pub(super) fn plan<'b>(&'b self, logs: &'b Logs, entry: &'b mut Entry) -> BoxFuture<'b, Result<bool, StoreError>> {
+        Box::pin(async move {
+            let (registry, before) = (&self.instance.store.registry, entry.record.clone());
+            let mut planned = before.clone();
+            logs.check(&mut planned).await?;
+            if planned.waiting.is_none() {
+                logs.measure(&mut planned).await?;
+            }
+            if planned != before {
+                let store = |entry: &mut Entry| {
+                    if registry.is_reader(entry) && entry.record == before {
+                        entry.record = planned.clone();
+                    }
+                };
+                *entry = registry.update(&self.instance.db, &store).await?;
+            }
+            Ok(entry.record == planned && planned.waiting.is_none())
+        })
+    }
+
+    async fn take_turn<S: Source>(
+        &self,
+        reader: &mut Reader<S>,
+        turn: Option<(Record, Logs)>,
+    ) -> Result<Next, TurnError> {
+        let Some((record, logs)) = turn else { return Ok(Next::Wait) };
+        if record.stage == Stage::Reading {
+            return self.catch_up(&logs, &record).await.map(|()| Next::Turn);
+        }
+        self.instance.begin_turn(&record);
+        let (stop, log) = (self.instance.shutdown.child_token(), reader.log());
+        let watch = async {
+            if record.is_projection { quiet(self.watch(&record, log.as_ref())).await } else { pending().await }
+        };
+        self.work_during(reader, &stop, Box::pin(watch)).await?;
+        if !stop.is_cancelled() || self.instance.shutdown.is_cancelled() {
+            return Ok(Next::End);
+        }
+        // The dropped deliveries must come again before those that the source has buffered.
+        let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
+        Ok(Next::Turn)
+    }
+
+    /// Reads the logs until they end or the record changes.
+    pub(super) fn catch_up<'b>(&'b self, logs: &'b Logs, record: &'b Record) -> BoxFuture<'b, Result<(), TurnError>> {
+        Box::pin(async move {
+            self.instance.begin_turn(record);
+            let (source, feed) = catch_up::start(self.instance, logs, record);
+            let mut reader = Reader::new(source, self.instance.status.clone());
+            let stop = self.instance.shutdown.child_token();
+            Ok(self.work_during(&mut reader, &stop, quiet(feed)).await?.unwrap_or(Ok(()))?)
+        })
+    }
+
+    /// Processes deliveries until `future` completes, and returns its output unless the work has ended first.
+    async fn work_during<S: Source, T>(
+        &self,
+        reader: &mut Reader<S>,
+        stop: &CancellationToken,
+        future: impl Future<Output = T>,
+    ) -> Result<Option<T>, ConsumerError> {
+        let mut working = pin!(work(self.processor, reader, stop));
+        let output = tokio::select! {
+            result = &mut working => return result.map(|()| None),
+            output = future => output,
+        };
+        stop.cancel();
+        working.await.map(|()| Some(output))
+    }
+
+    /// Keeps the progress of a live projection up to date, until a rebuild or a takeover ends the turn.
+    async fn watch(&self, turn: &Record, log: Option<&sea_orm::DatabaseConnection>) {
+        let Instance { db, config, store, status, .. } = self.instance;
+        let (mut delays, mut logs, mut checked) = (self.poll_delays(), None, BTreeSet::new());
+        let mut drained_at = None;
+        loop {
+            let processed = status.current().processed();
+            sleep(delays.next()).await;
+            // A busy projection always lags, so allow what it processes within a few seconds.
+            let max_lag = config.read_ahead() as u64 + 5 * (status.current().processed() - processed);
+            let step = async {
+                let entry = store.registry.load(db).await?;
+                if !entry.record.is_same_turn(turn) {
+                    return Ok(false);
+                }
+                status.set_state(ConsumerState::Running, &entry);
+                let logs = match &mut logs {
+                    Some(logs) => logs,
+                    unopened => unopened.insert(Logs::open(&config.logs, log).await?),
+                };
+                let is_current = status.measured_lag().is_some_and(|lag| lag <= max_lag);
+                drained_at = drained_at.or(Some(entry.now)).filter(|_| is_current);
+                self.assess(logs, &entry, drained_at, &mut checked).await.map(|()| true)
+            };
+            match Box::pin(step).await {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(error) => self.report(&error),
+            }
+        }
+    }
+
+    /// Records whether a projection has caught up, or lacks events. `drained_at` is when its lag became small, and
+    /// `checked` has the producers known to have a log.
+    async fn assess(
+        &self,
+        logs: &Logs,
+        entry: &Entry,
+        drained_at: Option<DateTime<Utc>>,
+        checked: &mut BTreeSet<String>,
+    ) -> Result<(), StoreError> {
+        let Instance { db, store, status, .. } = self.instance;
+        let mut record = entry.record.clone();
+        if logs.is_empty() {
+            return Ok(());
+        }
+        if !record.added_types.is_empty() || logs.ids().any(|id| !record.catch_up.logs.contains_key(&id)) {
+            logs.find_missed(&mut record).await?;
+            record.added_types.clear();
+            record.catch_up.logs.extend(logs.ids().map(|id| (id, None)));
+        }
+        for id in status.producers() {
+            if record.unknown.is_some() || record.accepts_partial_history || checked.contains(&id) {
+                continue;
+            }
+            if record.catch_up.logs.contains_key(&id) || logs.has_producer(&id, entry.now).await? {
+                checked.insert(id);
+            } else {
+                record.unknown = Some(format!("it has no log of producer `{id}`; pass that to `log` and rebuild it"));
+            }
+        }
+        if record.stage == Stage::Finishing
+            && let Some(drained_at) = drained_at
+            && !store.parked.has_any_before(db, drained_at).await?
+        {
+            record.stage = Stage::Live;
+        }
+        if record != entry.record {
+            let change = |stored: &mut Entry| {
+                if stored.record == entry.record {
+                    stored.record = record.clone();
+                }
+            };
+            status.set_state(ConsumerState::Running, &store.registry.update(db, &change).await?);
+        }
+        Ok(())
+    }
+}

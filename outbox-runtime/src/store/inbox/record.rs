@@ -1,0 +1,232 @@
+//! What the inbox knows about a consumer, and the transitions of that record. Performs no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
+
+use chrono::{DateTime, Utc};
+use serde::{Deserialize, Serialize};
+
+use crate::{event::ANY_EVENT_TYPE, store::outbox::history::Range};
+
+/// The start of a consumer that processes every event.
+pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
+
+/// How far a consumer or projection has processed the events that precede its subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConsumerProgress {
+    /// It processes nothing until an operator or a new release resolves the problem.
+    #[non_exhaustive]
+    Waiting {
+        /// The problem and its remedy.
+        reason: String,
+    },
+    /// It is reading its logs, or is about to. Live events wait.
+    #[non_exhaustive]
+    CatchingUp {
+        /// The number of events up to the last checkpoint.
+        read: u64,
+        /// The number of events to read, or 0 until they have been counted.
+        total: u64,
+        /// The estimated time to read the rest, while an instance is doing so.
+        remaining: Option<Duration>,
+    },
+    /// The projection has read its logs. Events from them, or from the backlog since, are still queued or parked.
+    Finishing,
+    /// It processes live events, which can lag or be parked as usual.
+    CaughtUp,
+    /// The projection processes live events, but may lack earlier ones.
+    #[non_exhaustive]
+    Unknown {
+        /// Why that is unknown.
+        reason: String,
+    },
+    /// The projection processes live events, but lacks earlier ones.
+    #[non_exhaustive]
+    NeedsRebuild {
+        /// Which events it lacks.
+        reason: String,
+    },
+}
+
+impl fmt::Display for ConsumerProgress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Waiting { reason } => write!(f, "waiting: {reason}"),
+            Self::CatchingUp { total: 0, .. } => f.write_str("catching up"),
+            Self::CatchingUp { read, total, remaining } => {
+                write!(f, "catching up: {read} of {total} events")?;
+                remaining.map_or(Ok(()), |time| write!(f, ", about {} left", humantime::format_duration(time)))
+            }
+            Self::Finishing => f.write_str("finishing: the log is read, but parked or queued events may remain"),
+            Self::CaughtUp => f.write_str("caught up"),
+            Self::Unknown { reason } => write!(f, "completeness unknown: {reason}"),
+            Self::NeedsRebuild { reason } => write!(f, "needs a rebuild: {reason}"),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Stage {
+    /// It has not subscribed, or has no start.
+    #[default]
+    New,
+    Reading,
+    /// See [`ConsumerProgress::Finishing`].
+    Finishing,
+    Live,
+}
+
+/// The current or latest catch-up.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct CatchUp {
+    /// The unread part of each log, by producer ID. `None` until the reader has looked at the log.
+    pub(crate) logs: BTreeMap<String, Option<Range>>,
+    /// Whether the subscription has every event that is needed, so that retention cannot remove one.
+    pub(crate) is_covered: bool,
+    /// Whether it follows the loss of a subscription, so that the consumer may have processed events already.
+    pub(crate) is_repeated: bool,
+    pub(crate) read: u64,
+    pub(crate) total: u64,
+    pub(crate) micros_per_event: Option<u64>,
+    pub(crate) finished_at: Option<DateTime<Utc>>,
+}
+
+/// The weakest guarantees that a consumer has run with, which decide what its positions and inbox prove.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Policy {
+    pub(crate) is_unordered: bool,
+    /// Events before this time may have been passed by joining mid-stream.
+    pub(crate) joined_at: Option<DateTime<Utc>>,
+    pub(crate) retention_ms: Option<i64>,
+}
+
+/// The content of `consumer_registry.record`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    pub(crate) is_projection: bool,
+    pub(crate) created_at: DateTime<Utc>,
+    /// Incremented by each reset of a projection, and whenever another instance takes its lease.
+    pub(crate) generation: i64,
+    pub(crate) start: Option<DateTime<Utc>>,
+    /// `None` until it has subscribed. The ID is 0 on a broker.
+    pub(crate) subscription: Option<i64>,
+    pub(crate) stage: Stage,
+    pub(crate) catch_up: CatchUp,
+    /// Each handled type, and since when it is handled.
+    pub(crate) event_types: BTreeMap<String, DateTime<Utc>>,
+    /// The types that a projection has gained, until its logs have been searched for their earlier events.
+    pub(crate) added_types: BTreeSet<String>,
+    pub(crate) accepts_partial_history: bool,
+    /// Whether the first events of an aggregate may be unavailable or precede the start.
+    pub(crate) joins_mid_stream: bool,
+    pub(crate) policy: Policy,
+    // The reasons of the corresponding variants of `ConsumerProgress`.
+    pub(crate) waiting: Option<String>,
+    pub(crate) unknown: Option<String>,
+    /// By the event type or producer ID whose earlier events are missing.
+    pub(crate) needs_rebuild: BTreeMap<String, String>,
+    /// Preserves the fields of a newer version.
+    #[serde(flatten)]
+    pub(crate) other: serde_json::Map<String, serde_json::Value>,
+}
+
+impl Record {
+    pub(crate) fn handles(&self, event_type: &str) -> bool {
+        self.event_types.contains_key(event_type) || self.event_types.contains_key(ANY_EVENT_TYPE)
+    }
+
+    pub(crate) fn add_event_type(&mut self, event_type: &str, now: DateTime<Utc>) {
+        if self.is_projection && self.stage != Stage::New && !self.is_waiting_to_begin() && !self.handles(event_type) {
+            self.added_types.insert(event_type.to_owned());
+        }
+        self.event_types.entry(event_type.to_owned()).or_insert(now);
+    }
+
+    /// Returns whether the type was stored.
+    pub(crate) fn drop_event_type(&mut self, event_type: &str) -> bool {
+        self.added_types.remove(event_type);
+        self.needs_rebuild.remove(event_type);
+        self.event_types.remove(event_type).is_some()
+    }
+
+    /// Returns whether it has no start, and no instance has found older events.
+    pub(crate) fn is_undecided(&self) -> bool {
+        self.start.is_none() && self.waiting.is_none()
+    }
+
+    /// Returns whether work that began under `earlier` may continue.
+    pub(crate) fn is_same_turn(&self, earlier: &Self) -> bool {
+        (self.generation, self.subscription) == (earlier.generation, earlier.subscription)
+    }
+
+    fn is_waiting_to_begin(&self) -> bool {
+        self.waiting.is_some() && !self.catch_up.is_repeated && self.catch_up.logs.values().all(Option::is_none)
+    }
+
+    /// Sets the start. Returns `false` and changes nothing if the consumer has begun at another one.
+    pub(crate) fn set_start(&mut self, start: DateTime<Utc>) -> bool {
+        let start = start.max(BEGINNING);
+        if self.start.is_none() || (self.is_waiting_to_begin() && self.start != Some(start)) {
+            (self.start, self.waiting) = (Some(start), None);
+            self.catch_up.is_covered |= start >= self.created_at;
+            if start > BEGINNING {
+                self.join_mid_stream();
+            }
+        }
+        self.start == Some(start)
+    }
+
+    pub(crate) fn join_mid_stream(&mut self) {
+        self.joins_mid_stream = true;
+        self.policy.joined_at = self.policy.joined_at.max(self.start);
+    }
+
+    /// Stops live deliveries until the logs with these producer IDs have been read.
+    pub(crate) fn begin_catch_up(&mut self, logs: impl Iterator<Item = String>) {
+        self.catch_up = CatchUp { logs: logs.map(|id| (id, None)).collect(), ..CatchUp::default() };
+        (self.stage, self.waiting) = (Stage::Reading, None);
+    }
+
+    /// `is_leased` tells whether an instance is reading the logs.
+    pub(crate) fn progress(&self, is_leased: bool) -> ConsumerProgress {
+        let CatchUp { read, total, micros_per_event, .. } = self.catch_up;
+        if let Some(reason) = self.waiting.clone() {
+            ConsumerProgress::Waiting { reason }
+        } else if matches!(self.stage, Stage::New | Stage::Reading) {
+            let seconds = |micros| total.saturating_sub(read).saturating_mul(micros).div_ceil(1_000_000);
+            let remaining = micros_per_event.filter(|_| is_leased).map(seconds).map(Duration::from_secs);
+            ConsumerProgress::CatchingUp { read, total: total.max(read), remaining }
+        } else if let Some(reason) = self.needs_rebuild.values().next().cloned() {
+            ConsumerProgress::NeedsRebuild { reason }
+        } else if let Some(reason) = self.unknown.clone() {
+            ConsumerProgress::Unknown { reason }
+        } else if self.stage == Stage::Finishing {
+            ConsumerProgress::Finishing
+        } else {
+            ConsumerProgress::CaughtUp
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dropping_a_type_withdraws_only_its_own_need_for_a_rebuild() {
+        let needs_rebuild = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();
+        let mut record = Record { stage: Stage::Live, needs_rebuild, ..Record::default() };
+        record.drop_event_type("a");
+        assert_eq!(record.progress(false), ConsumerProgress::NeedsRebuild { reason: "b".into() });
+        record.drop_event_type("b");
+        assert_eq!(record.progress(false), ConsumerProgress::CaughtUp);
+    }
+}

@@ -1,0 +1,272 @@
+//! The row of each consumer (`consumer_registry`), and the generation of each projection (`consumer_generations`).
+//!
+//! Deliveries never lock the row. Those of a projection share a lock on its generation, which an
+//! [exclusion](Registry::exclude) takes before the row.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use futures_util::future::BoxFuture;
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement};
+use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    record::{ConsumerProgress, Record},
+    scope::ConsumerScope,
+};
+use crate::db::{Dialect, StoreError, TxError, autocommit, begin, dialect::millis, read_committed};
+
+const TABLE: &str = "consumer_registry";
+
+/// A consumer's row.
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    pub(crate) name: String,
+    /// The latest name of a renamed consumer.
+    pub(crate) alias: Option<String>,
+    pub(crate) record: Record,
+    pub(crate) is_paused: bool,
+    /// The instance that has claimed the lease last, unless it has released it.
+    reader: Option<String>,
+    pub(crate) is_leased: bool,
+    /// The database clock.
+    pub(crate) now: DateTime<Utc>,
+}
+
+impl Entry {
+    fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
+        let record = serde_json::from_str(&row.try_get::<String>("", "record")?);
+        Ok(Self {
+            name: row.try_get("", "consumer_name")?,
+            alias: row.try_get("", "alias")?,
+            record: record.map_err(|error| StoreError::Corrupt { table: TABLE, found: format!("record: {error}") })?,
+            is_paused: row.try_get("", "is_paused")?,
+            reader: row.try_get("", "reader_id")?,
+            is_leased: row.try_get("", "is_leased")?,
+            now: dialect.get_timestamp(row, "clock")?,
+        })
+    }
+
+    pub(crate) fn progress(&self) -> ConsumerProgress {
+        self.record.progress(self.is_leased && !self.is_paused)
+    }
+}
+
+fn select(dialect: Dialect, filter: &str) -> String {
+    let now = dialect.now();
+    format!(
+        "SELECT consumer_name, alias, record, paused_at IS NOT NULL AS is_paused, reader_id,
+           COALESCE(reader_until > {now}, 1 = 0) AS is_leased, {now} AS clock FROM {TABLE} {filter}"
+    )
+}
+
+/// Returns all consumers, ordered by name.
+pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<Entry>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let statement = dialect.statement(select(dialect, "ORDER BY consumer_name"), []);
+    autocommit::query_all(db, || statement.clone()).await?.iter().map(|row| Entry::decode(dialect, row)).collect()
+}
+
+/// Returns the consumer with this name, or else with this alias.
+pub(crate) async fn find(db: &DatabaseConnection, name: &str) -> Result<Option<Entry>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    autocommit::query_one(db, &select_named(dialect, name)).await?.map(|row| Entry::decode(dialect, &row)).transpose()
+}
+
+/// Like [`find`], on a connection or transaction of the application.
+pub(crate) async fn find_in(db: &impl ConnectionTrait, name: &str) -> Result<Option<Entry>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    db.query_one_raw(select_named(dialect, name)).await?.map(|row| Entry::decode(dialect, &row)).transpose()
+}
+
+fn select_named(dialect: Dialect, name: &str) -> Statement {
+    let filter = "WHERE consumer_name = $1 OR alias = $1 ORDER BY consumer_name <> $1 LIMIT 1";
+    dialect.statement(select(dialect, filter), [name.into()])
+}
+
+/// One instance's access to the row of its consumer.
+#[derive(Debug)]
+pub(crate) struct Registry {
+    scope: ConsumerScope,
+    instance_id: String,
+}
+
+impl Registry {
+    pub(super) fn new(scope: ConsumerScope) -> Self {
+        Self { scope, instance_id: Uuid::now_v7().to_string() }
+    }
+
+    pub(crate) fn of(db: &DatabaseConnection, consumer: &str) -> Result<Self, StoreError> {
+        ConsumerScope::new(db, consumer).map(Self::new)
+    }
+
+    /// Creates the row with an empty record, unless it exists.
+    pub(crate) async fn create(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        let sql = self.scope.insert_if_absent("consumer_registry (consumer_name, record) VALUES ($1, '{}')");
+        autocommit::execute(db, &self.scope.statement(sql, [])).await.map(drop)
+    }
+
+    pub(crate) async fn get(&self, tx: &impl ConnectionTrait) -> Result<Entry, StoreError> {
+        self.decode(tx.query_one_raw(self.select("")).await?)
+    }
+
+    pub(crate) async fn load(&self, db: &DatabaseConnection) -> Result<Entry, StoreError> {
+        self.decode(autocommit::query_one(db, &self.select("")).await?)
+    }
+
+    pub(crate) async fn lock(&self, tx: &impl ConnectionTrait) -> Result<Entry, StoreError> {
+        self.scope.set_timeouts(tx).await?;
+        self.decode(tx.query_one_raw(self.select(self.scope.dialect().for_update())).await?)
+    }
+
+    fn select(&self, lock: &str) -> Statement {
+        self.scope.statement(select(self.scope.dialect(), &format!("WHERE consumer_name = $1 {lock}")), [])
+    }
+
+    fn decode(&self, row: Option<QueryResult>) -> Result<Entry, StoreError> {
+        Entry::decode(self.scope.dialect(), &row.ok_or(StoreError::RowMissing { table: TABLE })?)
+    }
+
+    /// Writes the record and alias of a [locked](Self::lock) row.
+    pub(crate) async fn write(&self, tx: &impl ConnectionTrait, entry: &Entry) -> Result<(), DbErr> {
+        let record = serde_json::to_string(&entry.record).map_err(|error| DbErr::Json(error.to_string()))?;
+        let sql = "UPDATE consumer_registry SET record = $2, alias = $3 WHERE consumer_name = $1";
+        tx.execute_raw(self.scope.statement(sql, [record.into(), entry.alias.clone().into()])).await.map(drop)
+    }
+
+    /// Changes the record or alias atomically, and returns the result.
+    pub(crate) fn update<'a>(
+        &'a self,
+        db: &'a DatabaseConnection,
+        change: &'a (dyn Fn(&mut Entry) + Sync),
+    ) -> BoxFuture<'a, Result<Entry, StoreError>> {
+        Box::pin(async move {
+            let tx = begin(db, read_committed(db)).await?;
+            let mut entry = self.lock(&tx).await?;
+            change(&mut entry);
+            self.write(&tx, &entry).await?;
+            tx.commit().await.map_err(TxError::from_commit)?;
+            Ok(entry)
+        })
+    }
+
+    /// Returns whether this instance has the lease. An expired lease is valid until another instance claims it.
+    pub(crate) fn is_reader(&self, entry: &Entry) -> bool {
+        entry.reader.as_ref() == Some(&self.instance_id)
+    }
+
+    /// Claims the lease if it is free, and updates `entry`. Returns whether this instance has the lease.
+    pub(crate) async fn claim(
+        &self,
+        db: &DatabaseConnection,
+        entry: &mut Entry,
+        ttl: Duration,
+    ) -> Result<bool, StoreError> {
+        if !entry.is_leased && !self.is_reader(entry) {
+            let tx = begin(db, read_committed(db)).await?;
+            if entry.record.is_projection {
+                self.exclude(&tx).await?;
+            }
+            *entry = self.lock(&tx).await?;
+            if !entry.is_leased {
+                self.take_over(&tx, entry, ttl).await?;
+            }
+            tx.commit().await.map_err(TxError::from_commit)?;
+        }
+        Ok(self.is_reader(entry))
+    }
+
+    /// Takes the lease and writes a [locked](Self::lock) row. For a projection, which must be
+    /// [excluded](Self::exclude), also starts a new generation.
+    pub(crate) async fn take_over(
+        &self,
+        tx: &impl ConnectionTrait,
+        entry: &mut Entry,
+        ttl: Duration,
+    ) -> Result<(), DbErr> {
+        if entry.record.is_projection {
+            entry.record.generation += 1;
+            let sql = "UPDATE consumer_generations SET generation = $2 WHERE consumer_name = $1";
+            tx.execute_raw(self.scope.statement(sql, [entry.record.generation.into()])).await?;
+        }
+        entry.reader = Some(self.instance_id.clone());
+        tx.execute_raw(self.extend_lease("", ttl)).await?;
+        self.write(tx, entry).await
+    }
+
+    /// Returns `false` unless this instance has the lease.
+    pub(crate) async fn renew(&self, db: &DatabaseConnection, ttl: Duration) -> Result<bool, StoreError> {
+        Ok(autocommit::execute(db, &self.extend_lease("AND reader_id = $2", ttl)).await? > 0)
+    }
+
+    fn extend_lease(&self, condition: &str, ttl: Duration) -> Statement {
+        let (now, interval) = (self.scope.dialect().now(), self.scope.dialect().interval("$3"));
+        let sql = format!(
+            "UPDATE {TABLE} SET reader_id = $2, reader_until = {now} + {interval} WHERE consumer_name = $1 {condition}"
+        );
+        self.scope.statement(sql, [self.instance_id.as_str().into(), millis(ttl).into()])
+    }
+
+    pub(crate) async fn release(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        let sql = "UPDATE consumer_registry SET reader_id = NULL, reader_until = NULL
+                   WHERE consumer_name = $1 AND reader_id = $2";
+        autocommit::execute(db, &self.scope.statement(sql, [self.instance_id.as_str().into()])).await.map(drop)
+    }
+
+    /// Waits for a projection's deliveries, and keeps new ones out until `tx` ends. Requires `READ COMMITTED`.
+    pub(crate) async fn exclude(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        if dialect == Dialect::Postgres {
+            let sql = format!("SELECT pg_advisory_xact_lock({})", self.advisory_key());
+            tx.execute_raw(dialect.statement(sql, [])).await?;
+        }
+        let upsert = dialect.upsert("consumer_name", &["consumer_name"]);
+        let sql = format!("INSERT INTO consumer_generations (consumer_name, generation) VALUES ($1, 0) {upsert}");
+        tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
+    }
+
+    /// Returns a projection's generation, which cannot change until `tx` ends. During an exclusion, returns `None` on
+    /// PostgreSQL and waits on other databases.
+    pub(crate) async fn share_generation(&self, tx: &impl ConnectionTrait) -> Result<Option<i64>, DbErr> {
+        let lock = match self.scope.dialect() {
+            // A shared row lock would create a MultiXact for each concurrent delivery.
+            Dialect::Postgres => {
+                let sql = format!(
+                    "SELECT current_setting('transaction_isolation') = 'read committed', {}
+                     WHERE pg_try_advisory_xact_lock_shared({})",
+                    self.scope.timeouts(),
+                    self.advisory_key()
+                );
+                let Some(row) = tx.query_one_raw(Dialect::Postgres.statement(sql, [])).await? else { return Ok(None) };
+                // At other levels the snapshot predates the lock, and only a row lock detects that it is outdated.
+                if row.try_get_by_index(0)? { "" } else { "FOR SHARE" }
+            }
+            Dialect::MySql => "LOCK IN SHARE MODE",
+            Dialect::Sqlite => "",
+        };
+        let sql = format!("SELECT generation FROM consumer_generations WHERE consumer_name = $1 {lock}");
+        let row = tx.query_one_raw(self.scope.statement(sql, [])).await?;
+        row.map_or(Ok(0), |row| row.try_get_by_index(0)).map(Some)
+    }
+
+    /// The table's ID keeps the inboxes of different schemas apart.
+    fn advisory_key(&self) -> String {
+        format!("'consumer_generations'::regclass::oid::int, {}", xxh3_64(self.scope.consumer().as_bytes()) >> 33)
+    }
+
+    /// Deletes the positions, and the processed and parked events. The positions go first, to wait for repairs.
+    pub(crate) async fn clear_progress(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
+        for table in ["consumer_positions", "consumer_parked", "consumer_processed"] {
+            tx.execute_raw(self.scope.statement(format!("DELETE FROM {table} WHERE consumer_name = $1"), [])).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the statement that pauses or resumes a consumer. It changes no row if the consumer is in that state.
+pub(crate) fn set_paused(dialect: Dialect, consumer: &str, is_paused: bool) -> Statement {
+    let (value, former) = if is_paused { (dialect.now(), "NULL") } else { ("NULL", "NOT NULL") };
+    let sql = format!("UPDATE {TABLE} SET paused_at = {value} WHERE consumer_name = $1 AND paused_at IS {former}");
+    dialect.statement(sql, [consumer.into()])
+}

@@ -1,0 +1,214 @@
+//! A new projection reads its logs in the order in which events were recorded.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
+
+use outbox_runtime::{
+    admin::{self, ConsumerProgress},
+    prelude::*,
+};
+use sea_orm::ConnectionTrait as _;
+
+use super::fixture::*;
+use crate::{consumer::fixture::fast_retries, relay::age};
+
+/// Checks a catch-up, and rebuilds with both kinds of batching.
+async fn assert_counts_every_order(db: &TestDb, count: i64) {
+    assert!(!is_caught_up(db).await);
+    assert_eq!(catch_up(db, totals(&db.conn)).await.parked, 0);
+    assert!(is_caught_up(db).await);
+    assert_eq!(model(db).await, (count, count));
+
+    let largest = Arc::new(AtomicUsize::new(0));
+    let observed = Arc::clone(&largest);
+    let apply_all = async move |events: Vec<(Activity, Delivery)>, tx: &Tx| {
+        observed.fetch_max(events.len(), Ordering::SeqCst);
+        for (event, delivery) in events {
+            apply(event, delivery, tx).await?;
+        }
+        Ok(())
+    };
+    let in_bulk = Projection::builder(db.conn.clone(), "totals").on_batch(apply_all);
+    for projection in [totals(&db.conn).batch_size(64), in_bulk] {
+        db.run("UPDATE totals SET orders = 7").await;
+        within(projection.rebuild(reset)).await.unwrap();
+        assert_eq!(model(db).await, (count, count));
+    }
+    assert!(largest.load(Ordering::SeqCst) > 1, "the rebuild did not batch");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn orders_follow_all_users(db: TestDb) {
+    seed(&db, 200).await;
+    assert_counts_every_order(&db, 200).await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn each_order_directly_follows_its_user_across_pages(db: TestDb) {
+    create_model(&db).await;
+    visit(&db, 0..=0).await;
+    for user in 1..=600 {
+        join(&db, user..=user).await;
+        order(&db, user..=user).await;
+    }
+    assert_counts_every_order(&db, 600).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn batch_does_not_group_events_by_aggregate(db: TestDb) {
+    create_model(&db).await;
+    // Each first order precedes its user and is not counted. Grouping would count both or neither.
+    for user in 1..=10 {
+        order(&db, user..=user).await;
+        join(&db, user..=user).await;
+        order(&db, user..=user).await;
+    }
+    assert_counts_every_order(&db, 10).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn two_logs_are_merged_by_time(db: TestDb) {
+    let other = TestDb::new(db.kind).await;
+    create_model(&db).await;
+    // Both logs have a user 0, and each has the orders of the other's users.
+    for (log, users) in [(&db, 0..=5), (&other, 6..=10)] {
+        join(log, users).await;
+        published_long_ago(log).await;
+    }
+    join(&other, 0..=0).await;
+    order(&db, 6..=10).await;
+    order(&other, 1..=5).await;
+    let projection = || totals(&db.conn).log(other.conn.clone());
+    catch_up(&db, projection()).await;
+    assert_eq!(model(&db).await, (12, 10));
+    within(projection().log(db.conn.clone()).rebuild(reset)).await.unwrap();
+    assert_eq!(model(&db).await, (12, 10));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn clock_step_keeps_the_order_of_an_aggregate(db: TestDb) {
+    seed(&db, 300).await;
+    // The second event of purchase 300 moves to an earlier page than its first, and that of purchase 0 within a page.
+    for user in [300, 0, 0] {
+        order(&db, user..=user).await;
+    }
+    age(&db, "outbox_events", "recorded_at", 3, "aggregate_id = '0'").await;
+    age(&db, "outbox_events", "recorded_at", 3, "aggregate_sequence = 2").await;
+    let status = catch_up(&db, totals(&db.conn).batch_size(64)).await;
+    assert_eq!((status.parked, status.out_of_order), (1, 0));
+    assert_eq!(model(&db).await, (300, 301));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn overlap_with_live_events_is_applied_once(db: TestDb) {
+    seed(&db, 3).await;
+    order(&db, 1..=3).await;
+    let instance = start(&db, totals(&db.conn)).await;
+    caught_up(&instance).await;
+    assert_eq!(model(&db).await, (3, 6));
+    order(&db, 1..=1).await;
+    deliver(&db).await;
+    until(&mut instance.status(), |status| status.duplicates == 3).await;
+    assert_eq!(model(&db).await, (3, 7));
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn aborted_catch_up_reports_progress_and_resumes_at_its_checkpoint(db: TestDb) {
+    seed(&db, 600).await;
+    order(&db, 1..=1).await;
+    let gate = Gate::new(|delivery| delivery.aggregate_sequence() == 2);
+    // The lease must outlast a handler that blocks SQLite's renewals.
+    let first = start(&db, gated(&db, &gate)).await;
+    gate.wait_for_arrivals(1).await;
+    let progress = until_progress(&db, |now| matches!(now, ConsumerProgress::CatchingUp { read: 1.., .. })).await;
+    let ConsumerProgress::CatchingUp { read, total: 1_201, remaining: Some(_), .. } = progress else {
+        panic!("{progress:?}")
+    };
+    let status = *first.status().borrow();
+    assert!(read <= 1_200 && status.catching_up && !status.caught_up, "{progress}: {status:?}");
+    drop(first);
+    age(&db, "consumer_registry", "reader_until", 1, "1 = 1").await;
+
+    let status = catch_up(&db, totals(&db.conn)).await;
+    assert!(status.applied + status.duplicates <= 1_201 - read, "{progress}: {status:?}");
+    assert_eq!(model(&db).await, (600, 601));
+}
+
+/// The blocked handler would hold SQLite's only write lock.
+#[databases(postgres, mariadb)]
+async fn relay_and_other_consumers_continue_during_a_catch_up(db: TestDb) {
+    seed(&db, 3).await;
+    let audit = Projection::builder(db.conn.clone(), "audit").on(async |_: Activity, _: Delivery, _: &Tx| Ok(()));
+    let audit = start(&db, audit).await;
+    caught_up(&audit).await;
+    let gate = Gate::new(|_| true);
+    let _instance = start(&db, gated(&db, &gate)).await;
+    gate.wait_for_arrivals(1).await;
+    order(&db, 1..=3).await;
+    publish(&db).await;
+    until(&mut audit.status(), |status| status.applied == 9).await;
+    gate.open();
+    deliver(&db).await;
+    assert_eq!(model(&db).await, (3, 6));
+}
+
+#[databases(sqlite)]
+async fn subscribing_does_not_scan_the_aggregates(db: TestDb) {
+    seed(&db, 3).await;
+    let (pool, statements) = db.connect_recording().await;
+    let instance = within(totals(&pool).start(DatabaseBus::new(pool.clone()).source())).await.unwrap();
+    caught_up(&instance).await;
+    let statements: Vec<_> = statements.try_iter().map(|statement| statement.sql).collect();
+    assert!(statements.iter().any(|sql| sql.contains("outbox_expired")));
+    assert_eq!(statements.iter().find(|sql| sql.contains("FROM outbox_sequences")), None);
+}
+
+#[databases(postgres, mariadb)]
+async fn deadlock_is_retried_before_later_events(db: TestDb) {
+    seed(&db, 1).await;
+    let deadlock = db.by_kind(
+        "",
+        "DO $$ BEGIN RAISE EXCEPTION 'deadlock' USING ERRCODE = '40P01'; END $$",
+        "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213",
+    );
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&calls);
+    let projection = totals(&db.conn).on(async move |_: Joined, _: Delivery, tx: &Tx| {
+        if counter.fetch_add(1, Ordering::SeqCst) < 3 {
+            tx.execute_unprepared(deadlock).await?;
+        }
+        Ok(())
+    });
+    let status = catch_up(&db, projection).await;
+    assert_eq!((status.parked, calls.load(Ordering::SeqCst)), (0, 4));
+    assert_eq!(model(&db).await, (1, 1));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn projection_is_not_caught_up_while_an_event_of_its_log_is_parked(db: TestDb) {
+    seed(&db, 1).await;
+    order(&db, 2..=2).await;
+    let instance = start(&db, totals(&db.conn).on(require_user).retries(fast_retries().max_attempts(10_000))).await;
+    until_progress(&db, |progress| *progress == ConsumerProgress::Finishing).await;
+    // The progress is assessed several times during these retries.
+    let failures = instance.status().borrow().failures;
+    until(&mut instance.status(), |status| status.failures >= failures + 20).await;
+    assert!(!is_caught_up(&db).await);
+    join(&db, 2..=2).await;
+    publish(&db).await;
+    caught_up(&instance).await;
+    assert_eq!(model(&db).await, (2, 2));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn recreated_subscription_reads_the_events_that_it_missed(db: TestDb) {
+    seed(&db, 3).await;
+    catch_up(&db, totals(&db.conn)).await;
+    order(&db, 1..=3).await;
+    publish(&db).await;
+    assert_eq!(admin::unsubscribe(&db.conn, "totals", AUDIT).await.unwrap(), 3);
+    catch_up(&db, totals(&db.conn)).await;
+    assert_eq!(model(&db).await, (3, 6));
+}

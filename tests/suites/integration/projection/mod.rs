@@ -1,0 +1,9 @@
+//! Projections, and how both kinds of consumer treat the events that precede them.
+
+mod fixture;
+
+mod catch_up;
+mod completeness;
+mod instances;
+mod rebuild;
+mod starts;

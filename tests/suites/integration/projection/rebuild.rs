@@ -1,0 +1,201 @@
+//! Rebuilding a projection in place.
+
+use std::{future::pending, time::Duration};
+
+use futures_util::future::select_all;
+use outbox_runtime::{
+    admin::{self, ConsumerProgress},
+    consumer::RebuildError,
+    prelude::*,
+};
+use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
+
+use super::fixture::*;
+use crate::consumer::{
+    fixture::{fast_retries, last_errors},
+    shop,
+};
+
+/// Returns the error of a rebuild, which must change nothing.
+async fn refusal<R>(db: &TestDb, projection: ProjectionBuilder, reset: R) -> RebuildError
+where
+    R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
+{
+    let state = async || {
+        let inbox = (db.rows("consumer_processed").await, db.rows("consumer_positions").await);
+        (model(db).await, inbox, db.texts("SELECT record FROM consumer_registry ORDER BY consumer_name").await)
+    };
+    let before = state().await;
+    let error = within(projection.rebuild(reset)).await.unwrap_err();
+    assert_eq!(state().await, before, "{error:?}");
+    error
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn four_replicas_stay_ready_during_a_rebuild(db: TestDb) {
+    seed(&db, 10).await;
+    let mut replicas = Vec::new();
+    for _ in 0..4 {
+        let replica = start(&db, totals(&db.conn)).await;
+        caught_up(&replica).await;
+        replicas.push(replica);
+    }
+    db.run("UPDATE totals SET orders = 7").await;
+    let mut statuses: Vec<_> = replicas.iter().map(Consumer::status).collect();
+    let unready = statuses.iter_mut().map(|status| Box::pin(until(status, |status| !status.health().ready)));
+    let rebuild = Box::pin(async {
+        // The limit gives every replica time to notice the rebuild.
+        within(totals(&db.conn).rate_limit(10).rebuild(reset)).await.unwrap();
+        order(&db, 1..=10).await;
+        deliver(&db).await;
+        until_progress(&db, |progress| *progress == ConsumerProgress::CaughtUp).await;
+    });
+    tokio::select! {
+        (status, ..) = select_all(unready) => panic!("{status:?}"),
+        () = rebuild => {}
+    }
+    assert_eq!(model(&db).await, (10, 20));
+}
+
+/// The blocked handler would hold SQLite's only write lock.
+#[databases(postgres, mariadb)]
+async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: TestDb) {
+    seed(&db, 1).await;
+    let pool = db.connect_with(1).await;
+    let (replica, broker) = start_on_broker(totals(&pool).concurrency(4).log(db.conn.clone())).await;
+    caught_up(&replica).await;
+    let frozen = pool.begin().await.unwrap();
+    let gate = Gate::new(|_| true);
+    let meanwhile = Box::pin(async {
+        gate.wait_for_arrivals(1).await;
+        join(&db, 2..=2).await;
+        let live = shop::publish(&db).await;
+        broker.deliver(&live[0]).await;
+        frozen.rollback().await.unwrap();
+        until(&mut replica.status(), |status| status.standby).await;
+        broker.deliver(&live[0]).await;
+        assert_eq!((model(&db).await, is_caught_up(&db).await), ((0, 0), false));
+        gate.open();
+    });
+    tokio::join!(within(gated(&db, &gate).log(db.conn.clone()).rebuild(reset)), meanwhile).0.unwrap();
+    until(&mut replica.status(), |status| status.applied == 3).await;
+    assert_eq!(model(&db).await, (2, 1));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn rebuild_interrupts_an_earlier_one(db: TestDb) {
+    seed(&db, 30).await;
+    catch_up(&db, totals(&db.conn)).await;
+    let second = Box::pin(async {
+        until_progress(&db, |progress| matches!(progress, ConsumerProgress::CatchingUp { total: 60, .. })).await;
+        db.until("SELECT count(*) FROM (SELECT id FROM totals LIMIT 1) applied", 1).await;
+        within(totals(&db.conn).rate_limit(30).rebuild(reset)).await.unwrap();
+    });
+    let (first, ()) = tokio::join!(within(totals(&db.conn).rate_limit(5).rebuild(reset)), second);
+    assert!(matches!(first, Err(RebuildError::Interrupted(_))), "{first:?}");
+    assert_eq!(model(&db).await, (30, 30));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn instance_finishes_an_aborted_rebuild(db: TestDb) {
+    seed(&db, 3).await;
+    catch_up(&db, totals(&db.conn)).await;
+    let gate = Gate::new(|delivery| delivery.aggregate_type() == "buy");
+    tokio::select! {
+        result = gated(&db, &gate).lease(LEASE).rebuild(reset) => panic!("{result:?}"),
+        () = gate.wait_for_arrivals(1) => {}
+    }
+    assert_eq!((model(&db).await, is_caught_up(&db).await), ((3, 0), false));
+    assert_eq!(catch_up(&db, totals(&db.conn)).await.applied, 3);
+    assert_eq!(model(&db).await, (3, 3));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn event_that_times_out_is_parked_and_the_next_rebuild_applies_it(db: TestDb) {
+    seed(&db, 1).await;
+    catch_up(&db, totals(&db.conn)).await;
+    let hanging = Projection::builder(db.conn.clone(), "totals")
+        .handler_timeout(Duration::from_millis(100))
+        .retries(fast_retries().max_attempts(1))
+        .on(async |_: Activity, _: Delivery, _: &Tx| pending().await);
+    within(hanging.rebuild(reset)).await.unwrap();
+    assert!(last_errors(&db.conn, "1").await.concat().contains("`handler_timeout`"));
+    within(totals(&db.conn).rebuild(reset)).await.unwrap();
+    assert_eq!((model(&db).await, db.rows("consumer_parked").await), ((1, 1), 0));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn refused_rebuild_changes_nothing(db: TestDb) {
+    let named = |name: &str| Projection::builder(db.conn.clone(), name);
+    catch_up(&db, Consumer::builder(db.conn.clone(), "billing").on(apply)).await;
+    seed(&db, 2).await;
+    catch_up(&db, totals(&db.conn).on(async |_: Visited, _: Delivery, _: &Tx| Ok(()))).await;
+    for name in ["unknown", "billing"] {
+        let error = refusal(&db, named(name).on(apply), reset).await;
+        assert!(matches!(error, RebuildError::NotFound(_)), "{error:?}");
+    }
+    let error = refusal(&db, named("totals"), reset).await;
+    assert!(matches!(error, RebuildError::Consumer(_)), "{error:?}");
+    let error = refusal(&db, totals(&db.conn), reset).await;
+    assert!(matches!(&error, RebuildError::MissingHandler(name) if name == "user.visited"), "{error:?}");
+
+    let projection = || totals(&db.conn).drop_event_type("user.visited");
+    let empty = TestDb::empty(db.kind).await;
+    let error = refusal(&db, projection().log(empty.conn.clone()), reset).await;
+    assert!(matches!(error, RebuildError::Store(_)), "{error:?}");
+    admin::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
+    let error = refusal(&db, projection(), reset).await;
+    assert!(matches!(error, RebuildError::Paused), "{error:?}");
+    admin::resume_consumer(&db.conn, "totals", AUDIT).await.unwrap();
+
+    assert_eq!(expire(&db).await, 4);
+    let error = refusal(&db, projection(), reset).await;
+    assert!(matches!(&error, RebuildError::IncompleteHistory(problem) if problem.contains("expired")), "{error:?}");
+    join(&db, 3..=3).await;
+    within(projection().accept_partial_history(true).rebuild(reset)).await.unwrap();
+    assert_eq!(model(&db).await, (1, 0));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn failed_reset_changes_nothing_and_the_projection_continues(db: TestDb) {
+    seed(&db, 2).await;
+    let instance = start(&db, totals(&db.conn)).await;
+    caught_up(&instance).await;
+    for mistake in ["error", "ignored error", "event"] {
+        let failing = async |tx: &Tx| {
+            reset(tx).await?;
+            anyhow::ensure!(mistake != "error", "injected failure");
+            if mistake == "event" {
+                User::append(tx, 1, Visited { user: 1 }).await?;
+            } else {
+                let _ = tx.execute_unprepared("DELETE FROM no_such_table").await;
+            }
+            Ok(())
+        };
+        let error = refusal(&db, totals(&db.conn), failing).await;
+        assert!(matches!(error, RebuildError::Reset(_)), "{mistake}: {error:?}");
+    }
+    order(&db, 1..=2).await;
+    deliver(&db).await;
+    assert_eq!(model(&db).await, (2, 4));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn moved_aggregate_is_rebuilt_only_from_both_shards(db: TestDb) {
+    let other = TestDb::new(db.kind).await;
+    seed(&db, 1).await;
+    let (from, to) = (db.begin().await, other.begin().await);
+    assert_eq!(admin::copy_sequence::<Buy>(&from, &to, 1).await.unwrap(), Some(1));
+    to.commit().await.unwrap();
+    from.commit().await.unwrap();
+    order(&other, 1..=1).await;
+    let both = || totals(&db.conn).log(other.conn.clone()).log(db.conn.clone());
+    let (instance, _broker) = start_on_broker(both()).await;
+    caught_up(&instance).await;
+    for shard in [&db, &other] {
+        let error = refusal(&db, totals(&db.conn).log(shard.conn.clone()), reset).await;
+        assert!(matches!(error, RebuildError::IncompleteHistory(_)), "{error:?}");
+    }
+    within(both().rebuild(reset)).await.unwrap();
+    assert_eq!(model(&db).await, (1, 2));
+}
