@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, mem};
 
+use chrono::TimeDelta;
 use futures_util::future::{BoxFuture, try_join};
 use sea_orm::DatabaseConnection;
 use serde_json::json;
@@ -93,11 +94,15 @@ async fn read(
                 input.rows = rows.into();
             }
         }
-        inputs.retain(|input| !input.rows.is_empty());
         // Cleanup records a deletion before it makes it, so this sees whatever the reads have missed.
         logs.check(&mut record).await?;
         if record.waiting.is_some() || record.joins_mid_stream != joins {
             return Ok(());
+        }
+        // A cursor beyond the end marks a log whose events may expire from now on.
+        for Input { id, mut range, .. } in inputs.extract_if(.., |input| input.rows.is_empty()) {
+            range.after.timestamp = range.until + TimeDelta::microseconds(1);
+            record.catch_up.logs.insert(id.to_owned(), Some(range));
         }
         let rows = merge(&mut inputs);
         let (events, (acknowledge, acknowledgements)) = (rows.len(), mpsc::unbounded_channel());

@@ -229,7 +229,7 @@ impl<'a> Lifecycle<'a> {
         }
     }
 
-    fn report(&self, error: &StoreError) {
+    pub(super) fn report(&self, error: &StoreError) {
         let (consumer, error) = (&*self.instance.name, chain(error));
         tracing::warn!(consumer, error, "failed to read a log or the consumer's record; retrying");
         self.instance.status.record_error(&error);
@@ -266,7 +266,7 @@ impl<'a> Lifecycle<'a> {
         let has_work = matches!(state, ConsumerState::Running | ConsumerState::CatchingUp);
         if has_work && status.current().standby {
             // An older release may have parked events while this one stood by.
-            store.parked.reschedule_on_startup(db).await?;
+            store.parked.reschedule_on_startup(db, config.joins_mid_stream(&entry.record)).await?;
         }
         status.set_state(state, &entry);
         Ok(has_work.then_some((entry.record, logs)))
@@ -460,9 +460,12 @@ impl<'a> Lifecycle<'a> {
         if logs.is_empty() {
             return Ok(());
         }
-        if !record.added_types.is_empty() || logs.ids().any(|id| !record.catch_up.logs.contains_key(&id)) {
-            logs.find_missed(&mut record).await?;
-            record.added_types.clear();
+        // An older release may lack the log of a type that it does not handle.
+        let (added, others): (BTreeSet<_>, _) =
+            record.added_types.iter().cloned().partition(|name| self.instance.config.knows_event_type(name));
+        if !added.is_empty() || logs.ids().any(|id| !record.catch_up.logs.contains_key(&id)) {
+            logs.find_missed(&added, &mut record).await?;
+            record.added_types = others;
             record.catch_up.logs.extend(logs.ids().map(|id| (id, None)));
         }
         for id in status.producers() {

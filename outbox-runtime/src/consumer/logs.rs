@@ -1,6 +1,6 @@
 //! The logs of a consumer, and whether they have the events that it needs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::DatabaseConnection;
@@ -72,6 +72,9 @@ impl Logs {
         let start = record.start.unwrap_or(BEGINNING);
         for (id, db) in &self.0 {
             let range = record.catch_up.logs.get(id).copied().flatten();
+            if range.is_some_and(|range| range.after.timestamp > range.until.max(start)) {
+                continue;
+            }
             let expired = history::expired(db, range.map_or(start, |range| range.after.timestamp.max(start))).await?;
             // A manual `EventSet` may list no types.
             let is_needed =
@@ -106,7 +109,7 @@ impl Logs {
     }
 
     /// Records the earlier events of a type or log that a projection has gained since its catch-up began.
-    pub(super) async fn find_missed(&self, record: &mut Record) -> Result<(), StoreError> {
+    pub(super) async fn find_missed(&self, added: &BTreeSet<String>, record: &mut Record) -> Result<(), StoreError> {
         for (id, db) in &self.0 {
             let read_at = record.catch_up.finished_at.unwrap_or(record.created_at);
             if !record.catch_up.logs.contains_key(id) && history::exists(db, "producer_id", id, read_at).await? {
@@ -114,7 +117,7 @@ impl Logs {
             }
             let expired = history::expired(db, BEGINNING).await?;
             for (name, since) in &record.event_types {
-                if record.added_types.contains(name)
+                if added.contains(name)
                     && (name == ANY_EVENT_TYPE
                         || (expired.contains_key(name) && !record.accepts_partial_history)
                         || history::exists(db, "event_type", name, *since).await?)

@@ -9,11 +9,12 @@ use super::{
     lifecycle::{Lifecycle, TurnError},
     logs::Logs,
     processor::Processor,
+    retry::outage_backoff,
     startup,
     types::Halt,
 };
 use crate::{
-    db::{PROBE, StoreError, Tx, read_committed},
+    db::{PROBE, StoreError, Tx, is_outage, read_committed},
     event::{BoxError, UNREADABLE_EVENT},
     fault::{Mutation, is_mutated},
     store::{
@@ -200,7 +201,7 @@ fn catch_up<'a>(
     lifecycle: &'a Lifecycle<'a>,
     logs: &'a Logs,
 ) -> BoxFuture<'a, Result<(), RebuildError>> {
-    let turns = async move {
+    let turns = move || async move {
         loop {
             let mut entry = instance.store.registry.load(&instance.db).await?;
             if entry.record.stage != Stage::Reading {
@@ -216,7 +217,17 @@ fn catch_up<'a>(
         }
     };
     Box::pin(async move {
-        let problem = turns.await.map_err(|error| RebuildError::Interrupted(error.into()))?;
-        problem.map_or(Ok(()), |problem| Err(RebuildError::Interrupted(problem.into())))
+        let mut delays = outage_backoff();
+        loop {
+            match turns().await {
+                Ok(None) => return Ok(()),
+                Ok(Some(problem)) => return Err(RebuildError::Interrupted(problem.into())),
+                Err(TurnError::Store(error)) if !error.is_closed() && error.database_error().is_some_and(is_outage) => {
+                    lifecycle.report(&error);
+                }
+                Err(error) => return Err(RebuildError::Interrupted(error.into())),
+            }
+            tokio::time::sleep(delays.next()).await;
+        }
     })
 }

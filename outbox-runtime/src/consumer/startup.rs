@@ -64,10 +64,8 @@ pub(super) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>
             return Err(refuse(format!("`{name}` has run as a {kind}, which cannot change; use another name")));
         }
         status.set_paused(entry.is_paused);
-        if config.joins_mid_stream(&entry.record) {
-            with_retry(instance, || store.parked.reschedule_initial_gaps(db)).await?;
-        }
-        with_retry(instance, || store.parked.reschedule_on_startup(db)).await?;
+        let joins = config.joins_mid_stream(&entry.record);
+        with_retry(instance, || store.parked.reschedule_on_startup(db, joins)).await?;
         Ok(entry)
     })
 }

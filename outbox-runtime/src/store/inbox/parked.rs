@@ -377,7 +377,10 @@ impl ParkedEvents {
 
     /// Makes events due that a new deployment may be able to apply: it may decode newer versions, or it may no longer
     /// enforce order.
-    pub(crate) async fn reschedule_on_startup(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+    pub(crate) async fn reschedule_on_startup(&self, db: &DatabaseConnection, joins: bool) -> Result<(), StoreError> {
+        if joins {
+            self.reschedule_initial_gaps(db).await?;
+        }
         if self.order == RetryOrder::DueTime {
             self.make_due(db, "reason IN ('gap', 'behind_parked', 'sequence_conflict')", Vec::new()).await?;
         }
@@ -385,7 +388,7 @@ impl ParkedEvents {
     }
 
     /// Makes events due that wait for the start of their sequence.
-    pub(crate) async fn reschedule_initial_gaps(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+    async fn reschedule_initial_gaps(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let filter = "reason = 'gap' AND COALESCE((SELECT s.last_sequence FROM consumer_positions s
                         WHERE s.consumer_name = $1 AND s.ordering_key = consumer_parked.ordering_key), 0) = 0";
         self.make_due(db, filter, Vec::new()).await.map(drop)

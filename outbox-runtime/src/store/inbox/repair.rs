@@ -144,7 +144,7 @@ pub(crate) async fn blocked_by(
 
 /// Makes the events due that wait for a handler or a newer release.
 pub(crate) async fn retry_unhandled(db: &DatabaseConnection, consumer: &str) -> Result<(), StoreError> {
-    ParkedEvents::new(ConsumerScope::new(db, consumer)?, RetryOrder::Sequence).reschedule_on_startup(db).await
+    ParkedEvents::new(ConsumerScope::new(db, consumer)?, RetryOrder::Sequence).reschedule_on_startup(db, false).await
 }
 
 /// Returns the statements that remove a stopped consumer.

@@ -190,26 +190,29 @@ async fn payloads_round_trip_through_pooler() {
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn missing_settings_cause_errors_that_name_the_remedy() {
-    let (db, pooler) = setup(1).await;
-    let url = db.url_at(pooler.address());
-    let connect = async || Database::connect(url.as_str()).await.unwrap();
-    // Every client numbers its statements from 1, and the only server connection keeps these.
-    let other = connect().await;
-    let tx = other.begin().await.unwrap();
-    for number in 0..50 {
-        tx.query_one_raw(Statement::from_string(DbBackend::Postgres, format!("SELECT {number}"))).await.unwrap();
-    }
-    tx.commit().await.unwrap();
-    let errors: [anyhow::Error; 3] = [
-        outbox_runtime::migrate(&connect().await).await.unwrap_err().into(),
-        Relay::builder(connect().await, Recorder::new()).start().await.map(drop).unwrap_err().into(),
-        Order::place(1).save(&connect().await).await.map(drop).unwrap_err().into(),
-    ];
-    for error in errors {
+    // A failed client can take the server connection with it, so each case has its own pooler.
+    for case in ["migrate", "relay", "save"] {
+        let (db, pooler) = setup(1).await;
+        let url = db.url_at(pooler.address());
+        // Every client numbers its statements from 1, and the only server connection keeps these.
+        let other = Database::connect(url.as_str()).await.unwrap();
+        let tx = other.begin().await.unwrap();
+        for number in 0..50 {
+            tx.query_one_raw(Statement::from_string(DbBackend::Postgres, format!("SELECT {number}"))).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+        let pool = Database::connect(url.as_str()).await.unwrap();
+        let error: anyhow::Error = match case {
+            "migrate" => outbox_runtime::migrate(&pool).await.unwrap_err().into(),
+            "relay" => Relay::builder(pool, Recorder::new()).start().await.map(drop).unwrap_err().into(),
+            _ => Order::place(1).save(&pool).await.map(drop).unwrap_err().into(),
+        };
         let message = format!("{error:#}");
         assert!(message.contains("max_prepared_statements") && message.contains("statement-cache"), "{message}");
     }
 
+    let (db, pooler) = setup(1).await;
+    let url = db.url_at(pooler.address());
     let refused = Database::connect(format!("{url}&options[jit]=off")).await.unwrap_err();
     let message = outbox_runtime::StoreError::from(refused).to_string();
     assert!(message.contains("ignore_startup_parameters"), "{message}");
