@@ -63,13 +63,16 @@ async fn run(mut cases: Vec<Case>) {
     let (seed, filter) = (seed(), case_filter());
     cases.retain(|case| case.to_string().contains(&filter));
     assert!(!cases.is_empty(), "no case matches {filter:?}");
-    let runs = cases.iter().map(|case| async move {
+    // A projection applies one event at a time, so it cannot keep up with its writer if other cases use the cores.
+    let (rebuilds, others): (Vec<_>, Vec<_>) = cases.into_iter().partition(|case| case.scenario == Scenario::Rebuild);
+    let run = |case: Case| async move {
         let outcome = case.run(seed, None).await;
         report(&format!("case={case} {outcome}"));
         (!outcome.passed()).then(|| format!("{case}: {outcome}"))
-    });
-    // Cases spend most of their time waiting for leases to expire.
-    let results: Vec<Option<String>> = stream::iter(runs).buffer_unordered(3).collect().await;
+    };
+    // Other cases spend most of their time waiting for leases to expire.
+    let results: Vec<Option<String>> =
+        stream::iter(others).map(run).buffer_unordered(3).chain(stream::iter(rebuilds).then(run)).collect().await;
     let failed: Vec<&String> = results.iter().flatten().collect();
     report(&format!("cases={} failed={}", results.len(), failed.len()));
     assert!(failed.is_empty(), "seed {seed}: {failed:#?}");
