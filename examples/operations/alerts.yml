@@ -39,7 +39,7 @@ groups:
           runbook_url: http://localhost:3000/runbooks.html#outboxsamplefails
 
       # A killed relay's heartbeat expires after 15 s. Five minutes allows for redeploying the only relay. An outbox
-      # that Debezium publishes needs no relay, and reports no unclaimed lanes.
+      # that uses Debezium or the database transport needs no relay, and reports no unclaimed lanes.
       - alert: OutboxNoRelay
         expr: |
           max without (instance, pod) (outbox_live_relays) == 0
@@ -150,7 +150,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} is behind its broker
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} is falling behind
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerbehind
 
       # The gauge returns to 0 after an hour, whether or not the events were recovered.

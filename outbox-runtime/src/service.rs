@@ -6,6 +6,7 @@ use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::Fu
 use sea_orm::DatabaseConnection;
 use tokio::{sync::watch, task::JoinError};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use uuid::Uuid;
 
 #[cfg(feature = "postgres")]
 use crate::notify::{NotifierBuilder, NotifierError};
@@ -15,11 +16,12 @@ use crate::{
         ProjectionBuilder,
     },
     db::StoreError,
-    event::BoxError,
+    event::{BoxError, DuplicateEventError, check_emitted_events},
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
+    retention::{ArchiveSink, CleanupConfig, DEFAULT_LEASE, LogRetention, Retention, RetentionTask, SharedSink},
     store::{
         migrations::{check_outbox, pin_schemas},
-        outbox::firing,
+        outbox::{firing, mover},
     },
     telemetry::{Health, chain},
     timers::TimerTask,
@@ -30,6 +32,12 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServiceError {
+    /// A setting is out of range or conflicts with another.
+    #[error("invalid service configuration: {0}")]
+    InvalidConfig(String),
+    /// Two structs in the program emit the same event type and version.
+    #[error(transparent)]
+    DuplicateEvent(#[from] DuplicateEventError),
     /// The transport could not create the publisher or a source. No component was started.
     #[error("invalid transport configuration")]
     Transport(#[source] BoxError),
@@ -45,9 +53,9 @@ pub enum ServiceError {
         /// The consumer's error.
         source: ConsumerError,
     },
-    /// The database given to [`ServiceBuilder::add_timers`] is unreachable, or has no compatible outbox.
-    #[error("failed to start firing timers")]
-    Timers(#[source] StoreError),
+    /// A database in which the service fires timers or cleans up is unreachable, or has no compatible outbox.
+    #[error("failed to start the service")]
+    Store(#[from] StoreError),
     /// A notifier could not start, or its task was cancelled.
     #[cfg(feature = "postgres")]
     #[error("the notifier failed")]
@@ -96,10 +104,18 @@ impl Service {
     /// Returns a builder for a service whose relay publishes the outbox in `db` through `transport`, and whose
     /// consumers apply the events of `transport` to `db`.
     ///
+    /// A [`DatabaseBus`](crate::transport::DatabaseBus) needs no relay. The service then fires timers and applies its
+    /// [retention](ServiceBuilder::retention) itself.
+    ///
     /// To combine components that have no transport in common, start with [`ServiceBuilder::default`].
     pub fn builder<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
-        let relay = transport.publisher().map(|publisher| Relay::builder(db.clone(), Publisher::boxed(publisher)));
-        ServiceBuilder { db, transport, relay: Some(relay), components: Components::default() }
+        let publishing = match transport.publisher() {
+            Ok(publisher) if publisher.routes().is_database() => Publishing::Feed,
+            Ok(publisher) => Publishing::Relay(Box::new(Relay::builder(db.clone(), Publisher::boxed(publisher)))),
+            Err(error) => Publishing::Failed(ServiceError::Transport(error)),
+        };
+        let (retention, components) = Default::default();
+        ServiceBuilder { db, transport, publishing, retention, components }
     }
 
     /// Returns a view of the components' status, which can outlive the service.
@@ -162,28 +178,79 @@ pub struct ServiceBuilder<T = ()> {
     db: DatabaseConnection,
     #[debug(skip)]
     transport: T,
-    /// The relay of `db` and `transport`.
-    relay: Option<Result<RelayBuilder<BoxPublisher>, BoxError>>,
+    publishing: Publishing,
+    /// Unused if there is a relay, which has its own copy.
+    retention: LogRetention,
     #[debug(skip)]
     components: Components,
 }
 
+/// How the outbox in a service's database is published.
+#[derive(Debug)]
+enum Publishing {
+    Relay(Box<RelayBuilder<BoxPublisher>>),
+    Feed,
+    Omitted,
+    Failed(ServiceError),
+}
+
 impl Default for ServiceBuilder {
     fn default() -> Self {
-        Self { db: DatabaseConnection::default(), transport: (), relay: None, components: Components::default() }
+        let (db, retention, components) = Default::default();
+        Self { db, transport: (), publishing: Publishing::Omitted, retention, components }
     }
 }
 
 impl<T: Transport> ServiceBuilder<T> {
-    /// Sets the options of the service's relay, as in `.relay(|relay| relay.retention(retention))`.
+    /// Sets the options of the service's relay, as in `.relay(|relay| relay.outbox_name("shop"))`.
+    ///
+    /// A [`DatabaseBus`](crate::transport::DatabaseBus) has no relay, so [`start`](Self::start) then fails.
     pub fn relay(mut self, configure: impl FnOnce(RelayBuilder<BoxPublisher>) -> RelayBuilder<BoxPublisher>) -> Self {
-        self.relay = self.relay.map(|relay| relay.map(configure));
+        self.publishing = match self.publishing {
+            Publishing::Relay(relay) => Publishing::Relay(Box::new(configure(*relay))),
+            Publishing::Feed => Publishing::Failed(ServiceError::InvalidConfig(
+                "`DatabaseBus` has no relay; remove `.relay(..)` and set the retention on the service".into(),
+            )),
+            other => other,
+        };
         self
     }
 
     /// Omits the service's relay, for a process that only consumes or whose outbox is published by another process.
+    ///
+    /// With any transport, the service then fires no timers. It still applies its [retention](Self::retention).
     pub fn without_relay(mut self) -> Self {
-        self.relay = None;
+        self.publishing = Publishing::Omitted;
+        self
+    }
+
+    /// Sets how long published events stay in the log. By default this service deletes nothing, but does not prevent
+    /// other processes from doing so. Events that are pending, or that a subscription has not read, are never deleted.
+    ///
+    /// The longest retention of any live service or relay applies. A service without a relay counts as live for up to
+    /// 30 seconds after it has stopped.
+    pub fn retention(self, retention: Retention) -> Self {
+        self.set_retention(|settings| settings.policy = Some(retention))
+    }
+
+    /// Passes events to `sink` before cleanup deletes them. Requires [`Retention::For`].
+    ///
+    /// As with [`RelayBuilder::archive`], cleanup without an archive is refused once the service has started.
+    pub fn archive(self, sink: impl ArchiveSink) -> Self {
+        let sink = SharedSink::new(sink);
+        self.set_retention(|settings| settings.archive = Some(sink.clone()))
+    }
+
+    /// Sets the interval, batch size and throttling of the log's cleanup. See [`CleanupConfig`] for the defaults.
+    pub fn cleanup_config(self, config: CleanupConfig) -> Self {
+        self.set_retention(|settings| settings.cleanup = config)
+    }
+
+    fn set_retention(mut self, set: impl Fn(&mut LogRetention)) -> Self {
+        set(&mut self.retention);
+        if let Publishing::Relay(relay) = &mut self.publishing {
+            set(relay.retention_mut());
+        }
         self
     }
 
@@ -219,23 +286,10 @@ impl<T> ServiceBuilder<T> {
         self
     }
 
-    /// Fires the timers of the outbox in `db`. Every relay does that, so this is only needed with
-    /// [Debezium](crate::admin::debezium). Any number of processes can fire the timers of one outbox.
+    /// Fires the timers of the outbox in `db`. Relays and services with the database transport do that, so this is only
+    /// needed with [Debezium](crate::admin::debezium). Any number of processes can fire the timers of one outbox.
     pub fn add_timers(mut self, db: DatabaseConnection) -> Self {
-        self.components.helpers.push(Box::pin(async move {
-            check_outbox(&db).await.map_err(ServiceError::Timers)?;
-            let schemas = pin_schemas(&db).await.map_err(ServiceError::Timers)?;
-            let timers = TimerTask::spawn(db.clone(), CancellationToken::new(), move || {
-                let db = db.clone();
-                Box::pin(async move { firing::next_due(&db).await })
-            });
-            let stop: Stop = Box::pin(async move {
-                timers.stop().await;
-                drop(schemas);
-                Ok(())
-            });
-            Ok(stop)
-        }));
+        self.components.helpers.push(Box::pin(start_timers(db)));
         self
     }
 
@@ -261,13 +315,21 @@ impl<T> ServiceBuilder<T> {
     ///
     /// Returns the first failure of a component, once the others have stopped.
     pub async fn start(self) -> Result<Service, ServiceError> {
-        let Self { transport, relay, mut components, .. } = self;
+        let Self { db, transport, publishing, retention, mut components } = self;
         // A `LocalBus` must close when its relay stops.
         drop(transport);
-        if let Some(relay) = relay {
-            components.add_relay(relay.map_err(ServiceError::Transport)?);
-            // `ServiceStatus::relay` returns the first one.
-            components.relays.rotate_right(1);
+        match publishing {
+            Publishing::Relay(relay) => {
+                components.add_relay(*relay);
+                // `ServiceStatus::relay` returns the first one.
+                components.relays.rotate_right(1);
+            }
+            Publishing::Feed => {
+                components.helpers.push(Box::pin(start_feed(db.clone())));
+                components.add_retention(db, retention)?;
+            }
+            Publishing::Omitted => components.add_retention(db, retention)?,
+            Publishing::Failed(error) => return Err(error),
         }
         Box::pin(components.start()).await
     }
@@ -276,6 +338,28 @@ impl<T> ServiceBuilder<T> {
 /// Completes when a running component has stopped.
 type Stop = BoxFuture<'static, Result<(), ServiceError>>;
 
+/// Runs the startup checks of the database transport, and fires timers.
+async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceError> {
+    check_emitted_events()?;
+    check_outbox(&db).await?;
+    mover::check_positions(&db).await?;
+    start_timers(db).await
+}
+
+async fn start_timers(db: DatabaseConnection) -> Result<Stop, ServiceError> {
+    check_outbox(&db).await?;
+    let schemas = pin_schemas(&db).await?;
+    let timers = TimerTask::spawn(db.clone(), CancellationToken::new(), move || {
+        let db = db.clone();
+        Box::pin(async move { firing::next_due(&db).await })
+    });
+    Ok(Box::pin(async move {
+        timers.stop().await;
+        drop(schemas);
+        Ok(())
+    }))
+}
+
 /// The components of a service before it starts.
 #[derive(Default)]
 struct Components {
@@ -283,7 +367,7 @@ struct Components {
     consumers: Vec<(ConsumerControl, ConsumerTask)>,
     /// The current and first names of the consumers.
     names: HashSet<String>,
-    /// Notifiers and timer tasks, which cannot fail once they have started.
+    /// Notifiers, timer tasks and cleanup, which cannot fail once they have started.
     helpers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
     /// The first error from adding a consumer.
     error: Option<ServiceError>,
@@ -294,6 +378,25 @@ struct Components {
 impl Components {
     fn add_relay<P: Publisher>(&mut self, relay: RelayBuilder<P>) {
         self.relays.push(relay.start_after(Some(self.connected.clone())).boxed());
+    }
+
+    fn add_retention(&mut self, db: DatabaseConnection, retention: LogRetention) -> Result<(), ServiceError> {
+        retention.validate().map_err(ServiceError::InvalidConfig)?;
+        let Some(policy) = retention.policy else { return Ok(()) };
+        self.helpers.push(Box::pin(async move {
+            check_outbox(&db).await?;
+            let schemas = pin_schemas(&db).await?;
+            let owner = Uuid::now_v7().to_string();
+            let runner = retention.runner(&db, owner, DEFAULT_LEASE, ServiceError::InvalidConfig).await?;
+            let task = RetentionTask::start(db, policy, runner).await?;
+            let stop: Stop = Box::pin(async move {
+                task.stop().await;
+                drop(schemas);
+                Ok(())
+            });
+            Ok::<_, ServiceError>(stop)
+        }));
+        Ok(())
     }
 
     fn add_consumer<S: Source + 'static>(
@@ -310,7 +413,7 @@ impl Components {
             source(name).map_err(ServiceError::Transport)
         };
         match source {
-            Ok(source) => self.consumers.push(consumer.into_task(source)),
+            Ok(source) => self.consumers.push(consumer.move_after(self.connected.clone()).into_task(source)),
             Err(error) => self.error = self.error.take().or(Some(error)),
         }
     }
@@ -405,7 +508,7 @@ struct Supervisor {
     shutdown: CancellationToken,
     relays: FuturesUnordered<Stop>,
     consumers: FuturesUnordered<Stop>,
-    /// Polling these futures starts the shutdown of their notifiers and timer tasks.
+    /// Polling these futures starts the shutdown of their notifiers, timer tasks and cleanup.
     helpers: FuturesUnordered<Stop>,
     controls: Vec<ConsumerControl>,
 }

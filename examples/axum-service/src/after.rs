@@ -1,4 +1,4 @@
-//! The service of `before.rs`, with an event, a relay and a consumer.
+//! The service of `before.rs`, with an event and a consumer.
 
 use axum::{Json, Router, extract::State, http::StatusCode, routing};
 use outbox_runtime::prelude::*;

@@ -3,7 +3,7 @@
 //! ```text
 //! cargo run -p axum-service
 //!
-//! POST /orders ─► order and order.placed, in one transaction ─► relay ─► kitchen ─► ticket
+//! POST /orders ─► order and order.placed, in one transaction ─► feed ─► kitchen ─► ticket
 //! ```
 //!
 //! `before.rs` is plain CRUD, `after.rs` adds the outbox, and `idempotent.rs` makes retries safe. This file serves all

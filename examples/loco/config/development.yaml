@@ -11,7 +11,7 @@ database:
   auto_migrate: true
   enable_logging: false
   min_connections: 1
-  # Requests, the relay and the consumers share this pool.
+  # Requests and the consumers share this pool.
   max_connections: 10
   # Also limits the wait for a free connection, in milliseconds.
   connect_timeout: 5000

@@ -1,9 +1,9 @@
-//! The database transport with fault injection.
+//! An in-memory broker with fault injection.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
-use outbox_runtime::{prelude::*, transport::Routes};
+use outbox_runtime::{prelude::*, testing::LocalBus, transport::Routes};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Fault {
@@ -15,9 +15,9 @@ pub enum Fault {
     Backlog,
 }
 
-/// A stand-in for a real broker that delivers events through the database.
+/// A stand-in for a real broker that delivers events in memory.
 pub struct Broker {
-    pub bus: DatabaseBus,
+    pub bus: LocalBus,
     pub fault: Option<Fault>,
 }
 

@@ -21,7 +21,7 @@ mod parcel;
 use std::{net::SocketAddr, time::Duration};
 
 use clap::Parser;
-use outbox_runtime::{prelude::*, retention::Retention, transport::StartFrom};
+use outbox_runtime::{prelude::*, retention::Retention, testing::LocalBus, transport::StartFrom};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::LevelFilter;
 
@@ -49,14 +49,13 @@ async fn main() -> Result<(), BoxError> {
     let metrics = monitoring::install_recorder()?;
     let db = parcel::open(&database_url).await?;
 
-    let bus = DatabaseBus::new(db.clone());
-    let (day, source) = (Duration::from_hours(24), bus.source());
+    let bus = LocalBus::new(["notices"])?;
+    let (day, source) = (Duration::from_hours(24), bus.source("notices")?);
     let notices =
         Consumer::builder(db.clone(), "notices").redelivery_window(day).inbox_retention(day).on(notice::write);
     let notices = notices.start_from(StartFrom::Beginning).start(source).await?;
-    // Without a subscription, the relay would report an outage until the consumer has connected.
-    notices.status().wait_for(|status| status.source_connected).await?;
-    let broker = Broker { bus, fault };
+    // The consumer stops with the last handle of the bus, which must therefore outlive the relay.
+    let broker = Broker { bus: bus.clone(), fault };
     let relay = Relay::builder(db.clone(), broker).retention(Retention::For(day)).start().await?;
     let state = monitoring::AppState::new(metrics, &db, relay.status(), notices.status());
     let relay = if fault == Some(Fault::Relay) {

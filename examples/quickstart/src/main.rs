@@ -1,4 +1,4 @@
-//! Runs real purchases through an outbox, a relay and three consumers, then verifies that each consumer applied its
+//! Runs real purchases through an outbox and three consumers, then verifies that each consumer applied its
 //! events exactly once and in order.
 //!
 //! ```text
@@ -76,7 +76,7 @@ async fn main() -> Result<ExitCode> {
     let records = check::expected_events(&purchases);
     let db = database::open(&database_url, fresh).await?;
     println!("Sending {} real purchases through a transactional outbox.", thousands(purchases.len()));
-    println!("\n1. Save each purchase and its event in one transaction, and relay the events to three consumers");
+    println!("\n1. Save each purchase and its event in one transaction, and deliver the events to three consumers");
     println!("database: {}", database::display_url(&database_url));
 
     let remaining = shop::remaining_purchases(&db, &purchases).await?;

@@ -31,7 +31,6 @@ pub type Report = BTreeMap<String, Total>;
 /// Returns the service. The release with the fix runs both projections, and a later one can remove the old one.
 pub fn service(db: &DatabaseConnection, has_fix: bool) -> ServiceBuilder<DatabaseBus> {
     let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()).lease(LEASE))
-        .relay(|relay| relay.lease(LEASE).publish_timeout(LEASE * 3 / 4))
         .projection(OLD, |projection| projection.on(add_whole_dollars).batch_size(64).lease(LEASE));
     if has_fix {
         service.projection(NEW, |projection| projection.on(add_exact_amount).batch_size(64).lease(LEASE))

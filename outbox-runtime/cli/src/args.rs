@@ -180,7 +180,7 @@ pub(super) enum DatabaseCommand {
     /// Inspect and repair sagas
     #[command(subcommand)]
     Saga(SagaCommand),
-    /// Inspect and remove subscriptions to the database transport
+    /// Manage the subscriptions and the feed of the database transport
     #[command(subcommand)]
     Subscriptions(SubscriptionsCommand),
     /// Publish logged events again
@@ -370,13 +370,13 @@ pub(super) enum TimersCommand {
         #[command(flatten)]
         args: RepairArgs,
     },
-    /// Fire due timers until Ctrl-C or SIGTERM; needed with Debezium, because no relay runs
+    /// Fire due timers until Ctrl-C or SIGTERM; needed if no relay or service fires them
     Run,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum UnpublishedState {
-    /// Ready for a relay to publish
+    /// Ready to be published
     Pending,
     /// Blocked by an earlier event of its aggregate
     Waiting,
@@ -747,11 +747,15 @@ pub(super) enum SubscriptionsCommand {
         #[command(flatten)]
         args: RepairArgs,
     },
+    /// Close the feed to move to a broker
+    Close(RepairArgs),
+    /// Reopen the feed to return to the database transport
+    Reopen(RepairArgs),
 }
 
 #[derive(derive_more::Debug, Args)]
 pub(super) struct BrokerArgs {
-    /// Broker URL, `database` for the database transport, or the name of a publisher registered by this program
+    /// Broker URL, the name of a publisher registered by this program, or `database` to redeliver events to the feed
     #[arg(long, value_name = "URL", env = "OUTBOX_BROKER_URL", hide_env_values = true)]
     #[debug(skip)]
     pub(super) to: String,

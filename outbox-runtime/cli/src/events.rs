@@ -138,7 +138,7 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> R
         }
     } else if event.state != EventState::Delegated {
         line("attempts", &event.attempts);
-        line("relay", &event.relay.as_deref().unwrap_or("none (no live relay owns its lane)"));
+        line("relay", &event.relay.as_deref().unwrap_or("none"));
     }
     if let Some(error) = &event.error {
         line("error", error);

@@ -72,8 +72,7 @@ async fn create_publishers(
 ) -> Result<Vec<BoxPublisher>, CliError> {
     let mut publishers: Vec<BoxPublisher> = Vec::new();
     for shard in shards {
-        let existing = publishers.first().filter(|_| args.broker.to != broker::DATABASE).cloned();
-        let publisher = match existing {
+        let publisher = match publishers.first().cloned() {
             Some(publisher) => Ok(publisher),
             None => broker::publisher(&shard.db, &args.broker, registered, Connect::InBackground).await,
         };

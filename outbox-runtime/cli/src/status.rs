@@ -92,6 +92,10 @@ fn outbox_text(status: &Status) -> String {
     }
     let _ =
         writeln!(text, "recorded   {more}{stored} in the last minute, {} still pending", status.pending_last_minute);
+    let producer = status.producer_id.as_deref().unwrap_or_default();
+    if status.uses_feed {
+        return format!("{text}producer   {producer}\ntransport  database");
+    }
     let retrying = backlog.retrying();
     let _ = writeln!(
         text,
@@ -100,7 +104,7 @@ fn outbox_text(status: &Status) -> String {
         backlog.quarantined
     );
     let _ = writeln!(text, "lanes      {}, {}", status.lanes.len(), describe_unclaimed(status));
-    let _ = writeln!(text, "producer   {}", status.producer_id.as_deref().unwrap_or_default());
+    let _ = writeln!(text, "producer   {producer}");
     if status.relays.is_empty() {
         text.push_str("\nNo relay is running, so events are not being published.");
     } else {
@@ -154,6 +158,7 @@ pub(super) fn to_json(status: &Status) -> Value {
     json!({
         "producer_id": status.producer_id,
         "debezium_slot": status.debezium_slot,
+        "uses_feed": status.uses_feed,
         "slots": status.slots.iter().map(|slot| json!({
             "slot": slot.name, "state": slot.state.to_string(), "lag_bytes": slot.lag_bytes,
             "retained_bytes": slot.retained_bytes, "headroom_bytes": slot.headroom_bytes,

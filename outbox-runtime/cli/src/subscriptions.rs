@@ -22,7 +22,39 @@ pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand)
             let name = if is_known { consumer.clone() } else { names::first_name(db, consumer).await };
             remove(db, &subscriptions, &name, args).await
         }
+        SubscriptionsCommand::Close(args) => close(db, args).await,
+        SubscriptionsCommand::Reopen(args) => reopen(db, args).await,
     }
+}
+
+async fn close(db: &DatabaseConnection, args: &RepairArgs) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let dry_run = args.mode.dry_run;
+    if !dry_run {
+        confirm("Close the feed, so that further events wait for a relay?", args.yes)?;
+        admin::close_feed(db, args.audit()).await?;
+    }
+    let subscriptions = admin::subscriptions(db).await?;
+    let result = if dry_run { "Would close the feed." } else { "The feed is closed. Further events wait for a relay." };
+    let text = format!(
+        "{result}\n\n{}\n\nOnce `outbox subscriptions list` shows no backlog and every consumer has caught up, start \
+         the consumers and relays with the broker. Then remove the subscriptions.",
+        to_text(&subscriptions)
+    );
+    Ok(Output::new(text, json!({ "subscriptions": to_json(&subscriptions), "dry_run": dry_run })))
+}
+
+async fn reopen(db: &DatabaseConnection, args: &RepairArgs) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let dry_run = args.mode.dry_run;
+    let text = if dry_run {
+        "Would reopen the feed, unless a broker is still in use."
+    } else {
+        confirm("Reopen the feed, so that events use the database transport?", args.yes)?;
+        admin::reopen_feed(db, args.audit()).await?;
+        "The feed is open. Consumers of the database transport receive the pending events."
+    };
+    Ok(Output::new(text, json!({ "dry_run": dry_run })))
 }
 
 async fn remove(
@@ -36,8 +68,6 @@ async fn remove(
     let backlog = match subscriptions.iter().find(|subscription| subscription.consumer == consumer) {
         Some(found) if found.instances > 0 => return Err(AdminError::SubscriptionInUse(consumer.to_owned()).into()),
         Some(found) => found.backlog,
-        // `unsubscribe` fails too, but first deletes the events that an interrupted removal has left.
-        None if args.yes && !dry_run => 0,
         None => return Err(AdminError::NotSubscribed(consumer.to_owned()).into()),
     };
     let (subject, events) = (format!("the subscription of `{consumer}`"), |count| plural(count, "event", "events"));

@@ -62,6 +62,7 @@ fn subject(subject: &AuditSubject) -> Markup {
         AuditSubject::Consumer { name, .. } => html! { "Consumer " (name) },
         AuditSubject::Timer { timer_id, .. } => html! { "Timer " (timer_id) },
         AuditSubject::Owner => html! { "Owner of the outbox" },
+        AuditSubject::Feed => html! { "Feed of the database transport" },
         _ => html! {},
     }
 }

@@ -129,7 +129,7 @@ pub(super) async fn redeliver(
     tracing::info!(user, consumer = consumer.as_str(), replay_id = replay_id.as_str(), "redelivering missing events");
     let (sent, problem) = match Box::pin(replay.run_until(sleep(MAX_DURATION))).await {
         Ok(outcome) if outcome.was_stopped => (Some(outcome.sent), "The time ran out. Check the broker and try again."),
-        Ok(outcome) if !outcome.held.is_empty() => (Some(outcome.sent), "The relay has not published the others yet."),
+        Ok(outcome) if !outcome.held.is_empty() => (Some(outcome.sent), "The others have not been published yet."),
         Ok(outcome) => (Some(outcome.sent), ""),
         Err(error) => {
             // The error can quote stored data, so only the log has it.

@@ -100,7 +100,7 @@ pub(super) async fn show(
         (summary(status))
         h2 { "Throughput" }
         div.charts { @for (title, throughput) in charts { (chart(title, throughput)) } }
-        @if status.producer_id.is_some() { h2 #relays { "Relays" } (relays(status)) }
+        @if status.producer_id.is_some() && !status.uses_feed { h2 #relays { "Relays" } (relays(status)) }
         @if !consumers.is_empty() { h2 #consumers { "Consumers" } (consumer_table(status, consumers)) }
         @if !status.slots.is_empty() { h2 #slots { "Replication slots" } (slots(status)) }
         h2 #checks { "Other checks" }

@@ -43,7 +43,8 @@ pub struct Cleanup {
 impl Cleanup {
     /// Creates a pass that deletes published events recorded more than `age` ago, by the database clock.
     ///
-    /// If a live relay has a longer retention, that retention applies instead.
+    /// If a live service or relay has a longer retention, that retention applies instead. Events that a subscription
+    /// has not read are kept, and so are all later ones.
     pub fn older_than(age: Duration) -> Self {
         Self {
             retention: age,

@@ -47,8 +47,8 @@ pub async fn consumer_health(db: &DatabaseConnection) -> Result<Vec<ConsumerHeal
 /// Returns `false` and changes nothing if it is already paused.
 ///
 /// This does not wait for the instances. Within about a second, they stop starting deliveries, retries and saga
-/// deadlines; running handlers finish. They stay ready. Events wait in the broker, whose retention must outlast the
-/// pause.
+/// deadlines; running handlers finish. They stay ready. Events wait in the feed, or in the broker, whose retention
+/// must outlast the pause.
 ///
 /// # Errors
 /// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].

@@ -12,6 +12,7 @@ use crate::{
     db::{StoreError, with_timeout},
     store::inbox::{
         lookup::{self, Recorded},
+        record::Stage,
         registry,
     },
     telemetry::quiet,
@@ -19,6 +20,9 @@ use crate::{
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Most waits end within this time, during which polls are more frequent.
+const EARLY_PERIOD: Duration = Duration::from_millis(500);
+const MAX_EARLY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The time that a query gets even if the deadline is closer.
 const MIN_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -27,7 +31,7 @@ const MIN_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 #[non_exhaustive]
 #[must_use = "the consumer may not have applied the event"]
 pub enum Consumption {
-    /// The consumer has committed the event, or has passed it because no handler accepts its type.
+    /// The consumer has committed the event, or has passed or omits it because no handler accepts its type.
     Applied,
     /// The event was cancelled or discarded, or was skipped in the outbox or for this consumer.
     Skipped,
@@ -52,8 +56,13 @@ impl From<Recorded> for Consumption {
 /// Waits up to `timeout` for `consumer` to apply an event, so that a request can read its own writes. `db` is the
 /// consumer's database. Works with every transport.
 ///
-/// Returns early if the event needs a repair or a newer consumer. A zero timeout checks once. It polls the inbox at an
-/// interval that grows from 2 ms to 100 ms, so the event must be within the inbox's retention. Cancel safe.
+/// Returns early if the event needs a repair or a newer consumer. A zero timeout checks once. It polls the inbox, so
+/// the event must be within the inbox's retention. The interval grows from 2 ms to 25 ms, and to 100 ms after half a
+/// second. Cancel safe.
+///
+/// An event of an aggregate that the consumer [omits](crate::consumer::ConsumerBuilder::aggregates) leaves no record.
+/// It counts as applied immediately if `db` can read it from the log, even if the consumer has not reached it. If the
+/// log is in another database or is not readable, the wait times out.
 ///
 /// # Errors
 /// Returns [`StoreError`] if a query fails, or outlasts both the timeout and five seconds.
@@ -81,12 +90,20 @@ pub async fn wait_for_consumer(
     let started = Instant::now();
     let remaining = || timeout.saturating_sub(started.elapsed());
     let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-    let query = Box::pin(quiet(registry::find(db, consumer)));
-    let name = with_timeout(timeout.max(MIN_QUERY_TIMEOUT), query).await?.map(|entry| entry.name);
-    let consumer = name.as_deref().unwrap_or(consumer);
+    let limit = || remaining().max(MIN_QUERY_TIMEOUT);
+    let (mut name, mut has_started) = (consumer.to_owned(), false);
     loop {
-        let query = Box::pin(quiet(lookup::find(db, consumer, event_id)));
-        let state = Consumption::from(with_timeout(remaining().max(MIN_QUERY_TIMEOUT), query).await?);
+        // A new consumer has not stored its aggregates yet.
+        if !has_started
+            && let Some(entry) = with_timeout(limit(), Box::pin(quiet(registry::find(db, consumer)))).await?
+        {
+            if with_timeout(limit(), Box::pin(quiet(lookup::is_omitted(db, &entry.record, event_id)))).await? {
+                return Ok(Consumption::Applied);
+            }
+            (name, has_started) = (entry.name, entry.record.stage != Stage::New);
+        }
+        let query = Box::pin(quiet(lookup::find(db, &name, event_id)));
+        let state = Consumption::from(with_timeout(limit(), query).await?);
         let may_progress = matches!(
             state,
             Consumption::TimedOut
@@ -95,6 +112,7 @@ pub async fn wait_for_consumer(
         if !may_progress || remaining().is_zero() {
             return Ok(state);
         }
-        sleep(backoff.next().min(remaining())).await;
+        let max = if started.elapsed() < EARLY_PERIOD { MAX_EARLY_POLL_INTERVAL } else { MAX_POLL_INTERVAL };
+        sleep(backoff.next().min(max).min(remaining())).await;
     }
 }

@@ -21,7 +21,10 @@ use crate::{
             record::ConsumerProgress,
         },
         migrations::Schema,
-        outbox::debezium,
+        outbox::{
+            debezium,
+            subscriptions::{FeedState, UNREAD_REMEDY, feed_state},
+        },
         stats::{
             consumers::ConsumerHealth,
             doctor, overview,
@@ -154,7 +157,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
     match status(db).await {
         Ok(status) => {
             if has_outbox && (status.debezium_slot.is_none() || status.backlog.pending > 0) {
-                findings.extend(check_relays(&status));
+                findings.extend(check_relays(&status, &feed_state(db).await?));
             }
             findings.extend(check_timers(&status));
             let is_debezium = |slot: &SlotInfo| status.debezium_slot.as_ref() == Some(&slot.name);
@@ -193,13 +196,17 @@ fn check_subscription(subscription: &SubscriptionInfo) -> Finding {
     let SubscriptionInfo { consumer, backlog, instances, .. } = subscription;
     let age = subscription.oldest.unwrap_or_default();
     let backlog_text = format!("a backlog of {backlog} events, the oldest from {} seconds ago", age.as_secs());
+    let retention = "Cleanup keeps its unread events and all later ones, regardless of the retention";
     if *instances == 0 && *backlog > 0 {
         let severity = if age > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
         let found = format!("consumer `{consumer}` is not running and has {backlog_text}");
-        finding("subscriptions", severity, found, "start the consumer, or remove its subscription if it is obsolete")
+        let remedy =
+            format!("start it, or run `outbox subscriptions remove {consumer}` if it is obsolete. {retention}");
+        finding("subscriptions", severity, found, &remedy)
     } else if age > STUCK_THRESHOLD {
         let found = format!("consumer `{consumer}` has {backlog_text}");
-        finding("subscriptions", Severity::Warning, found, "check the consumer's health, or add instances")
+        let remedy = format!("check the consumer's health, or add instances. {retention}");
+        finding("subscriptions", Severity::Warning, found, &remedy)
     } else {
         passed("subscriptions", format!("consumer `{consumer}` has a backlog of {backlog} events"))
     }
@@ -355,7 +362,7 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>, mut f
         }
         _ => {
             let blocks = !equals("journal_mode", "wal") && !equals("journal_mode", "memory");
-            let remedy = "run PRAGMA journal_mode = WAL once, so that the relay can read during writes";
+            let remedy = "run PRAGMA journal_mode = WAL once, so that events can be read during writes";
             report_if(blocks, Severity::Warning, "readers and writers block each other", remedy);
         }
     }
@@ -379,14 +386,27 @@ fn check_clock((ahead, margin): (TimeDelta, Duration)) -> Finding {
     finding("clock", Severity::Warning, found, remedy)
 }
 
-fn check_relays(status: &Status) -> Vec<Finding> {
+fn check_relays(status: &Status, feed: &FeedState) -> Vec<Finding> {
+    if feed.is_in_use() {
+        return vec![passed("relays", "not needed with the database transport")];
+    }
+    if let Some(found) = feed.find_unread() {
+        let severity = if status.backlog.pending > 0 { Severity::Problem } else { Severity::Warning };
+        return vec![finding("subscriptions", severity, found, UNREAD_REMEDY)];
+    }
     let live = status.relays.iter().filter(|relay| relay.is_live).count();
     let free = status.lanes.iter().filter(|lane| lane.relay.is_none()).count();
     let mut findings = Vec::new();
     findings.push(if live == 0 {
         let severity = if status.backlog.pending > 0 { Severity::Problem } else { Severity::Note };
         let found = format!("no relay is running, with {} pending", count(status.backlog.pending, "event"));
-        finding("relays", severity, found, "start a relay; if one has exited, check its logs")
+        if feed.is_closed {
+            let remedy = "start a relay. To return to the database transport instead, run `outbox subscriptions reopen`";
+            finding("relays", severity.max(Severity::Warning), format!("the feed is closed and {found}"), remedy)
+        } else {
+            let remedy = "start a relay, or a consumer of the database transport; if one has exited, check its logs";
+            finding("relays", severity, found, remedy)
+        }
     } else if free > 0 {
         let found = format!("no running relay has claimed {free} of the {} lanes", status.lanes.len());
         let remedy =
@@ -422,7 +442,7 @@ fn check_relays(status: &Status) -> Vec<Finding> {
 
 fn check_timers(status: &Status) -> Option<Finding> {
     let overdue = status.backlog.overdue_timers;
-    let remedy = "run `outbox timers list`. If it shows no errors, start a relay, or `outbox timers run` with Debezium, \
+    let remedy = "run `outbox timers list`. If it shows no errors, start the service, a relay or `outbox timers run`, \
                   and look for a long transaction that has locked the aggregate";
     let found = format!("the outbox has {}", count(overdue, "overdue timer"));
     (overdue > 0).then(|| finding("timers", Severity::Problem, found, remedy))
@@ -493,7 +513,7 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
         report(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy);
     }
     if let Some(paused_for) = consumer.paused_for {
-        let remedy = format!("run `outbox consumers resume {name}` before the broker's retention ends");
+        let remedy = format!("run `outbox consumers resume {name}` before a broker's retention ends");
         report(Severity::Warning, format!("has been paused for {} s", paused_for.as_secs()), &remedy);
     }
     let mut started = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
@@ -590,12 +610,7 @@ async fn check_notifications(db: &DatabaseConnection) -> Result<Option<Finding>,
         finding("notifications", Severity::Problem, found, remedy)
     } else if is_behind_pooler(db) {
         let found = "this connection is configured for a pooler, which does not deliver notifications";
-        finding(
-            "notifications",
-            Severity::Note,
-            found,
-            "give relays a direct connection for LISTEN, or rely on polling",
-        )
+        finding("notifications", Severity::Note, found, "configure a direct connection for LISTEN, or rely on polling")
     } else {
         passed("notifications", "the notification queue is at most half full")
     }))

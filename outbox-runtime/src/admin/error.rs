@@ -171,6 +171,9 @@ pub enum AdminError {
     /// An instance of the consumer is reading its subscription.
     #[error("cannot remove the subscription of consumer `{0}`: it is running; stop all of its instances first")]
     SubscriptionInUse(String),
+    /// Consumers of the reopened feed would miss events. Contains the reason and its remedy.
+    #[error("cannot reopen the feed: {0}")]
+    FeedNotReopened(String),
     /// Debezium is not enabled.
     #[error("Debezium is not enabled for this outbox; run `outbox debezium enable`")]
     DebeziumNotEnabled,

@@ -49,7 +49,7 @@ pub use publication::wait_for_publication;
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;
 pub use status::{LaneOwner, ParkedCount, RelayInfo, Status, backlog, status};
-pub use subscriptions::{subscriptions, unsubscribe};
+pub use subscriptions::{close_feed, reopen_feed, subscriptions, unsubscribe};
 
 pub use crate::{
     db::is_behind_pooler,

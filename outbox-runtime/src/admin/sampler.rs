@@ -13,7 +13,7 @@ use crate::{
     db::StoreError,
     store::{
         inbox::{instances::ConsumerState, record::ConsumerProgress, sagas},
-        outbox::debezium,
+        outbox::{debezium, subscriptions::feed_state},
         stats::{
             consumers::{self, ConsumerHealth},
             database, overview,
@@ -147,8 +147,8 @@ impl Sampler {
         let backlog = backlog(&self.db).await?;
         let (live, mut free) = overview::live_relays_and_free_lanes(&self.db).await?;
         let debezium_slot = debezium::slot(&self.db).await?;
-        // Lanes need no relay while Debezium publishes every event.
-        if debezium_slot.is_some() && backlog.pending == 0 {
+        // Lanes need no relay while Debezium or the feed publishes every event.
+        if (debezium_slot.is_some() && backlog.pending == 0) || feed_state(&self.db).await?.is_in_use() {
             free = 0;
         }
         let mut values = vec![

@@ -12,7 +12,7 @@ use crate::{
             ParkReason,
             sagas::{self, SagaProblems},
         },
-        outbox::{debezium, log, producer},
+        outbox::{debezium, log, producer, subscriptions::feed_state},
         stats::{
             backlog::{Backlog, measure},
             consumers::{self, ConsumerHealth},
@@ -30,6 +30,9 @@ pub struct Status {
     pub producer_id: Option<String>,
     /// The connector's slot, if [Debezium](super::debezium) publishes the outbox. The backlog then excludes new events.
     pub debezium_slot: Option<String>,
+    /// Whether the [database transport](crate::transport::DatabaseBus) has subscriptions and an open feed. No relay
+    /// runs then, and the lanes are unused.
+    pub uses_feed: bool,
     /// The database's logical replication slots. Empty unless it has an outbox and is PostgreSQL.
     pub slots: Vec<SlotInfo>,
     /// The size and age of the backlog.
@@ -156,6 +159,7 @@ async fn outbox_status(db: &DatabaseConnection) -> Result<Status, StoreError> {
     let mut status = Status { backlog: backlog(db).await?, ..Status::default() };
     status.producer_id = Some(producer::id(db).await?);
     status.debezium_slot = debezium::slot(db).await?;
+    status.uses_feed = feed_state(db).await?.is_in_use();
     status.slots = slots::list(db, status.debezium_slot.as_deref()).await?;
     (status.recorded_last_minute, status.pending_last_minute) = log::count_recent(db, Status::RECENT_LIMIT).await?;
     let to_owner = |lease: LaneLease| LaneOwner {

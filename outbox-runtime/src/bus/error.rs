@@ -7,9 +7,15 @@ use crate::{db::StoreError, transport::SourceError};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DatabaseBusError {
-    /// No consumer has subscribed, so events stay in the outbox.
-    #[error("the database transport has no subscriptions; events wait until a consumer starts")]
+    /// An event was redelivered, but no consumer has ever subscribed.
+    #[error("the database transport has no subscriptions")]
     NoSubscriptions,
+    /// A published event is not the redelivery of an event in this outbox's log.
+    #[error("the database transport only accepts replays of its own log; it needs no relay")]
+    NotRedelivery,
+    /// The feed has been [closed](crate::admin::close_feed), so it accepts no subscriptions or redeliveries.
+    #[error("the feed is closed for a move to a broker; use the broker, or run `outbox subscriptions reopen`")]
+    Closed,
     /// The consumer's name is empty or too long, or contains U+0000.
     #[error("invalid consumer name {0:?}; use 1 to 255 characters other than U+0000")]
     InvalidName(String),
@@ -19,11 +25,8 @@ pub enum DatabaseBusError {
          subscription if that database no longer exists"
     )]
     OtherInbox(String),
-    /// The named relay or Debezium slot publishes the outbox to a broker, so a subscription would miss events.
-    #[error(
-        "cannot subscribe: `{0}` publishes this outbox to a broker; if it is a relay that wraps the database \
-         transport, forward `Publisher::routes`"
-    )]
+    /// The outbox is published to a broker, so a subscription would miss events. Contains the evidence and its remedy.
+    #[error("cannot subscribe: {0}")]
     OtherTransport(String),
     /// The subscription was removed while its consumer was running.
     #[error("the subscription of consumer `{0}` was removed")]
@@ -31,6 +34,9 @@ pub enum DatabaseBusError {
     /// The source was read before `connect` or after `disconnect`, or the runtime of its task has shut down.
     #[error("the source is not connected; call `Source::connect` first, and forward it in a wrapper")]
     NotConnected,
+    /// A setting of the database would reorder the feed.
+    #[error(transparent)]
+    Setting(StoreError),
     /// A database operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),

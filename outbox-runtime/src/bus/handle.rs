@@ -2,19 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::FutureExt as _;
 use sea_orm::DatabaseConnection;
-use tokio::sync::oneshot;
 
-use super::{
-    feed::Wakeups,
-    reader::{Subscriber, Timing},
-    source::DatabaseSource,
-    task::LazyTask,
-    writer::{self, Request},
-};
+use super::{error::DatabaseBusError, options::Options, reader::ReaderHandle, source::DatabaseSource};
 use crate::{
-    event::{BoxError, Envelope},
+    event::{BoxError, Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
+    notify::signal,
+    store::outbox::{feed, log::event_exists},
     transport::{PublishError, Publisher, Routes, Transport},
 };
 
@@ -22,11 +16,16 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 
 /// A durable transport that needs no server besides the outbox's database.
 ///
-/// Each consumer has a subscription in the database, and a publish copies the event into the queue of every
-/// subscription. Consumers therefore run in any process, with any number of instances and at their own pace. Until the
-/// first subscription exists, events stay in the outbox.
+/// The IDs of committed events are moved to a *feed*, which all consumers share. Each consumer has a subscription that
+/// stores its position in the feed, and reads the payloads from the log. Consumers therefore run in any process, with any
+/// number of instances and at their own pace. They also do the moving, so no relay runs, and events stay pending while no
+/// consumer does.
 ///
-/// Use one bus per process and clone it. Its sources then share their queries, and a publish wakes them immediately.
+/// Use one bus per process and clone it. Its sources then share their queries. A commit in the same process wakes them
+/// immediately.
+///
+/// As a [`Publisher`], the bus only accepts a [replay](crate::replay) of its own log. Wrapping that publisher has no
+/// effect on other events.
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
@@ -46,44 +45,36 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 /// # New consumers
 ///
 /// A consumer subscribes when it first starts. It reads the earlier events after its
-/// [start](crate::consumer::ConsumerBuilder::start_from) from the log, and then the queued ones.
+/// [start](crate::consumer::ConsumerBuilder::start_from) from the log, and then the feed.
 ///
-/// A subscription lasts until it is [removed](crate::admin::unsubscribe).
+/// A subscription lasts until it is [removed](crate::admin::unsubscribe). Cleanup keeps its unread events.
 ///
 /// # Moving to a broker
 ///
-/// A relay that does not use the bus refuses to start while a subscription exists. To move without a gap or a repeated
-/// effect, keep the consumers' names and databases:
+/// To move without a gap or a repeated effect, keep the consumers' names and databases:
 ///
-/// 1. Stop the relays, for example with [`without_relay`](crate::ServiceBuilder::without_relay). Saves continue, and
-///    their events wait in the outbox.
+/// 1. [Close the feed](crate::admin::close_feed). Saves continue, and their events wait in the outbox.
 /// 2. Wait until no [subscription](crate::admin::subscriptions) has a backlog, and every consumer has caught up.
-/// 3. Stop the consumers and [remove](crate::admin::unsubscribe) their subscriptions.
-/// 4. Start the consumers and then the relays with the broker. A [`Service`](crate::Service) does so in this order.
+/// 3. Start the consumers and then the relays with the broker. A [`Service`](crate::Service) does so in this order.
+/// 4. [Remove](crate::admin::unsubscribe) the subscriptions.
+///
+/// A relay refuses to start before step 1, and publishes nothing while a subscription has a backlog.
 #[derive(Clone, derive_more::Debug)]
 #[doc(alias("event bus", "SQL transport", "database queue"))]
 pub struct DatabaseBus {
     db: DatabaseConnection,
-    timing: Timing,
+    options: Options,
     #[debug(skip)]
-    wakeups: Arc<Wakeups>,
-    #[debug(skip)]
-    writer: Arc<LazyTask<Request>>,
-    #[debug(skip)]
-    reader: Arc<LazyTask<Subscriber>>,
+    reader: Arc<ReaderHandle>,
 }
 
 impl DatabaseBus {
-    /// Creates a bus in the outbox's database. Performs no I/O. The bus uses up to two of the pool's connections, each
-    /// for one statement at a time.
+    /// Creates a bus in the outbox's database. Performs no I/O.
+    ///
+    /// If `db` allows more than three connections to PostgreSQL or MySQL, the bus opens up to three of its own with the
+    /// same options, like a [relay](crate::Relay::builder).
     pub fn new(db: DatabaseConnection) -> Self {
-        Self {
-            db,
-            timing: Timing { lease: Duration::from_secs(10), poll_interval: Duration::from_millis(250) },
-            wakeups: Arc::default(),
-            writer: Arc::new(LazyTask::new()),
-            reader: Arc::new(LazyTask::new()),
-        }
+        Self { db, options: Options::default(), reader: Arc::default() }
     }
 
     /// Sets the time after which other instances of a consumer take over from one that has crashed. Defaults to 10
@@ -91,49 +82,67 @@ impl DatabaseBus {
     ///
     /// Instances notice that another has started or stopped within a fifth of this time.
     pub fn lease(mut self, ttl: Duration) -> Self {
-        self.timing.lease = ttl.clamp(Duration::from_millis(100), MAX_DURATION);
+        self.options.lease = ttl.clamp(Duration::from_millis(100), MAX_DURATION);
         self
     }
 
-    /// Sets the longest interval at which idle sources look for events that other processes have published. Defaults to
-    /// 250 milliseconds, and is limited to between a millisecond and a day.
+    /// Sets the longest interval at which idle sources look for events that other processes have saved. Defaults to
+    /// 100 milliseconds, and is limited to between a millisecond and a day.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
-        self.timing.poll_interval = interval.clamp(Duration::from_millis(1), MAX_DURATION);
+        self.options.poll_interval = interval.clamp(Duration::from_millis(1), MAX_DURATION);
+        self
+    }
+
+    /// Sets whether to listen for commits in processes that run a [`Notifier`](crate::notify::Notifier). Defaults to
+    /// `false`, and has no effect on other databases than PostgreSQL.
+    ///
+    /// Listening uses one additional connection. If it fails, the bus logs a warning and relies on polling.
+    #[cfg(feature = "postgres")]
+    pub fn listen(mut self, listen: bool) -> Self {
+        self.options.listen = listen.then(|| self.options.listen.take().unwrap_or_else(|| self.db.clone()));
+        self
+    }
+
+    /// Like [`listen`](Self::listen), but connects with the options of `direct`, to bypass a transaction-mode pooler.
+    #[cfg(feature = "postgres")]
+    pub fn listen_on(mut self, direct: DatabaseConnection) -> Self {
+        self.options.listen = Some(direct);
         self
     }
 
     /// Creates a source, which subscribes under the name of the consumer that reads it.
     pub fn source(&self) -> DatabaseSource {
-        DatabaseSource::new(self.db.clone(), self.timing, Arc::clone(&self.wakeups), Arc::clone(&self.reader))
+        DatabaseSource::new(self.db.clone(), self.options.clone(), Arc::clone(&self.reader))
     }
 
-    async fn queue(&self, events: &[Envelope]) -> Result<(), PublishError> {
-        if events.is_empty() {
-            return Ok(());
+    async fn redeliver(&self, event: &Envelope) -> Result<(), DatabaseBusError> {
+        let (db, event_id, mut headers) = (&self.db, event.context.event_id, event.context.headers.clone());
+        headers.retain(|name, _| name == REDELIVERY_HEADER || name == RECIPIENT_HEADER);
+        if !headers.contains_key(REDELIVERY_HEADER) || !event_exists(db, event_id).await? {
+            return Err(DatabaseBusError::NotRedelivery);
         }
-        let events =
-            events.iter().map(writer::encode).collect::<Result<Vec<_>, _>>().map_err(PublishError::rejected)?;
-        let (reply, result) = oneshot::channel();
-        self.writer.send(Request { events, reply }, |requests| {
-            writer::run(self.db.clone(), Arc::clone(&self.wakeups), requests).boxed()
-        });
-        result.await.map_err(PublishError::unavailable)?
+        loop {
+            let last = feed::last(db).await?.ok_or(DatabaseBusError::NoSubscriptions)?;
+            if last.is_closed() {
+                return Err(DatabaseBusError::Closed);
+            }
+            if feed::append(db, &last, vec![event_id], headers.clone()).await?.is_some() {
+                signal::committed();
+                return Ok(());
+            }
+        }
     }
 }
 
 impl Publisher for DatabaseBus {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        self.queue(std::slice::from_ref(event)).await
-    }
-
-    /// Queues all events or none.
-    async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
-        let result = self.queue(events).await;
-        (if result.is_ok() { events.len() } else { 0 }, result)
-    }
-
-    fn max_batch_size(&self) -> usize {
-        256
+        // If a wrapper has hidden the bus from a relay, a rejection would quarantine the event.
+        let is_replay = event.context.headers.contains_key(REDELIVERY_HEADER);
+        Box::pin(self.redeliver(event)).await.map_err(|error| match error {
+            DatabaseBusError::Store(_) => PublishError::unavailable(error),
+            _ if is_replay => PublishError::rejected(error),
+            _ => PublishError::unavailable(error),
+        })
     }
 
     fn routes(&self) -> Routes {

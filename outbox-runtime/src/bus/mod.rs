@@ -1,16 +1,17 @@
 //! The database transport. Its public types are exported from `transport`, which cannot depend on a database.
 //!
-//! The clones of a bus share two background tasks. The `writer` combines concurrent publishes into one statement. The
-//! `reader` does the queries of all sources, and exchanges events and acknowledgements with each through a `feed`.
+//! The clones of a bus share one background task, the `reader`. It moves pending events to the feed, reads each `page`
+//! once for all sources, and stores their cursors. A `buffer` connects it to each source.
 
+mod buffer;
 mod error;
-mod feed;
 mod handle;
+mod options;
+mod page;
 mod reader;
 mod source;
 mod subscribe;
-mod task;
-mod writer;
+mod subscriber;
 
 pub use error::DatabaseBusError;
 pub use handle::DatabaseBus;

@@ -1,376 +1,352 @@
-//! The task that reads the subscriptions of all sources of a bus.
-//!
-//! The live instances of a subscription divide its ordering keys by hash. This affects speed but not correctness: a row
-//! is deleted only after it was processed, so every instance that reads in order sees all unprocessed predecessors of
-//! an event. The inbox discards what two instances both receive.
+//! The task that moves events to the feed and reads it for all sources of a bus.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
-
-use futures_util::FutureExt as _;
-use sea_orm::DatabaseConnection;
-use serde_json::json;
-use tokio::{
-    sync::mpsc::UnboundedReceiver,
-    time::{Instant, sleep_until},
+use std::{
+    collections::HashMap,
+    mem,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
-use tokio_util::sync::DropGuard;
-use uuid::Uuid;
-use xxhash_rust::xxh3::xxh3_128;
+
+use futures_util::future::BoxFuture;
+use sea_orm::DatabaseConnection;
+use tokio::{
+    sync::{
+        Notify,
+        mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+        watch,
+    },
+    time::{Instant, sleep, sleep_until},
+};
 
 use super::{
     error::{DatabaseBusError, is_permanent},
-    feed::{Feed, LOW_BYTES, Wakeups},
-    task::run_query,
+    options::Options,
+    page,
+    subscriber::Subscriber,
 };
 use crate::{
     backoff::Backoff,
-    db::StoreError,
-    event::Envelope,
+    db::{StoreError, pool::RelayPool, with_timeout},
     fault::{FaultPoint, reach},
-    store::outbox::{
-        deliveries::{self, Queued, Range, RowId, SCAN_ROWS},
-        subscriptions,
+    notify::{
+        ListenerState,
+        signal::{self, SignalCounters},
     },
-    telemetry::chain,
+    store::{
+        migrations::Schema,
+        outbox::{
+            cursors::{self, Progress},
+            feed::{self, Batch},
+            mover::Mover,
+        },
+        stats::database,
+    },
+    telemetry::{chain, metrics, quiet},
     transport::SourceError,
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The time for which acknowledgements are collected before they are deleted.
-const ACK_DELAY: Duration = Duration::from_millis(50);
+/// The longest pause in milliseconds after a poll that found events.
+const MAX_PACE: u64 = 20;
+/// How often cursors are stored while they change.
+const STORE_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(30);
+/// Keeps an unresponsive connection from stopping the task.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Timing {
-    pub(super) lease: Duration,
-    pub(super) poll_interval: Duration,
+/// Starts the task on first use. The task ends once this is dropped and every source has left.
+#[derive(Debug, Default)]
+pub(super) struct ReaderHandle {
+    added: Mutex<Option<UnboundedSender<Subscriber>>>,
+    pub(super) wakeup: Arc<Notify>,
 }
 
-impl Timing {
-    /// Returns how often a source looks for rows behind its cursor, which appear if the database loses transactions.
-    fn recheck_interval(self) -> Duration {
-        MAX_RECHECK_INTERVAL.min(self.lease * 3)
+impl ReaderHandle {
+    /// Drops `subscriber` if the runtime is shutting down.
+    pub(super) fn add(&self, db: &DatabaseConnection, subscriber: Subscriber) {
+        let mut slot = self.added.lock().unwrap_or_else(PoisonError::into_inner);
+        let sender = slot.take().filter(|sender| !sender.is_closed()).unwrap_or_else(|| {
+            let ((sender, mut added), db, wakeup) = (unbounded_channel(), db.clone(), Arc::clone(&self.wakeup));
+            tokio::spawn(async move {
+                while let Some(first) = added.recv().await {
+                    // Its own connections keep their plans, and do not wait for the application's load.
+                    let pool = RelayPool::new(&db);
+                    Box::pin(Reader::new(pool.db.clone()).run(first, &mut added, &wakeup)).await;
+                }
+            });
+            sender
+        });
+        let _ = slot.insert(sender).send(subscriber);
     }
-}
-
-/// The reader's side of one source.
-#[derive(Debug)]
-pub(super) struct Subscriber {
-    consumer: String,
-    instance: Uuid,
-    timing: Timing,
-    feed: Arc<Feed>,
-    /// The cursor and this instance's share. `instances` is 0 until the first heartbeat.
-    range: Range,
-    /// Deliveries that are buffered, being processed or awaiting deletion.
-    outstanding: HashSet<RowId>,
-    acknowledged: Vec<RowId>,
-    delete_at: Option<Instant>,
-    recheck_at: Instant,
-    /// Set after a failed query.
-    retry_at: Option<Instant>,
-    may_have_more: bool,
-    has_failed: bool,
-    /// Tells the source that the reader has finished with it.
-    _attached: DropGuard,
-}
-
-impl Subscriber {
-    pub(super) fn new(consumer: String, subscription: i64, timing: Timing, feed: Arc<Feed>, guard: DropGuard) -> Self {
-        Self {
-            consumer,
-            instance: Uuid::now_v7(),
-            timing,
-            feed,
-            range: Range { subscription, after: 0, instances: 0, rank: 0 },
-            outstanding: HashSet::new(),
-            acknowledged: Vec::new(),
-            delete_at: None,
-            recheck_at: Instant::now() + timing.recheck_interval(),
-            retry_at: None,
-            may_have_more: true,
-            has_failed: false,
-            _attached: guard,
-        }
-    }
-
-    /// Reads from the start again, except for the deliveries that the consumer still has.
-    fn rewind(&mut self) {
-        for row in self.feed.clear() {
-            self.outstanding.remove(&row);
-        }
-        (self.range.after, self.may_have_more) = (0, true);
-    }
-
-    fn fail(&mut self, error: &Arc<StoreError>) {
-        if is_permanent(error) {
-            self.end(SourceError::fatal(Arc::clone(error)));
-        } else {
-            self.feed.set_error(Some(SourceError::unavailable(Arc::clone(error))));
-            self.retry_at = Some(Instant::now() + RETRY_DELAY);
-        }
-    }
-
-    fn end(&mut self, error: SourceError) {
-        self.feed.set_error(Some(error));
-        self.has_failed = true;
-    }
-
-    fn is_active(&self) -> bool {
-        self.range.instances > 0 && self.retry_at.is_none() && !self.has_failed
-    }
-
-    fn wants_read(&self) -> bool {
-        self.is_active() && self.may_have_more && self.feed.has_room()
-    }
-
-    /// Applies the result of a heartbeat.
-    fn update(&mut self, members: &[(i64, Option<Uuid>)]) {
-        let id = self.range.subscription;
-        if !members.iter().any(|member| member.0 == id) {
-            self.end(DatabaseBusError::Unsubscribed(self.consumer.clone()).into());
-            return;
-        }
-        // This instance counts even if its heartbeat has already expired again.
-        let (mut instances, mut rank) = (1, 0);
-        for other in members.iter().filter(|member| member.0 == id).filter_map(|member| member.1) {
-            instances += i64::from(other != self.instance);
-            rank += i64::from(other < self.instance);
-        }
-        if (instances, rank) != (self.range.instances, self.range.rank) {
-            (self.range.instances, self.range.rank) = (instances, rank);
-            self.rewind();
-        }
-    }
-
-    /// Does whatever is due, other than the queries that all sources share.
-    async fn maintain(&mut self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let now = Instant::now();
-        if !self.has_failed && self.retry_at.take_if(|at| *at <= now).is_some() {
-            self.feed.set_error(None);
-        }
-        if !self.is_active() {
-            return Ok(());
-        }
-        if self.feed.has_abandoned() {
-            self.rewind();
-        }
-        if self.delete_at.is_some_and(|at| at <= now) {
-            self.delete_acknowledged(db).await?;
-        }
-        if self.delete_at.is_none() && self.feed.has_acknowledged() {
-            self.delete_at = Some(now + ACK_DELAY);
-        }
-        if self.recheck_at <= now && self.range.after > 0 {
-            self.recheck_at = now + self.timing.recheck_interval();
-            let rows = run_query(deliveries::earlier(db, self.range, self.outstanding.len() + 1).boxed()).await?;
-            if rows.iter().any(|row| !self.outstanding.contains(row)) {
-                self.rewind();
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the next time at which [`maintain`](Self::maintain) has work.
-    fn deadline(&self) -> Option<Instant> {
-        self.retry_at.or(self.delete_at)
-    }
-
-    async fn delete_acknowledged(&mut self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        self.acknowledged.extend(self.feed.take_acknowledged());
-        if !self.acknowledged.is_empty() {
-            reach(FaultPoint::BeforeDequeue).await?;
-            self.acknowledged.sort_unstable();
-            run_query(deliveries::delete(db, self.range.subscription, &self.acknowledged).boxed()).await?;
-        }
-        for row in self.acknowledged.drain(..) {
-            self.outstanding.remove(&row);
-        }
-        self.delete_at = None;
-        Ok(())
-    }
-
-    /// Passes this instance's share of the scanned rows to the source, as far as the byte limit allows.
-    async fn receive(&mut self, db: &DatabaseConnection, mut rows: Vec<Queued>) -> Result<(), StoreError> {
-        let range = self.range;
-        let is_own = move |row: &Queued| row.key_hash.checked_rem(range.instances) == Some(range.rank);
-        let (scanned, mut bytes, mut fitting) = (rows.len(), 0_usize, 0);
-        for row in &rows {
-            fitting += 1;
-            if is_own(row) {
-                bytes = bytes.saturating_add(usize::try_from(row.size_bytes).unwrap_or(0));
-            }
-            if bytes >= LOW_BYTES {
-                break;
-            }
-        }
-        rows.truncate(fitting);
-        let last = rows.last().map_or(range.after, |row| row.position);
-        // On MySQL no row has an envelope, and even a scan without own rows may have overlooked one.
-        let has_no_envelope = !rows.is_empty() && rows.iter().all(|row| row.envelope.is_none());
-        if has_no_envelope || rows.iter().any(|row| is_own(row) && row.envelope.is_none()) {
-            rows = run_query(deliveries::fetch(db, range, last).boxed()).await?;
-        }
-        for Queued { position, stamp, envelope, .. } in rows {
-            let row = RowId { position, stamp };
-            if let Some(text) = envelope
-                && self.outstanding.insert(row)
-            {
-                // Serde's error could quote the payload.
-                let event = serde_json::from_str::<Envelope>(&text).unwrap_or_else(|_| {
-                    unreadable(&format!("outbox_deliveries/{}/{position}", range.subscription), &text)
-                });
-                self.feed.push(row, event);
-            }
-        }
-        self.range.after = last;
-        self.may_have_more = scanned == SCAN_ROWS || fitting < scanned;
-        Ok(())
-    }
-
-    async fn leave(mut self, db: &DatabaseConnection) {
-        let deleted = self.delete_acknowledged(db).await;
-        let deregistered = run_query(subscriptions::deregister(db, self.instance).boxed()).await;
-        if let Err(error) = deleted.and(deregistered) {
-            let (consumer, error) = (self.consumer.as_str(), chain(&error));
-            tracing::warn!(
-                consumer,
-                error,
-                "failed to leave the subscription; others take over when the lease expires"
-            );
-        }
-    }
-}
-
-/// Returns the event that a consumer quarantines in place of a corrupt row.
-fn unreadable(place: &str, body: &str) -> Envelope {
-    let event_id = Uuid::from_u128(xxh3_128(place.as_bytes()));
-    Envelope::unreadable(event_id, json!({ "problem": "invalid envelope", "place": place }), body.as_bytes())
 }
 
 struct Reader {
     db: DatabaseConnection,
-    wakeups: Arc<Wakeups>,
+    /// The `database` label of metrics.
+    label: Arc<str>,
     subscribers: Vec<Subscriber>,
-    heartbeat_at: Instant,
-    poll_at: Instant,
+    mover: Mover,
+    /// The known end of the feed. Every position in memory is valid as long as this batch exists.
+    last: Batch,
+    local: watch::Receiver<SignalCounters>,
+    /// Closed unless the bus listens.
+    remote: watch::Receiver<ListenerState>,
+    seen_hints: (u64, u64),
     poll_delays: Backoff,
+    poll_at: Instant,
+    /// Until this time, commits do not cause a poll, so that they share a move.
+    paced_until: Instant,
+    store_at: Instant,
+    heartbeat_at: Instant,
+    maintain_at: Instant,
 }
 
 impl Reader {
-    /// Returns the shortest value of an option among the sources.
-    fn shortest(&self, option: fn(&Timing) -> Duration) -> Duration {
-        self.subscribers.iter().map(|subscriber| option(&subscriber.timing)).min().unwrap_or_default()
+    fn new(db: DatabaseConnection) -> Self {
+        let now = Instant::now();
+        Self {
+            db,
+            label: Arc::default(),
+            subscribers: Vec::new(),
+            mover: Mover::default(),
+            last: Batch::default(),
+            local: signal::subscribe(),
+            remote: watch::channel(ListenerState::default()).1,
+            seen_hints: (0, 0),
+            poll_delays: Backoff::new(MIN_POLL_INTERVAL, MIN_POLL_INTERVAL),
+            poll_at: now,
+            paced_until: now,
+            store_at: now,
+            heartbeat_at: now,
+            maintain_at: now,
+        }
+    }
+
+    /// Runs until every source has left.
+    async fn run(mut self, first: Subscriber, added: &mut UnboundedReceiver<Subscriber>, wakeup: &Notify) {
+        self.add(first);
+        loop {
+            if let Err(error) = self.turn().await {
+                self.fail(error).await;
+            }
+            if self.subscribers.is_empty() {
+                return;
+            }
+            let now = Instant::now();
+            let is_paced = now < self.paced_until;
+            let next_turn = if is_paced { self.paced_until } else { self.poll_at }.min(self.store_at);
+            let has_work = next_turn <= now || self.demand(0).is_some();
+            tokio::select! {
+                biased;
+                Some(subscriber) = added.recv() => self.add(subscriber),
+                Ok(()) = self.local.changed(), if !is_paced => self.poll_at = now,
+                Ok(()) = self.remote.changed(), if !is_paced => self.poll_at = now,
+                () = std::future::ready(()), if has_work => {}
+                () = wakeup.notified() => {}
+                () = sleep_until(next_turn) => {}
+            }
+        }
     }
 
     fn add(&mut self, subscriber: Subscriber) {
+        #[cfg(feature = "postgres")]
+        if let Some(direct) = subscriber.options.listen.clone().filter(|_| self.remote.has_changed().is_err()) {
+            let (state, remote) = watch::channel(ListenerState::default());
+            crate::notify::listener::spawn(self.db.clone(), direct, "feed".into(), STEP_TIMEOUT, state);
+            self.remote = remote;
+        }
         self.subscribers.push(subscriber);
-        self.heartbeat_at = Instant::now();
+        (self.poll_at, self.paced_until, self.store_at) = (Instant::now(), Instant::now(), Instant::now());
         self.poll_soon();
     }
 
+    /// Returns the shortest value of an option among the sources.
+    fn shortest(&self, option: fn(&Options) -> Duration) -> Duration {
+        self.subscribers.iter().map(|subscriber| option(&subscriber.options)).min().unwrap_or_default()
+    }
+
     fn poll_soon(&mut self) {
-        self.poll_delays = Backoff::new(MIN_POLL_INTERVAL, self.shortest(|timing| timing.poll_interval));
-        self.poll_at = Instant::now() + self.poll_delays.next();
+        self.poll_delays = Backoff::new(MIN_POLL_INTERVAL, self.shortest(|options| options.poll_interval));
     }
 
-    /// Does all work that is due, and returns the time of the next turn.
-    async fn turn(&mut self) -> Instant {
-        while let Some(index) = self.subscribers.iter().position(|one| one.has_failed || one.feed.is_closed()) {
-            self.subscribers.remove(index).leave(&self.db).await;
-            self.heartbeat_at = Instant::now();
+    /// Does all work that is due.
+    async fn turn(&mut self) -> Result<(), StoreError> {
+        if self.subscribers.iter().any(|subscriber| subscriber.buffer.is_closed())
+            && let Err(error) = step(Box::pin(self.leave())).await
+        {
+            tracing::warn!(error = chain(&error), "failed to leave a subscription; waiting for its lease to expire");
         }
-        if self.heartbeat_at <= Instant::now() && !self.subscribers.is_empty() {
-            self.heartbeat().await;
+        if self.subscribers.is_empty() {
+            return Ok(());
         }
-        // Reading comes first, because an event's latency depends on it.
-        self.read().await;
-        for subscriber in &mut self.subscribers {
-            if let Err(error) = subscriber.maintain(&self.db).await {
-                subscriber.fail(&Arc::new(error));
-            }
+        if self.maintain_at <= Instant::now() {
+            step(Box::pin(self.maintain())).await?;
         }
-        if self.subscribers.iter().any(|subscriber| subscriber.has_failed || subscriber.wants_read()) {
-            return Instant::now();
+        if self.poll_at.max(self.paced_until) <= Instant::now() {
+            step(Box::pin(self.poll())).await?;
         }
-        self.subscribers.iter().filter_map(Subscriber::deadline).fold(self.heartbeat_at.min(self.poll_at), Instant::min)
+        // Sources at similar positions share a page, and each gets one per turn.
+        let mut after = 0;
+        while let Some(start) = self.demand(after) {
+            after = step(Box::pin(self.read(start))).await? + 1;
+        }
+        if self.store_at <= Instant::now() {
+            step(Box::pin(self.synchronize())).await?;
+        }
+        Ok(())
     }
 
-    async fn heartbeat(&mut self) {
-        let lease = self.shortest(|timing| timing.lease);
-        let instances: Vec<_> = self.subscribers.iter().map(|one| (one.instance, one.range.subscription)).collect();
-        let result = run_query(subscriptions::heartbeat(&self.db, &instances, lease).boxed()).await.map_err(Arc::new);
-        self.heartbeat_at = Instant::now() + if result.is_ok() { lease / 5 } else { RETRY_DELAY };
-        for subscriber in &mut self.subscribers {
-            match &result {
-                Ok(members) => subscriber.update(members),
-                Err(error) => subscriber.fail(error),
-            }
+    async fn fail(&mut self, error: StoreError) {
+        let (is_fatal, error) = (is_permanent(&error), Arc::new(error));
+        let convert = if is_fatal { SourceError::fatal } else { SourceError::unavailable };
+        for subscriber in &self.subscribers {
+            subscriber.buffer.set_error(Some(convert(Arc::clone(&error))));
+        }
+        if is_fatal {
+            return self.subscribers.clear();
+        }
+        sleep(RETRY_DELAY).await;
+        for subscriber in &self.subscribers {
+            subscriber.buffer.set_error(None);
         }
     }
 
-    async fn read(&mut self) {
-        let (is_poll_due, has_published) = (self.poll_at <= Instant::now(), self.wakeups.take_published());
-        if is_poll_due {
-            self.poll_at = Instant::now() + self.poll_delays.next();
-        }
-        let mut readers = Vec::new();
-        for subscriber in &mut self.subscribers {
-            subscriber.may_have_more |= is_poll_due || has_published;
-            if subscriber.wants_read() {
-                readers.push(subscriber);
+    async fn poll(&mut self) -> Result<(), StoreError> {
+        let hints = (self.local.borrow_and_update().hints, self.remote.borrow_and_update().signals.hints);
+        // The first move waits for the other consumers of the service, which could otherwise find older events.
+        let may_move = self.last.end > 1 || self.subscribers.iter().any(Subscriber::may_move);
+        let poll = self.mover.poll(&self.db, self.last.id, may_move).await?;
+        if !poll.is_intact {
+            if self.last.end > 0 {
+                tracing::warn!("the database may have lost transactions; returning to the stored cursors");
             }
+            self.mover = Mover::default();
+            self.reset();
         }
-        if readers.is_empty() {
-            return;
-        }
-        let ranges: Vec<_> = readers.iter().map(|subscriber| subscriber.range).collect();
-        let result = run_query(deliveries::scan(&self.db, &ranges).boxed()).await;
-        let pages = match result {
-            Ok(pages) => pages,
-            Err(error) => {
-                let error = Arc::new(error);
-                for subscriber in readers {
-                    subscriber.fail(&error);
-                }
-                return;
-            }
-        };
-        let has_rows = pages.iter().any(|page| !page.is_empty());
-        for (subscriber, page) in readers.into_iter().zip(pages) {
-            if let Err(error) = subscriber.receive(&self.db, page).await {
-                subscriber.fail(&Arc::new(error));
-            }
-        }
-        // Events that this process has published do not suggest that other processes are publishing.
-        if has_rows && !has_published {
+        let found = u64::try_from(poll.last.end - self.last.end).unwrap_or(0);
+        // A commit follows a hint, and other processes may continue to save.
+        if mem::replace(&mut self.seen_hints, hints) != hints || found > 0 {
             self.poll_soon();
         }
+        if poll.moved > 0 {
+            metrics::count_in(&self.label, metrics::PUBLISHED, poll.moved as u64);
+            signal::published(poll.last.event_ids.iter().copied());
+        }
+        self.last = poll.last;
+        if !poll.has_more {
+            // The pause grows above 1,000 events per second, and ends below that.
+            self.paced_until = Instant::now() + Duration::from_millis(found.saturating_sub(1).min(MAX_PACE));
+            self.poll_at = Instant::now() + self.poll_delays.next();
+        }
+        Ok(())
+    }
+
+    fn reset(&mut self) {
+        self.subscribers.iter_mut().for_each(Subscriber::reset);
+        self.store_at = Instant::now();
+    }
+
+    /// Returns the lowest position from `after` onwards at which a source needs events.
+    fn demand(&self, after: i64) -> Option<i64> {
+        self.subscribers.iter().filter_map(Subscriber::demand).filter(|at| (after..self.last.end).contains(at)).min()
+    }
+
+    /// Passes one page to the sources that need it, and returns its end.
+    async fn read(&mut self, start: i64) -> Result<i64, StoreError> {
+        let Some((entries, end)) = page::read(&self.db, &self.last, start).await? else {
+            // Other instances have usually read the position while this one was frozen.
+            self.reset();
+            return Err(StoreError::RowMissing { table: "outbox_feed" });
+        };
+        for subscriber in &mut self.subscribers {
+            if subscriber.demand().is_some_and(|position| (start..end).contains(&position)) {
+                subscriber.receive(&entries, end);
+            }
+        }
+        Ok(end)
+    }
+
+    /// Stores the changed cursors, or all of them for a heartbeat, and divides the slots.
+    async fn synchronize(&mut self) -> Result<(), StoreError> {
+        let (now, interval) = (Instant::now(), self.shortest(|options| options.lease) / 5);
+        let is_heartbeat = self.heartbeat_at <= now;
+        let due = self.subscribers.iter_mut().filter(|one| is_heartbeat || one.stored != Some(one.cursor()));
+        if let Some(all) = store(&self.db, &self.last, due.collect(), interval * 5).await? {
+            self.subscribers.retain_mut(|subscriber| {
+                let Some(progress) = all.get(&subscriber.subscription_id) else {
+                    let error = DatabaseBusError::Unsubscribed(subscriber.consumer.name.clone());
+                    subscriber.buffer.set_error(Some(error.into()));
+                    return false;
+                };
+                subscriber.rebalance(progress, self.last.end);
+                true
+            });
+        }
+        if is_heartbeat {
+            self.mover.raise_floor(&self.db).await?;
+            self.heartbeat_at = now + interval;
+        }
+        self.store_at = self.heartbeat_at.min(now + STORE_INTERVAL);
+        Ok(())
+    }
+
+    /// Stores the cursors of closed sources, and ends their heartbeats.
+    async fn leave(&mut self) -> Result<(), StoreError> {
+        let mut closed: Vec<_> = self.subscribers.extract_if(.., |one| one.buffer.is_closed()).collect();
+        (self.heartbeat_at, self.store_at) = (Instant::now(), Instant::now());
+        store(&self.db, &self.last, closed.iter_mut().collect(), Duration::ZERO).await?;
+        for subscriber in closed {
+            cursors::leave(&self.db, subscriber.instance_id).await?;
+        }
+        Ok(())
+    }
+
+    async fn maintain(&mut self) -> Result<(), StoreError> {
+        // A reader that cannot see the events must not look healthy.
+        Schema::Outbox.check_settings(&self.db).await?;
+        self.label = database::label(&self.db).await?;
+        self.maintain_at = Instant::now() + MAX_MAINTENANCE_INTERVAL.min(self.shortest(|options| options.lease) * 3);
+        self.mover.recheck();
+        if self.last.end > 0 {
+            cursors::delete_obsolete(&self.db).await?;
+            if feed::trim(&self.db, self.last.end).await? {
+                self.maintain_at = Instant::now() + STORE_INTERVAL;
+            }
+        }
+        Ok(())
     }
 }
 
-/// Runs until the channel is closed and every source has left.
-pub(super) async fn run(db: DatabaseConnection, wakeups: Arc<Wakeups>, mut added: UnboundedReceiver<Subscriber>) {
-    let (now, poll_delays) = (Instant::now(), Backoff::new(MIN_POLL_INTERVAL, MIN_POLL_INTERVAL));
-    let mut reader = Reader { db, wakeups, subscribers: Vec::new(), heartbeat_at: now, poll_at: now, poll_delays };
-    loop {
-        if reader.subscribers.is_empty() {
-            let Some(subscriber) = added.recv().await else { return };
-            reader.add(subscriber);
-        }
-        while let Ok(subscriber) = added.try_recv() {
-            reader.add(subscriber);
-        }
-        let next_turn = reader.turn().boxed().await;
-        if reader.subscribers.is_empty() || next_turn <= Instant::now() {
-            continue;
-        }
-        let subscriber = tokio::select! {
-            Some(subscriber) = added.recv() => subscriber,
-            () = reader.wakeups.reader.notified() => continue,
-            () = sleep_until(next_turn) => continue,
-        };
-        reader.add(subscriber);
+/// Stores the cursors of `subscribers`, if there are any, and returns the progress of all subscriptions.
+async fn store(
+    db: &DatabaseConnection,
+    last: &Batch,
+    subscribers: Vec<&mut Subscriber>,
+    ttl: Duration,
+) -> Result<Option<HashMap<i64, Progress>>, StoreError> {
+    let cursors: Vec<_> = subscribers.iter().map(|subscriber| subscriber.cursor()).collect();
+    if cursors.is_empty() {
+        return Ok(None);
     }
+    reach(FaultPoint::BeforeCursor).await?;
+    cursors::store(db, last.id, &cursors, ttl).await?;
+    let all = cursors::load(db).await?;
+    let raised = |(id, progress): (&i64, &Progress)| {
+        let floor = progress.slots.into_iter().fold(last.end, i64::min);
+        (floor > progress.floor).then_some((*id, floor))
+    };
+    let floors: Vec<_> = all.iter().filter_map(raised).collect();
+    if !floors.is_empty() {
+        cursors::raise_floors(db, last.id, &floors).await?;
+    }
+    for (subscriber, cursor) in subscribers.into_iter().zip(cursors) {
+        subscriber.stored = Some(cursor);
+    }
+    Ok(Some(all))
+}
+
+/// Runs background queries with a timeout, and without logging their statements.
+async fn step<T>(queries: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
+    with_timeout(STEP_TIMEOUT, quiet(queries)).await
 }

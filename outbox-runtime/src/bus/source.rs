@@ -7,14 +7,11 @@ use sea_orm::DatabaseConnection;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    error::DatabaseBusError,
-    feed::{Feed, Wakeups},
-    reader::{self, Subscriber, Timing},
-    subscribe::subscribe,
-    task::LazyTask,
+    buffer::Buffer, error::DatabaseBusError, options::Options, reader::ReaderHandle, subscribe::subscribe,
+    subscriber::Subscriber,
 };
 use crate::{
-    store::outbox::deliveries,
+    store::outbox::subscriptions,
     telemetry::quiet,
     transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, Subscription},
 };
@@ -26,28 +23,21 @@ use crate::{
 #[derive(derive_more::Debug)]
 pub struct DatabaseSource {
     db: DatabaseConnection,
-    timing: Timing,
+    options: Options,
     #[debug(skip)]
-    wakeups: Arc<Wakeups>,
-    #[debug(skip)]
-    reader: Arc<LazyTask<Subscriber>>,
+    reader: Arc<ReaderHandle>,
     /// Survives the cancellation of `connect`, because only the first attempt can find a subscription complete.
     #[debug(skip)]
     subscribing: Option<AbortOnDropHandle<Result<Subscription, DatabaseBusError>>>,
     subscription: Option<Subscription>,
-    /// The token is cancelled when the reader has finished with the feed.
+    /// The token is cancelled when the reader has finished with the buffer.
     #[debug(skip)]
-    connection: Option<(Arc<Feed>, CancellationToken)>,
+    connection: Option<(Arc<Buffer>, CancellationToken)>,
 }
 
 impl DatabaseSource {
-    pub(super) fn new(
-        db: DatabaseConnection,
-        timing: Timing,
-        wakeups: Arc<Wakeups>,
-        reader: Arc<LazyTask<Subscriber>>,
-    ) -> Self {
-        Self { db, timing, wakeups, reader, subscribing: None, subscription: None, connection: None }
+    pub(super) fn new(db: DatabaseConnection, options: Options, reader: Arc<ReaderHandle>) -> Self {
+        Self { db, options, reader, subscribing: None, subscription: None, connection: None }
     }
 }
 
@@ -65,40 +55,41 @@ impl Source for DatabaseSource {
         self.subscribing = None;
         let subscription = result.map_err(SourceError::unavailable)??;
 
-        let (feed, detached) = (Arc::new(Feed::new(Arc::clone(&self.wakeups))), CancellationToken::new());
+        let (buffer, detached) = (Arc::new(Buffer::new(Arc::clone(&self.reader.wakeup))), CancellationToken::new());
         let guard = detached.clone().drop_guard();
-        let subscriber = Subscriber::new(consumer.name.clone(), subscription.id, self.timing, Arc::clone(&feed), guard);
-        self.reader.send(subscriber, |added| reader::run(self.db.clone(), Arc::clone(&self.wakeups), added).boxed());
+        let subscriber =
+            Subscriber::new(consumer.clone(), subscription.id, self.options.clone(), Arc::clone(&buffer), guard);
+        self.reader.add(&self.db, subscriber);
         let _ = consumer.subscription.set(subscription.clone());
         self.subscription = Some(subscription);
-        self.connection = Some((feed, detached));
+        self.connection = Some((buffer, detached));
         Ok(())
     }
 
-    /// Counts up to 100,000 queued events.
+    /// Counts the events of all aggregates, including those that the consumer omits.
     fn lag(&self) -> Option<LagFuture> {
         let (db, subscription) = (self.db.clone(), self.subscription.as_ref()?.id);
         Some(Box::pin(async move {
             // The query must not keep its connection if the caller stops polling.
-            let query = tokio::spawn(async move { quiet(deliveries::count(&db, subscription)).boxed().await });
+            let query = tokio::spawn(async move { quiet(subscriptions::lag(&db, subscription)).boxed().await });
             let result = AbortOnDropHandle::new(query).await.map_err(SourceError::unavailable)?;
             result.map(|events| Lag::new(events, false)).map_err(SourceError::unavailable)
         }))
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        let (feed, detached) = self.connection.as_ref().ok_or(DatabaseBusError::NotConnected)?;
+        let (buffer, detached) = self.connection.as_ref().ok_or(DatabaseBusError::NotConnected)?;
         loop {
             // The reader stores its error before it detaches.
             let is_detached = detached.is_cancelled();
-            if let Some(incoming) = feed.pop()? {
+            if let Some(incoming) = buffer.pop()? {
                 return Ok(Some(incoming));
             }
             if is_detached {
                 return Err(DatabaseBusError::NotConnected.into());
             }
             tokio::select! {
-                () = feed.changed.notified() => {}
+                () = buffer.changed.notified() => {}
                 () = detached.cancelled() => {}
             }
         }
@@ -106,8 +97,8 @@ impl Source for DatabaseSource {
 
     async fn disconnect(&mut self) {
         self.subscribing = None;
-        if let Some((feed, detached)) = self.connection.take() {
-            feed.close();
+        if let Some((buffer, detached)) = self.connection.take() {
+            buffer.close();
             detached.cancelled().await;
         }
     }
@@ -115,8 +106,8 @@ impl Source for DatabaseSource {
 
 impl Drop for DatabaseSource {
     fn drop(&mut self) {
-        if let Some((feed, _)) = &self.connection {
-            feed.close();
+        if let Some((buffer, _)) = &self.connection {
+            buffer.close();
         }
     }
 }

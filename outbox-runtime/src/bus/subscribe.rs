@@ -8,7 +8,7 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         migrations::check_outbox,
-        outbox::{debezium, history, subscriptions},
+        outbox::{feed, history, mover, subscriptions},
     },
     transport::{ConsumerInfo, Subscription},
 };
@@ -25,12 +25,15 @@ pub(super) async fn subscribe(
         return Err(DatabaseBusError::InvalidName(name.clone()));
     }
     check_outbox(db).await?;
-    // Read first, because the first subscription lets a waiting relay publish.
+    match mover::check_positions(db).await {
+        Err(error @ StoreError::Setting { .. }) => return Err(DatabaseBusError::Setting(error)),
+        result => result?,
+    }
+    // Read first, because events move once a subscription exists.
     let oldest_published = Box::pin(history::oldest_published(db)).await?;
-    let mut is_complete = false;
-    if subscriptions::find(db, name).await?.is_none() {
+    let is_new = subscriptions::find(db, name).await?.is_none();
+    if is_new {
         Box::pin(create(db, consumer)).await?;
-        is_complete = oldest_published.is_none() && !subscriptions::may_have_missed_events(db, name).await?;
     }
     if !inbox_id.is_empty() {
         subscriptions::claim(db, name, inbox_id).await?;
@@ -40,15 +43,22 @@ pub(super) async fn subscribe(
     if !inbox_id.is_empty() && subscription.inbox_id != *inbox_id {
         return Err(DatabaseBusError::OtherInbox(name.clone()));
     }
-    Ok(Subscription { log: db.clone(), id: subscription.id, oldest_published, is_complete })
+    let is_complete = is_new && oldest_published.is_none() && subscription.next_position == 1;
+    Ok(Subscription {
+        log: db.clone(),
+        id: subscription.id,
+        oldest_published,
+        is_complete,
+        missed_since: subscription.missed_since,
+    })
 }
 
 async fn create(db: &DatabaseConnection, consumer: &ConsumerInfo) -> Result<(), DatabaseBusError> {
-    if let Some(slot) = debezium::slot(db).await? {
-        return Err(DatabaseBusError::OtherTransport(slot));
+    if let Some(problem) = subscriptions::find_broker(db).await? {
+        return Err(DatabaseBusError::OtherTransport(problem));
     }
-    if let Some(relay) = subscriptions::broker_relay(db).await? {
-        return Err(DatabaseBusError::OtherTransport(relay));
+    if feed::last(db).await?.is_some_and(|last| last.is_closed()) {
+        return Err(DatabaseBusError::Closed);
     }
     subscriptions::create(db, &consumer.name).await?;
     Ok(reach(FaultPoint::AfterSubscription).await.map_err(StoreError::from)?)

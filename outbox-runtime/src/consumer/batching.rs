@@ -14,11 +14,12 @@ use crate::db::Session;
 
 /// MySQL detects deadlocks between row locks immediately, but not those that involve `GET_LOCK`.
 const MYSQL_TIME_LIMIT: Duration = Duration::from_secs(2);
-/// How long events get their own transactions after a batch was too slow or a statement in it failed.
-const PAUSE: Duration = Duration::from_secs(10);
-/// How long the handlers of a batch should take at least, so that its transaction is a small part of its cost. Also the
-/// longest time for which deliveries are held back to share a batch.
-pub(super) const MIN_DURATION: Duration = Duration::from_millis(20);
+/// How long batches stay small after one was too slow or a statement in it failed.
+const COOLDOWN: Duration = Duration::from_secs(10);
+/// How long the handlers of a batch should take at least, so that its transaction is a small part of its cost.
+const MIN_DURATION: Duration = Duration::from_millis(100);
+/// The longest time for which deliveries wait for a running job, to share the next batch.
+pub(super) const MAX_HOLD: Duration = Duration::from_millis(50);
 /// Batches are sized for this time limit even if the database allows more.
 pub(super) const MAX_DURATION: Duration = Duration::from_millis(500);
 /// The maximum size until the speed of the handlers is known.
@@ -59,21 +60,20 @@ pub(super) struct BatchSize {
 #[derive(Debug)]
 struct State {
     limits: BatchLimits,
-    paused_until: Option<Instant>,
+    /// A temporary maximum, and its end.
+    ceiling: Option<(usize, Instant)>,
 }
 
 impl BatchSize {
     pub(super) fn new(configured: usize) -> Self {
         let limits = BatchLimits { min: SMALLEST, max: INITIAL_MAX };
-        Self { configured, state: Mutex::new(State { limits, paused_until: None }) }
+        Self { configured, state: Mutex::new(State { limits, ceiling: None }) }
     }
 
     pub(super) fn get(&self, now: Instant) -> BatchLimits {
         let state = self.state();
-        if state.paused_until.is_some_and(|until| now < until) {
-            return BatchLimits::SINGLE;
-        }
-        let max = state.limits.max.max(SMALLEST).min(self.configured);
+        let ceiling = state.ceiling.filter(|(_, until)| now < *until).map_or(usize::MAX, |(size, _)| size);
+        let max = state.limits.max.max(SMALLEST).min(self.configured).min(ceiling);
         BatchLimits { min: state.limits.min.max(SMALLEST).min(max), max }
     }
 
@@ -100,10 +100,11 @@ impl BatchSize {
         state.limits.max = state.limits.max.min(size / 2);
     }
 
-    /// Stops batching for a while. It then resumes with the smallest batches.
-    pub(super) fn pause(&self, now: Instant) {
-        let limits = BatchLimits { min: SMALLEST, max: SMALLEST };
-        *self.state() = State { limits, paused_until: Some(now + PAUSE) };
+    /// Keeps batches from exceeding `size` for a while. If they keep deadlocking, repeated calls end at single events.
+    pub(super) fn limit(&self, size: usize, now: Instant) {
+        let size = size.clamp(1, self.get(now).max);
+        let mut state = self.state();
+        (state.limits.max, state.ceiling) = (size, Some((size, now + COOLDOWN)));
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn size_follows_the_speed_of_the_handlers() {
-        for (micros, min, max) in [(50, 256, 256), (1_000, 20, 128), (5_000, 4, 32), (25_000, 2, 8)] {
+        for (micros, min, max) in [(50, 256, 256), (1_000, 100, 128), (5_000, 20, 32), (25_000, 4, 8)] {
             let limits = settle(&BatchSize::new(256), Duration::ZERO, Duration::from_micros(micros));
             assert_eq!(limits, BatchLimits { min, max }, "{micros} µs per event");
         }
@@ -168,12 +169,21 @@ mod tests {
     }
 
     #[test]
+    fn batches_shrink_after_a_timeout_and_recover_later() {
+        let (size, now) = (BatchSize::new(256), Instant::now());
+        settle(&size, Duration::ZERO, Duration::ZERO);
+        size.limit(64, now);
+        assert_eq!(settle(&size, Duration::ZERO, Duration::ZERO).max, 64);
+        assert_eq!(size.get(now + COOLDOWN).max, 128);
+    }
+
+    #[test]
     fn batching_resumes_after_a_pause() {
         let (size, now) = (BatchSize::new(8), Instant::now());
         assert_eq!(size.get(now).max, 8);
-        size.pause(now);
-        assert_eq!([size.get(now + PAUSE / 2).max, size.get(now + PAUSE).max], [1, SMALLEST]);
+        size.limit(1, now);
+        assert_eq!([size.get(now + COOLDOWN / 2).max, size.get(now + COOLDOWN).max], [1, SMALLEST]);
         size.record_success(4, Duration::ZERO, MAX_DURATION);
-        assert_eq!(size.get(now + PAUSE).max, 8);
+        assert_eq!(size.get(now + COOLDOWN).max, 8);
     }
 }

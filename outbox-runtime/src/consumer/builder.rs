@@ -161,8 +161,8 @@ impl Consumer {
 /// recorded, and then continues with live events. By default, one instance applies one transaction at a time, and the
 /// others stand by. Its handlers cannot emit events, change timers or erase aggregates.
 ///
-/// The order between aggregates holds in a catch-up, but not for live events or past a parked one. A handler must
-/// therefore fail if a row that it needs is missing, so that it is retried.
+/// The order between aggregates holds in a catch-up and on the database transport, but not on a broker or past a parked
+/// event. A handler must therefore fail if a row that it needs is missing, so that it is retried.
 ///
 /// ```
 /// use outbox_runtime::{Envelope, prelude::*};
@@ -304,8 +304,8 @@ impl ConsumerBuilder {
     ///
     /// Enable this for a consumer that subscribes to an existing stream and does not need its history. The consumer
     /// then **cannot detect that an aggregate's first events are late or lost**, for example after its database is
-    /// restored. If a replay delivers them later, they are [omitted](ConsumerStatus::omitted). If the relay does, they
-    /// are sequence conflicts, except with [`StartFrom::Now`]. Other gaps follow the [order policy](Self::order).
+    /// restored. If a replay delivers them later, they are [omitted](ConsumerStatus::omitted). If they arrive live,
+    /// they are sequence conflicts, except with [`StartFrom::Now`]. Other gaps follow the [order policy](Self::order).
     ///
     /// At startup, this also releases the events that are waiting for the start of their sequence. Stop all instances
     /// without the option first. Each aggregate is counted in [`ConsumerStatus::joined_mid_stream`].
@@ -371,7 +371,7 @@ impl ConsumerBuilder {
     /// Runs a [saga](crate::saga). Its start events and replies must arrive through this consumer's source.
     ///
     /// Each transition commits the instance's state, its deadline and its next command in the event's transaction,
-    /// after all handlers. The database therefore needs the outbox tables too, and a relay.
+    /// after all handlers. The database therefore needs the outbox tables too.
     ///
     /// Deadlines and repairs are handled only while the consumer is [ready](ConsumerStatus::health). After a start or
     /// an outage, they wait until it has been idle for 2 seconds, or for at most 30, so that queued replies come first.
@@ -599,20 +599,21 @@ impl<K: 'static> ConsumerBuilder<K> {
     }
 
     /// Lets up to this many deliveries share a transaction, so that fast handlers process a backlog sooner. Defaults to
-    /// 1, a transaction per event, or to 256 with a [batch handler](Self::on_batch). Clamped to `1..=256`.
+    /// 1, a transaction per handled event, or to 256 with a [batch handler](Self::on_batch). Clamped to `1..=256`.
     ///
     /// **Batched handlers share a transaction**, including its row locks, deferred constraints, PostgreSQL's `now()`
     /// and `SET LOCAL` settings. See [`batch_key`](Self::batch_key) if a setting depends on the event. On MySQL, a
     /// batch can make another transaction the victim of a deadlock that single events would not cause.
     ///
     /// An idle consumer starts a delivery immediately, so test the handlers with a backlog. While a transaction is
-    /// running, deliveries wait up to 20 milliseconds to share the next one. Batches start at 16 deliveries and grow
+    /// running, deliveries wait up to 50 milliseconds to share the next one. Batches start at 16 deliveries and grow
     /// while they are fast. Slow handlers get small batches, and use the whole [`concurrency`](Self::concurrency).
     ///
     /// If a handler fails, the batch is rolled back and its events run again in separate transactions, without counting
     /// an attempt. The same happens if the handlers take longer in total than half of `deadlock_timeout` on PostgreSQL
     /// (500 milliseconds by default) or 2 seconds on MySQL. After such a timeout or a failed statement, the consumer
-    /// logs a warning, closes the connection except on SQLite, and does not batch for 10 seconds.
+    /// logs a warning, closes the connection except on SQLite, and shrinks batches for 10 seconds: to a quarter after a
+    /// timeout, and otherwise to single events.
     ///
     /// Events that are out of order, follow a parked event or have [`effects`](Self::effects) are never batched.
     pub fn batch_size(mut self, deliveries: usize) -> Self {
@@ -651,6 +652,26 @@ impl<K: 'static> ConsumerBuilder<K> {
     #[doc(alias = "CloudEvents")]
     pub fn accept_foreign_events(mut self, enabled: bool) -> Self {
         self.config.accept_foreign_events = enabled;
+        self
+    }
+
+    /// Names the aggregates that emit the handled events, for a program that does not contain their `#[aggregate]`. Use
+    /// the [name in their ordering key](crate::event::OrderingKey::name).
+    ///
+    /// A consumer that first starts on the [database transport](crate::transport::DatabaseBus) writes nothing for the
+    /// events of other aggregates. By default it finds its aggregates in the program, and records every event if none
+    /// of them emits one of its types.
+    ///
+    /// The list only affects speed. If another aggregate emits a handled type, the consumer reads that one too,
+    /// starting with this event. It never stops reading an aggregate.
+    pub fn aggregates(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.config.aggregates = Some(names.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Keeps the database transport from moving its first events until `connected` is cancelled.
+    pub(crate) fn move_after(mut self, connected: CancellationToken) -> Self {
+        self.config.peers_connected = Some(connected);
         self
     }
 
@@ -819,8 +840,8 @@ impl<K: 'static> ConsumerBuilder<K> {
         Ok(consumer)
     }
 
-    /// Processes a finite source, such as an import, in the current task. Completes when the source is closed and all
-    /// received deliveries are committed.
+    /// Processes a finite source, such as an import. Handlers run in spawned tasks. Completes when the source is closed
+    /// and all received deliveries are committed.
     ///
     /// Dropping the future loses no events, because unacknowledged ones are redelivered.
     ///
@@ -899,6 +920,7 @@ impl<K: 'static> ConsumerBuilder<K> {
             return Err(ConsumerError::InvalidConfig(format!("`{name}` has a handler; remove `drop_event_type`")));
         }
         config.event_types.extend(types);
+        config.aggregates = config.resolve_aggregates();
         config.upcasters.check(&steps)?;
         let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));
         let retry_order = match (config.is_ordered(), config.accept_foreign_events) {

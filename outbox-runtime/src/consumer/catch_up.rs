@@ -5,13 +5,11 @@ use std::{collections::VecDeque, mem};
 use chrono::TimeDelta;
 use futures_util::future::{BoxFuture, try_join};
 use sea_orm::DatabaseConnection;
-use serde_json::json;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{instance::Instance, logs::Logs};
 use crate::{
     db::StoreError,
-    event::Envelope,
     fault::{FaultPoint, Mutation, is_mutated, reach},
     store::{
         inbox::{
@@ -133,10 +131,7 @@ fn merge(inputs: &mut [Input<'_>]) -> Vec<LogRow> {
 }
 
 fn delivery(row: LogRow, acknowledge: mpsc::UnboundedSender<()>) -> Incoming {
-    let event = row.event.unwrap_or_else(|error| {
-        Envelope::unreadable(row.event_id, json!({ "problem": error.to_string(), "place": "outbox_events" }), b"")
-    });
-    Incoming::new(event, async move || {
+    Incoming::new(row.into_envelope(), async move || {
         let _ = acknowledge.send(());
         Ok(())
     })

@@ -4,12 +4,13 @@ use std::{collections::BTreeSet, fmt, pin::Pin, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
 use serde::Deserialize;
+use tokio_util::sync::CancellationToken;
 
 use super::{error::HandlerError, retention::InboxRetention};
 use crate::{
     backoff::RetryPolicy,
     db::Tx,
-    event::{ANY_EVENT_TYPE, EventContext, FOREIGN_PRODUCER, LocalUpcasters},
+    event::{ANY_EVENT_TYPE, AggregateDescriptor, EventContext, FOREIGN_PRODUCER, LocalUpcasters, emitters},
     saga::Saga,
     store::inbox::record::Record,
     transport::StartFrom,
@@ -35,6 +36,10 @@ pub(super) struct Config {
     /// The types of all handlers, effects and sagas. Set at startup.
     pub(super) event_types: BTreeSet<&'static str>,
     pub(super) dropped_types: BTreeSet<String>,
+    /// The sequence names that this release reads, or `None` for all. Completed at startup.
+    pub(super) aggregates: Option<BTreeSet<String>>,
+    /// Cancelled once all sources of the consumer's service have connected.
+    pub(super) peers_connected: Option<CancellationToken>,
     pub(super) retries: RetryPolicy,
     pub(super) gap_alert_after: Duration,
     pub(super) upgrade_retry_interval: Duration,
@@ -82,6 +87,21 @@ impl Config {
             || self.dropped_types.contains(name)
     }
 
+    /// Returns the sequence names of the listed aggregates and of those that emit a handled type, or `None` if a type
+    /// could belong to any.
+    pub(super) fn resolve_aggregates(&self) -> Option<BTreeSet<String>> {
+        let emitters: Vec<_> = self.event_types.iter().map(|name| emitters(name)).collect();
+        let is_unknown = emitters.is_empty() || emitters.iter().any(Vec::is_empty);
+        if self.unknown_types == UnknownTypes::Park || (is_unknown && self.aggregates.is_none()) {
+            return None;
+        }
+        let mut names = self.aggregates.clone().unwrap_or_default();
+        let is_read = |name: &str| names.contains(name) || emitters.iter().flatten().any(|other| *other == name);
+        let linked: Vec<_> = AggregateDescriptor::all().filter(|aggregate| is_read(aggregate.name)).collect();
+        names.extend(linked.iter().map(|aggregate| aggregate.sequence_name.to_owned()));
+        Some(names)
+    }
+
     pub(super) fn is_ordered(&self) -> bool {
         self.order != OrderPolicy::Ignore
     }
@@ -118,6 +138,8 @@ impl Default for Config {
             lease: Duration::from_secs(10),
             event_types: BTreeSet::new(),
             dropped_types: BTreeSet::new(),
+            aggregates: None,
+            peers_connected: None,
             retries: RetryPolicy::default(),
             gap_alert_after: Duration::from_mins(1),
             upgrade_retry_interval: Duration::from_mins(1),

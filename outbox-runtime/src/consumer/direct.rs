@@ -24,7 +24,7 @@ impl DirectConsumer {
     pub(crate) async fn initialize(&self) -> Result<(), Halt> {
         let instance = self.processor.instance();
         startup::check(instance, self.processor.has_effects()).await?;
-        instance.begin_turn(&startup::register(instance).await?.record);
+        instance.begin_turn(&startup::register(instance).await?.record, false);
         Ok(())
     }
 

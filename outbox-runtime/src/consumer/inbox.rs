@@ -57,7 +57,11 @@ impl ReadyEvent {
         if self.event.context.is_foreign() {
             return Continuity::Next;
         }
-        ordering::continuity(self.position, self.event.context.aggregate_sequence, instance.turn().joins_mid_stream)
+        ordering::continuity(
+            self.position,
+            self.event.context.aggregate_sequence,
+            instance.turn_for(self.event.context.ordering_key().name).joins_mid_stream,
+        )
     }
 
     /// Returns whether an erasure's marker can be applied before this event. Otherwise, applying the marker clears the
@@ -65,7 +69,7 @@ impl ReadyEvent {
     pub(super) fn can_be_overtaken(&self, instance: &Instance) -> bool {
         let config = &instance.config;
         let accepts_gap = matches!(config.order, OrderPolicy::Reconcile(_))
-            || (instance.turn().joins_mid_stream && self.position == 0);
+            || (instance.turn_for(self.event.context.ordering_key().name).joins_mid_stream && self.position == 0);
         // A parked event blocks the marker.
         let can_be_passed = accepts_gap && !matches!(self.via, ReadyVia::Parked);
         (!config.is_ordered() || can_be_passed) && !self.event.context.is_foreign()
@@ -122,7 +126,12 @@ impl<'a> InboxTx<'a> {
     /// Locks the item's aggregate and decides how to proceed.
     ///
     /// A failure in `prior` is recorded in place of a new attempt, unless the event has been resolved in the meantime.
-    pub(super) fn plan(self, item: &'a WorkItem, prior: &'a PriorAttempt) -> BoxFuture<'a, Result<Plan, AttemptError>> {
+    pub(super) fn plan(
+        mut self,
+        item: &'a WorkItem,
+        prior: &'a PriorAttempt,
+    ) -> BoxFuture<'a, Result<Plan, AttemptError>> {
+        self.turn = self.instance.turn_for(item.sequence_name());
         Box::pin(async move {
             self.check_generation().await?;
             let plan = match item {
@@ -217,6 +226,13 @@ impl<'a> InboxTx<'a> {
         }
     }
 
+    /// Sets the timeouts, and ends the turn after a failover. The new server may lack events that the consumer has
+    /// buffered, and results that it has acknowledged.
+    async fn check_server(self) -> Result<(), AttemptError> {
+        let is_same = self.store.registry.begin_on(self.tx, self.turn.server).await?;
+        if is_same { Ok(()) } else { Err(AttemptError::Halt(Halt::Superseded)) }
+    }
+
     /// Records each group whose events continue their sequences as processed, and clears the other groups. Roll back if
     /// that leaves none, because the single group of a serial projection may have been recorded in part.
     pub(super) fn record_batch(self, groups: &'a mut [Vec<Arc<Envelope>>]) -> BoxFuture<'a, Result<(), AttemptError>> {
@@ -240,7 +256,10 @@ impl<'a> InboxTx<'a> {
         let (indexes, ranges): (Vec<usize>, Vec<EventRange>) = ranges.into_values().unzip();
         Box::pin(async move {
             self.check_generation().await?;
-            let recorded = self.store.batches.record(self.tx, &ranges).await?;
+            if !self.store.positions.has_fast_path() {
+                self.check_server().await?;
+            }
+            let recorded = self.store.batches.record(self.tx, &ranges, self.turn.server).await?;
             for (index, range) in indexes.into_iter().zip(&ranges) {
                 if let Some(events) = groups.get_mut(index).filter(|_| !recorded.contains(&range.key)) {
                     events.clear();
@@ -303,7 +322,8 @@ impl<'a> InboxTx<'a> {
 
     async fn try_fast_path(self, event: &Arc<Envelope>) -> Result<Option<Plan>, DbErr> {
         let (key, event_id, sequence) = identify(event);
-        let plan = match self.store.positions.try_fast_path(self.tx, &key, sequence, event_id).await? {
+        let plan = match self.store.positions.try_fast_path(self.tx, &key, sequence, event_id, self.turn.server).await?
+        {
             FastPath::NotTaken => return Ok(None),
             FastPath::Duplicate => Plan::Commit(Outcome::DUPLICATE),
             FastPath::Recorded => {
@@ -323,7 +343,7 @@ impl<'a> InboxTx<'a> {
     ) -> Result<Arrival, AttemptError> {
         let Self { store, tx, .. } = self;
         let (key, event_id, sequence) = identify(event);
-        store.set_timeouts(tx).await?;
+        self.check_server().await?;
         if is_ordered && store.positions.has_fast_path() {
             // Few deliveries miss the fast path, so the extra statement is cheap. Those that do often belong to an
             // aggregate that another instance is retrying.
@@ -348,10 +368,10 @@ impl<'a> InboxTx<'a> {
         let standing = if may_be_processed && store.processed.contains(tx, event_id).await? {
             Standing::Processed
         } else if (turn.precedes_start(event) && !is_started)
-            || (is_repeated && head.is_some_and(|(_, head)| sequence < head && joins_at(head)))
+            || ((is_repeated || turn.was_omitted) && head.is_some_and(|(_, head)| sequence < head && joins_at(head)))
             || (is_ordered
                 && is_passed
-                && (is_repeated || turn.start.is_some())
+                && (is_repeated || turn.start.is_some() || turn.was_omitted)
                 && store.positions.has_joined_after(tx, &key, sequence).await?)
         {
             Standing::BeforeStart
@@ -415,7 +435,7 @@ impl<'a> InboxTx<'a> {
     }
 
     async fn plan_parked(self, key: &str, failed: Option<&FailedAttempt>) -> Result<Plan, AttemptError> {
-        self.store.set_timeouts(self.tx).await?;
+        self.check_server().await?;
         // The first read only avoids a needless lock. It must be repeated under the lock.
         if self.next_parked(key, failed).await?.is_none() {
             return Ok(Plan::Commit(Outcome::Unchanged));

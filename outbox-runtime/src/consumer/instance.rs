@@ -27,6 +27,10 @@ pub(super) struct Turn {
     pub(super) start: Option<DateTime<Utc>>,
     pub(super) joins_mid_stream: bool,
     pub(super) is_catch_up: bool,
+    /// Whether the consumer has omitted earlier events of the aggregate. Set by [`Instance::turn_for`].
+    pub(super) was_omitted: bool,
+    /// The only server on which deliveries may commit, if they come from a database.
+    pub(super) server: Option<i64>,
     /// Events that occurred before this time may come from both a log and the source.
     overlap_until: Option<DateTime<Utc>>,
 }
@@ -56,7 +60,7 @@ pub(super) struct Instance {
     /// Keeps the schemas of `db` pinned after startup.
     pub(super) schemas: OnceLock<Option<Arc<Schemas>>>,
     pub(super) store: Inbox,
-    pub(super) turn: Mutex<Turn>,
+    pub(super) turn: Mutex<(Turn, Record)>,
     pub(super) sagas: Vec<SagaRunner>,
     pub(super) status: StatusReporter,
     /// Interrupts the delays between attempts, but never a statement or a handler.
@@ -65,17 +69,36 @@ pub(super) struct Instance {
 
 impl Instance {
     pub(super) fn turn(&self) -> Turn {
-        *self.turn.lock().unwrap_or_else(PoisonError::into_inner)
+        self.turn.lock().unwrap_or_else(PoisonError::into_inner).0
     }
 
-    pub(super) fn begin_turn(&self, record: &Record) {
-        *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = Turn {
+    /// Returns the turn as it applies to the sequences with this name.
+    pub(super) fn turn_for(&self, sequence_name: &str) -> Turn {
+        let (turn, record) = &*self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_omitted = !record.has_always_read(sequence_name);
+        // A second catch-up must not run a handler on the events from before it was added.
+        let added_at = record
+            .reads_since(sequence_name)
+            .filter(|_| was_omitted && turn.is_catch_up && record.catch_up.is_repeated);
+        Turn {
+            start: turn.start.max(added_at),
+            was_omitted,
+            joins_mid_stream: turn.joins_mid_stream || was_omitted,
+            ..*turn
+        }
+    }
+
+    pub(super) fn begin_turn(&self, record: &Record, reads_database: bool) {
+        let turn = Turn {
+            was_omitted: false,
+            server: reads_database.then_some(record.server),
             generation: record.generation,
             start: record.start.filter(|start| *start > BEGINNING),
             joins_mid_stream: self.config.joins_mid_stream(record),
             is_catch_up: record.stage == Stage::Reading,
             overlap_until: record.catch_up.finished_at,
         };
+        *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = (turn, record.clone());
     }
 
     /// Returns whether this copy of an event is addressed to another consumer.

@@ -7,7 +7,10 @@ use std::{
     collections::BTreeSet,
     future::pending,
     pin::pin,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -73,13 +76,14 @@ enum Next {
 
 /// Runs until the source closes, `shutdown` completes or a fatal error occurs, and then waits for running jobs.
 ///
-/// Jobs are not spawned, so reaching the shutdown timeout or dropping this future rolls back their transactions and
+/// Reaching the shutdown timeout or dropping this future aborts the jobs, which rolls back their transactions and
 /// leaves them unacknowledged.
 pub(super) async fn run<S: Source>(
     processor: Processor,
     source: S,
     shutdown: impl Future,
 ) -> Result<(), ConsumerError> {
+    let processor = Arc::new(processor);
     let instance = processor.instance();
     let mut running = Box::pin(run_until_shutdown(&processor, Reader::new(source, instance.status.clone())));
     tokio::select! {
@@ -89,7 +93,7 @@ pub(super) async fn run<S: Source>(
     running.await
 }
 
-async fn run_until_shutdown<S: Source>(processor: &Processor, mut reader: Reader<S>) -> Result<(), ConsumerError> {
+async fn run_until_shutdown<S: Source>(processor: &Arc<Processor>, mut reader: Reader<S>) -> Result<(), ConsumerError> {
     let instance = processor.instance();
     let Instance { name, db, config, quota, sagas, status, .. } = instance;
     let limit = UNRESPONSIVE_AFTER.min(config.shutdown_timeout);
@@ -99,6 +103,7 @@ async fn run_until_shutdown<S: Source>(processor: &Processor, mut reader: Reader
         Some(Err(Halt::Fatal(error))) => return Err(error),
         _ => return Ok(()),
     };
+    reader.follow_server(entry.record.server);
     if !config.is_serial() && config.logs.is_empty() {
         reader.prepare(lifecycle.describe(&entry.record), entry.record.is_undecided()).await;
     }
@@ -126,7 +131,7 @@ async fn run_until_shutdown<S: Source>(processor: &Processor, mut reader: Reader
 }
 
 pub(super) struct Lifecycle<'a> {
-    processor: &'a Processor,
+    processor: &'a Arc<Processor>,
     instance: &'a Instance,
     inbox_id: String,
     /// Whether the outbox of the consumer's service has published events that predate the consumer.
@@ -136,7 +141,7 @@ pub(super) struct Lifecycle<'a> {
 }
 
 impl<'a> Lifecycle<'a> {
-    pub(super) fn new(processor: &'a Processor) -> Self {
+    pub(super) fn new(processor: &'a Arc<Processor>) -> Self {
         let (instance, is_reader) = (processor.instance(), AtomicBool::new(false));
         Self { processor, instance, inbox_id: String::new(), has_older_events: false, is_reader }
     }
@@ -280,7 +285,11 @@ impl<'a> Lifecycle<'a> {
         let overlap = (config.is_projection && !config.logs.is_empty()).then(|| record.created_at - OVERLAP);
         ConsumerInfo {
             inbox_id: self.inbox_id.clone(),
-            allows_reordering: config.order == OrderPolicy::Ordered && !config.joins_mid_stream(record),
+            allows_reordering: config.order == OrderPolicy::Ordered
+                && !config.joins_mid_stream(record)
+                && record.added_aggregates.is_empty(),
+            is_exclusive: config.is_serial(),
+            peers_connected: config.peers_connected.clone(),
             read_ahead: config.read_ahead(),
             start_from: if is_now { StartFrom::Now } else { StartFrom::Beginning },
             started_at: record.start.filter(|start| *start > BEGINNING).or(overlap),
@@ -314,6 +323,7 @@ impl<'a> Lifecycle<'a> {
         oldest.extend(subscription.as_ref().and_then(|subscription| subscription.oldest_published));
         let has_older = self.has_older_events || reader.had_backlog() || oldest.iter().any(|at| *at <= created_at);
         let logs = Logs::open(&config.logs, reader.log().as_ref()).await?;
+        let missed_since = subscription.as_ref().and_then(|subscription| subscription.missed_since);
         let is_complete = subscription.is_some_and(|subscription| subscription.is_complete) && logs.ids().count() == 1;
         let decide = |Entry { record, .. }: &mut Entry| {
             if !is_new(record) {
@@ -325,6 +335,9 @@ impl<'a> Lifecycle<'a> {
                 record.waiting = Some(NEEDS_START.to_owned());
                 return;
             }
+            if is_first && id.is_some() {
+                record.aggregates.clone_from(&config.aggregates);
+            }
             let start = *record.start.get_or_insert(BEGINNING);
             if logs.is_empty() || (is_first && is_complete && !record.is_projection) {
                 (record.stage, record.waiting) = (Stage::Live, None);
@@ -333,7 +346,9 @@ impl<'a> Lifecycle<'a> {
                     record.join_mid_stream();
                 }
             } else {
+                let since = missed_since.filter(|_| matches!(record.stage, Stage::Finishing | Stage::Live));
                 record.begin_catch_up(logs.ids());
+                record.catch_up.since = since;
                 record.catch_up.is_repeated = !is_first;
                 record.catch_up.is_covered = is_first && (is_complete || start >= record.created_at);
             }
@@ -373,12 +388,16 @@ impl<'a> Lifecycle<'a> {
         if record.stage == Stage::Reading {
             return self.catch_up(&logs, &record).await.map(|()| Next::Turn);
         }
-        self.instance.begin_turn(&record);
+        if reader.follow_server(record.server) {
+            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
+            return Ok(Next::Turn);
+        }
+        self.instance.begin_turn(&record, reader.log().is_some());
         let (stop, log) = (self.instance.shutdown.child_token(), reader.log());
         let watch = async {
             if record.is_projection { quiet(self.watch(&record, log.as_ref())).await } else { pending().await }
         };
-        self.work_during(reader, &stop, Box::pin(watch)).await?;
+        self.work_during(reader, &record, &stop, Box::pin(watch)).await?;
         if !stop.is_cancelled() || self.instance.shutdown.is_cancelled() {
             return Ok(Next::End);
         }
@@ -390,11 +409,11 @@ impl<'a> Lifecycle<'a> {
     /// Reads the logs until they end or the record changes.
     pub(super) fn catch_up<'b>(&'b self, logs: &'b Logs, record: &'b Record) -> BoxFuture<'b, Result<(), TurnError>> {
         Box::pin(async move {
-            self.instance.begin_turn(record);
+            self.instance.begin_turn(record, true);
             let (source, feed) = catch_up::start(self.instance, logs, record);
             let mut reader = Reader::new(source, self.instance.status.clone());
             let stop = self.instance.shutdown.child_token();
-            Ok(self.work_during(&mut reader, &stop, quiet(feed)).await?.unwrap_or(Ok(()))?)
+            Ok(self.work_during(&mut reader, record, &stop, quiet(feed)).await?.unwrap_or(Ok(()))?)
         })
     }
 
@@ -402,10 +421,11 @@ impl<'a> Lifecycle<'a> {
     async fn work_during<S: Source, T>(
         &self,
         reader: &mut Reader<S>,
+        record: &Record,
         stop: &CancellationToken,
         future: impl Future<Output = T>,
     ) -> Result<Option<T>, ConsumerError> {
-        let mut working = pin!(work(self.processor, reader, stop));
+        let mut working = pin!(work(self.processor, reader, record, stop));
         let output = tokio::select! {
             result = &mut working => return result.map(|()| None),
             output = future => output,

@@ -69,7 +69,7 @@ impl Logs {
         if record.waiting.is_some() || record.catch_up.is_covered {
             return Ok(());
         }
-        let start = record.start.unwrap_or(BEGINNING);
+        let start = record.start.max(record.catch_up.since).unwrap_or(BEGINNING);
         for (id, db) in &self.0 {
             let range = record.catch_up.logs.get(id).copied().flatten();
             if range.is_some_and(|range| range.after.timestamp > range.until.max(start)) {
@@ -99,7 +99,7 @@ impl Logs {
     /// Fixes the end of each log that the catch-up has not begun to read. The subscription must exist, so that it
     /// receives every event that commits later.
     pub(super) async fn measure(&self, record: &mut Record) -> Result<(), StoreError> {
-        let from = (record.start.unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
+        let from = (record.start.max(record.catch_up.since).unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
         for (id, db) in &self.0 {
             if let unread @ None = record.catch_up.logs.entry(id.clone()).or_default() {
                 record.catch_up.total += unread.insert(Range::since(db, from).await?).count(db).await?;

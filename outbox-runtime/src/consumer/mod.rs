@@ -1,4 +1,4 @@
-//! Applies events from a broker to the consumer's database, once and in order per aggregate.
+//! Applies events to the consumer's database, once and in order per aggregate.
 //!
 //! A delivery runs in one transaction that locks the aggregate's position, records the event as processed and calls
 //! the handlers. An event that cannot be applied yet is *parked*: its envelope is stored for a later retry. In both
@@ -61,6 +61,7 @@ mod status;
 mod throttle;
 mod timeout;
 mod types;
+mod unhandled;
 
 pub use builder::{Consumer, ConsumerBuilder, Projection, ProjectionBuilder};
 pub use config::{Gap, GapAction, OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};

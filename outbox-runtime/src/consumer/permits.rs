@@ -1,29 +1,32 @@
 //! Limits the number of running jobs. A job that has to wait can release its permit, so that other aggregates proceed.
 
 use std::{
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::{instance::Instance, types::Halt};
 
 pub(super) struct Permits {
-    semaphore: Semaphore,
+    semaphore: Arc<Semaphore>,
     released: Notify,
     suspended: AtomicUsize,
 }
 
 impl Permits {
     pub(super) fn new(concurrency: usize) -> Self {
-        Self { semaphore: Semaphore::new(concurrency), released: Notify::new(), suspended: AtomicUsize::new(0) }
+        Self { semaphore: Semaphore::new(concurrency).into(), released: Notify::new(), suspended: AtomicUsize::new(0) }
     }
 
     /// Returns a permit for a new job. The semaphore is fair, so resuming jobs take precedence.
-    pub(super) fn try_acquire(&self) -> Option<Permit<'_>> {
-        let held = self.semaphore.try_acquire().ok()?;
-        Some(Permit { permits: self, held: Some(held) })
+    pub(super) fn try_acquire(self: &Arc<Self>) -> Option<Permit> {
+        let held = Arc::clone(&self.semaphore).try_acquire_owned().ok()?;
+        Some(Permit { permits: Arc::clone(self), held: Some(held) })
     }
 
     /// Waits until a job releases its permit in [`Permit::suspend`].
@@ -38,12 +41,12 @@ impl Permits {
 }
 
 /// A job's permit, which is released on drop.
-pub(super) struct Permit<'a> {
-    permits: &'a Permits,
-    held: Option<SemaphorePermit<'a>>,
+pub(super) struct Permit {
+    permits: Arc<Permits>,
+    held: Option<OwnedSemaphorePermit>,
 }
 
-impl Permit<'_> {
+impl Permit {
     /// Releases the permit, waits for `delay` and acquires a permit again. Fails on shutdown.
     pub(super) async fn suspend(&mut self, instance: &Instance, delay: Duration) -> Result<(), Halt> {
         self.permits.suspended.fetch_add(1, Ordering::AcqRel);
@@ -52,7 +55,7 @@ impl Permit<'_> {
         self.permits.released.notify_one();
         instance.sleep(delay).await?;
         tokio::select! {
-            permit = self.permits.semaphore.acquire() => self.held = permit.ok(),
+            permit = Arc::clone(&self.permits.semaphore).acquire_owned() => self.held = permit.ok(),
             () = instance.shutdown.cancelled() => return Err(Halt::Shutdown),
         }
         Ok(())

@@ -38,18 +38,14 @@ enum PollResult {
 pub(super) struct Poller<'a> {
     instance: &'a Instance,
     shared: Arc<SharedPoll>,
-    retry_wakeup: Notify,
+    /// Causes an early poll, because a new retry may be due before the next regular one.
+    retry_wakeup: &'a Notify,
     stop: CancellationToken,
 }
 
 impl<'a> Poller<'a> {
-    pub(super) fn new(instance: &'a Instance, stop: CancellationToken) -> Self {
-        Self { instance, shared: SharedPoll::of(&instance.db), retry_wakeup: Notify::new(), stop }
-    }
-
-    /// Polls early, because a new retry may be due before the next regular poll.
-    pub(super) fn wake(&self) {
-        self.retry_wakeup.notify_one();
+    pub(super) fn new(instance: &'a Instance, retry_wakeup: &'a Notify, stop: CancellationToken) -> Self {
+        Self { instance, shared: SharedPoll::of(&instance.db), retry_wakeup, stop }
     }
 
     /// Waits for due aggregates, or returns an empty list once stopped, paused or resumed. Set `throttle` if the

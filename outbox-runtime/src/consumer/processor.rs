@@ -305,6 +305,18 @@ impl Processor {
             && self.handlers.is_unknown(&self.decoder, event)
     }
 
+    pub(super) fn has_handler(&self, event: &Envelope) -> bool {
+        let types = &self.instance.config.event_types;
+        types.contains(event.event_type.as_str()) || !self.handlers.is_unknown(&self.decoder, event)
+    }
+
+    /// Returns whether processing the event only advances its position.
+    pub(super) fn ignores(&self, event: &Envelope) -> bool {
+        self.instance.config.unknown_types == UnknownTypes::Skip
+            && !event.event_type.starts_with("outbox.")
+            && !self.has_handler(event)
+    }
+
     /// Calls the handlers for an event that `tx` has recorded as processed.
     async fn handle(
         &self,
@@ -363,8 +375,8 @@ impl Processor {
             // The batch itself may have made a statement fail, which skips a handler's cleanup like a cancellation.
             tx.discard_connection();
             let (consumer, size) = (&*self.instance.name, groups.iter().map(Vec::len).sum::<usize>());
-            tracing::warn!(consumer, size, is_timeout, "batch timed out or a statement in it failed; pausing batching");
-            self.batch_size.pause(Instant::now());
+            tracing::warn!(consumer, size, is_timeout, "batch timed out or a statement in it failed; limiting batches");
+            self.batch_size.limit(if is_timeout { size / 4 } else { 1 }, Instant::now());
         }
         match error {
             BatchError::TimedOut(Some(session)) => Box::pin(terminate(&self.instance, tx, session)).await,
@@ -465,7 +477,7 @@ impl Processor {
         };
         if has_emitted {
             tracing::warn!(consumer, size, "batch handler emitted an event, which needs one cause; pausing batching");
-            self.batch_size.pause(Instant::now());
+            self.batch_size.limit(1, Instant::now());
         } else if result.is_err() {
             // The error may quote a redacted field. It is stored if an event also fails separately.
             tracing::warn!(consumer, size, "batch handler failed; processing its events separately");
@@ -477,9 +489,8 @@ impl Processor {
 
     /// Returns the leading events that need nothing but their handlers.
     fn batchable_prefix(&self, events: &[Arc<Envelope>]) -> Vec<Arc<Envelope>> {
-        let turn = self.instance.turn();
         let is_batchable = |event: &&Arc<Envelope>| {
-            !turn.precedes_start(event)
+            !self.instance.turn_for(event.context.ordering_key().name).precedes_start(event)
                 && !self.instance.is_for_another(event)
                 && self.instance.config.accepts_producer(&event.context.producer_id)
                 && event.event_type != SKIPPED_EVENT

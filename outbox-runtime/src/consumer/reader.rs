@@ -31,6 +31,8 @@ pub(super) struct Reader<S> {
     had_backlog: Option<bool>,
     /// A permanent error from connecting, for the next call to return.
     fatal: Option<SourceError>,
+    /// The server that had the inbox when the source connected.
+    server: i64,
     delays: Backoff,
     retry_at: Option<Instant>,
     /// When to report the source as available, unless it fails again.
@@ -47,6 +49,7 @@ impl<S: Source> Reader<S> {
             has_joined: false,
             had_backlog: Some(false),
             fatal: None,
+            server: 0,
             delays: outage_backoff(),
             retry_at: None,
             recovered_at: None,
@@ -68,6 +71,11 @@ impl<S: Source> Reader<S> {
     /// Returns `None` unless the source has connected to the database transport.
     pub(super) fn subscription(&self) -> Option<Subscription> {
         self.consumer.subscription.get().cloned()
+    }
+
+    /// Records the inbox's server. Returns whether the database transport may have buffered events from another one.
+    pub(super) fn follow_server(&mut self, server: i64) -> bool {
+        std::mem::replace(&mut self.server, server) != server && self.subscription().is_some()
     }
 
     pub(super) fn log(&self) -> Option<DatabaseConnection> {

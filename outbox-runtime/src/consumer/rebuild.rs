@@ -66,6 +66,7 @@ pub(super) async fn run<R>(processor: Processor, reset: R) -> Result<(), Rebuild
 where
     R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
 {
+    let processor = std::sync::Arc::new(processor);
     let instance = processor.instance();
     let logs = check(instance).await?;
     let tx = begin_reset(instance).await?;
@@ -160,6 +161,8 @@ fn restart(instance: &Instance, logs: &Logs, entry: &mut Entry) {
         unknown: None,
         ..old
     };
+    entry.record.add_aggregates(instance.config.aggregates.as_ref(), entry.now);
+    entry.record.merge_aggregates();
     entry.record.added_types.clear();
     entry.record.needs_rebuild.clear();
     entry.record.policy.joined_at = None;

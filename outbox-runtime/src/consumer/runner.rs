@@ -1,15 +1,19 @@
 //! The main loop of a consumer that reads from a source.
 
-use std::{mem, pin::pin, time::Duration};
+use std::{mem, panic::resume_unwind, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{
     FutureExt as _,
-    future::{OptionFuture, join_all},
-    stream::{FuturesUnordered, StreamExt as _},
+    future::{BoxFuture, OptionFuture, join_all},
 };
 use sea_orm::DbBackend;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::{
+    sync::Notify,
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until, timeout},
+};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::{
     batching::BatchLimits,
@@ -24,25 +28,70 @@ use super::{
     scheduler::{AggregateBatch, Job, Scheduler, Task, UnackedDelivery},
     throttle::Throttle,
     types::{AggregateKey, Halt, Outcome, PriorAttempt, WorkItem},
+    unhandled::Unhandled,
 };
 use crate::{
     fault::{FaultPoint, reach},
-    store::inbox::ParkReason,
+    store::inbox::{ParkReason, record::Record},
     transport::{Incoming, Source, SourceError},
 };
 
-enum Wakeup {
-    JobFinished(JobResult),
-    RetriesDue(Vec<AggregateKey>),
-    Received(Result<Option<Incoming>, SourceError>),
-    CapacityFreed,
+/// How long aborted jobs get to release their connections. A handler that blocks its thread cannot be aborted.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What the jobs of a turn share. Each runs in its own task, so that handlers use all threads of the runtime.
+struct JobContext {
+    processor: Arc<Processor>,
+    throttle: Throttle,
+    retry_scheduled: Notify,
 }
 
-#[derive(Clone, Copy)]
-struct JobContext<'a> {
-    processor: &'a Processor,
-    poller: &'a Poller<'a>,
-    throttle: &'a Throttle,
+/// The deliveries that have not started, and the state of their source.
+struct Intake<'a> {
+    instance: &'a Instance,
+    unhandled: Unhandled<'a>,
+    scheduler: Scheduler,
+    is_open: bool,
+    fatal: Option<ConsumerError>,
+}
+
+impl Intake<'_> {
+    fn has_capacity(&self, permits: &Permits) -> bool {
+        self.scheduler.queued() + permits.suspended() < self.instance.config.read_ahead()
+            && !self.instance.memory.is_full()
+            && !self.unhandled.is_full()
+    }
+
+    /// Queues a delivery or stores the source's error.
+    fn receive(&mut self, received: Result<Option<Incoming>, SourceError>) {
+        self.is_open = matches!(received, Ok(Some(_)));
+        match received {
+            Ok(Some(incoming)) => {
+                let memory = self.instance.memory.reserve(incoming.envelope().memory_size());
+                self.unhandled.push(UnackedDelivery::new(incoming, memory), &mut self.scheduler);
+            }
+            Ok(None) => {}
+            Err(error) => self.fail(error.into()),
+        }
+    }
+
+    fn fail(&mut self, error: ConsumerError) {
+        self.fatal.get_or_insert(error);
+        // Jobs that retry indefinitely would otherwise keep the error from being returned.
+        self.instance.shutdown.cancel();
+    }
+
+    fn finish_job(&mut self, result: JobResult, stop: &CancellationToken) {
+        match result.deferred_retry {
+            Ok(None) | Err(Halt::Shutdown) => {}
+            Err(Halt::Superseded) => stop.cancel(),
+            Ok(Some(key)) => self.scheduler.defer_retry(key),
+            Err(Halt::Fatal(error)) => self.fail(error),
+        }
+        for batch in result.unprocessed {
+            self.scheduler.finish(batch);
+        }
+    }
 }
 
 struct JobResult {
@@ -55,8 +104,9 @@ struct JobResult {
 /// Reads, schedules and runs jobs until the source closes or `stop` is cancelled, and then waits for running jobs.
 /// `stop` must be a child of the shutdown token.
 pub(super) async fn work<S: Source>(
-    processor: &Processor,
+    processor: &Arc<Processor>,
     reader: &mut Reader<S>,
+    record: &Record,
     stop: &CancellationToken,
 ) -> Result<(), ConsumerError> {
     let instance = processor.instance();
@@ -64,17 +114,16 @@ pub(super) async fn work<S: Source>(
     let parallelism = parallelism(instance);
     // Stops the poller. Unlike shutdown, it lets buffered deliveries finish after the source closes.
     let draining = CancellationToken::new();
-    let permits = Permits::new(config.max_concurrency());
-    let poller = Poller::new(instance, draining.clone());
+    let permits = Arc::new(Permits::new(config.max_concurrency()));
     let throttle = Throttle::new(config);
-    let context = JobContext { processor, poller: &poller, throttle: &throttle };
+    let context = Arc::new(JobContext { processor: Arc::clone(processor), throttle, retry_scheduled: Notify::new() });
+    let (throttle, poller) = (&context.throttle, Poller::new(instance, &context.retry_scheduled, draining.clone()));
     let mut monitor = LagMonitor::new(status.clone(), config.is_projection);
-    let mut scheduler = Scheduler::new(config.batch_key.clone(), config.is_serial());
-    let mut jobs = FuturesUnordered::new();
-    let mut due = Some(poller.next_due(false, 0));
-    let mut is_source_open = true;
+    let scheduler = Scheduler::new(config.batch_key.clone(), config.is_serial());
+    let unhandled = Unhandled::new(processor, record.clone(), reader.subscription().is_some());
+    let mut intake = Intake { instance, unhandled, scheduler, is_open: true, fatal: None };
+    let (mut jobs, mut due) = (JoinSet::new(), Some(poller.next_due(false, 0)));
     let mut is_paused = status.is_paused();
-    let mut fatal = None;
     let mut deadline = pin!(shutdown_deadline(instance));
     loop {
         if mem::replace(&mut is_paused, status.is_paused()) && !is_paused {
@@ -82,21 +131,17 @@ pub(super) async fn work<S: Source>(
         }
         let limits = if throttle.is_probing() { BatchLimits::SINGLE } else { processor.batch_limits() };
         // Collect the deliveries that have already arrived, so that they can share a transaction.
-        while limits.max > 1
-            && is_source_open
+        while intake.is_open
             && !is_paused
-            && fatal.is_none()
             && !stop.is_cancelled()
-            && has_capacity(instance, &scheduler, &permits)
+            && intake.has_capacity(&permits)
             && let Some(received) = monitor.receive(reader, true).now_or_never()
         {
-            is_source_open = enqueue(instance, &mut scheduler, received, &mut fatal);
-        }
-        if fatal.is_some() {
-            // Jobs that retry indefinitely would otherwise keep the error from being returned.
-            instance.shutdown.cancel();
+            intake.receive(received);
         }
         let is_stopping = stop.is_cancelled();
+        let (is_reading, scheduler) = (intake.is_open && !is_stopping, &mut intake.scheduler);
+        intake.unhandled.advance(scheduler, is_reading);
         if is_stopping {
             scheduler.discard_queued();
         }
@@ -112,45 +157,43 @@ pub(super) async fn work<S: Source>(
             && throttle.try_start(now, jobs.len() > permits.suspended())
             && let Some(job) = scheduler.next_job(limits, parallelism, now)
         {
-            jobs.push(run_job(context, permit, job));
+            jobs.spawn(run_job(Arc::clone(&context), permit, job).in_current_span());
         }
         let next_start = throttle.next_start().max(scheduler.held_until(limits, now).unwrap_or(now));
         let has_ready = !is_paused && scheduler.has_ready();
         let is_throttled = has_ready && next_start > now;
         status.set_backing_off(has_ready && throttle.is_probing());
-        let is_reading = is_source_open && !is_stopping;
         if !is_reading {
             draining.cancel();
-            if jobs.is_empty() && !is_throttled && due.is_none() {
+            if jobs.is_empty() && !is_throttled && due.is_none() && intake.unhandled.is_idle() {
                 break;
             }
         }
-        let can_read = is_reading && !is_paused && has_capacity(instance, &scheduler, &permits);
-        let wakeup = tokio::select! {
-            Some(result) = jobs.next(), if !jobs.is_empty() => Wakeup::JobFinished(result),
-            Some(keys) = async { OptionFuture::from(due.as_mut()).await }, if due.is_some() => Wakeup::RetriesDue(keys),
-            received = monitor.receive(reader, can_read), if is_reading => Wakeup::Received(received),
-            () = permits.released() => Wakeup::CapacityFreed,
-            () = async { sleep_until(next_start).await }, if is_throttled => Wakeup::CapacityFreed,
-            () = instance.memory.freed(), if !can_read => Wakeup::CapacityFreed,
-            () = stop.cancelled(), if !is_stopping => continue,
-            () = &mut deadline, if is_stopping => break,
-        };
-        match wakeup {
-            Wakeup::JobFinished(result) => finish_job(&mut scheduler, result, stop, &mut fatal),
-            Wakeup::RetriesDue(_) if !is_reading => due = None,
-            Wakeup::RetriesDue(keys) => {
-                let all_active = keys.iter().all(|key| scheduler.is_active(key));
-                due = Some(poller.next_due(all_active, jobs.len()));
-                for key in keys {
-                    scheduler.push_retry(key);
-                }
+        let can_read = is_reading && !is_paused && intake.has_capacity(&permits);
+        tokio::select! {
+            Some(result) = jobs.join_next() => match result.map_err(tokio::task::JoinError::try_into_panic) {
+                Ok(result) => intake.finish_job(result, stop),
+                Err(Ok(panic)) => resume_unwind(panic),
+                Err(Err(cancelled)) => intake.fail(ConsumerError::Ended(cancelled)),
+            },
+            Some(keys) = async { OptionFuture::from(due.as_mut()).await }, if due.is_some() => {
+                let all_active = keys.iter().all(|key| intake.scheduler.is_active(key));
+                due = is_reading.then(|| poller.next_due(all_active, jobs.len()));
+                keys.into_iter().filter(|_| is_reading).for_each(|key| intake.scheduler.push_retry(key));
             }
-            Wakeup::Received(received) => is_source_open = enqueue(instance, &mut scheduler, received, &mut fatal),
-            Wakeup::CapacityFreed => {}
+            received = monitor.receive(reader, can_read), if is_reading => intake.receive(received),
+            finished = intake.unhandled.next() => if let Some(finished) = finished {
+                intake.unhandled.finish(finished, &mut intake.scheduler, is_reading);
+            },
+            () = permits.released() => {}
+            () = async { sleep_until(next_start).await }, if is_throttled => {}
+            () = instance.memory.freed(), if !can_read => {}
+            () = stop.cancelled(), if !is_stopping => {}
+            () = &mut deadline, if is_stopping => break,
         }
     }
-    fatal.map_or(Ok(()), Err)
+    let _ = timeout(ABORT_TIMEOUT, jobs.shutdown()).await;
+    intake.fatal.map_or(Ok(()), Err)
 }
 
 /// Completes when the shutdown timeout has elapsed since the first poll.
@@ -185,67 +228,23 @@ pub(super) fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
     }
 }
 
-fn has_capacity(instance: &Instance, scheduler: &Scheduler, permits: &Permits) -> bool {
-    scheduler.queued() + permits.suspended() < instance.config.read_ahead() && !instance.memory.is_full()
-}
-
-/// Queues a delivery or stores the source's error. Returns whether the source is still open.
-fn enqueue(
-    instance: &Instance,
-    scheduler: &mut Scheduler,
-    received: Result<Option<Incoming>, SourceError>,
-    fatal: &mut Option<ConsumerError>,
-) -> bool {
-    match received {
-        Ok(Some(incoming)) => {
-            let memory = instance.memory.reserve(incoming.envelope().memory_size());
-            scheduler.push_delivery(incoming, memory);
-            true
-        }
-        Ok(None) => false,
-        Err(error) => {
-            fatal.get_or_insert(error.into());
-            false
-        }
-    }
-}
-
-fn finish_job(
-    scheduler: &mut Scheduler,
-    result: JobResult,
-    stop: &CancellationToken,
-    fatal: &mut Option<ConsumerError>,
-) {
-    match result.deferred_retry {
-        Ok(None) | Err(Halt::Shutdown) => {}
-        Err(Halt::Superseded) => stop.cancel(),
-        Ok(Some(key)) => scheduler.defer_retry(key),
-        Err(Halt::Fatal(error)) => {
-            fatal.get_or_insert(error);
-        }
-    }
-    for batch in result.unprocessed {
-        scheduler.finish(batch);
-    }
-}
-
-async fn run_job(context: JobContext<'_>, mut permit: Permit<'_>, job: Job) -> JobResult {
+fn run_job(context: Arc<JobContext>, mut permit: Permit, job: Job) -> BoxFuture<'static, JobResult> {
     match job {
-        Job::Single(key, task) => {
-            let deferred_retry = run_task(context, &mut permit, key.clone(), task).await;
+        Job::Single(key, task) => Box::pin(async move {
+            let deferred_retry = run_task(&context, &mut permit, key.clone(), task).await;
             JobResult { unprocessed: vec![AggregateBatch { key, deliveries: Vec::new() }], deferred_retry }
-        }
-        Job::Batch(batches) => {
-            let unprocessed = run_batch(context, batches).await;
-            JobResult { unprocessed, deferred_retry: Ok(None) }
-        }
+        }),
+        Job::Batch(batches) => Box::pin(async move {
+            let _permit = permit;
+            JobResult { unprocessed: run_batch(&context, batches).await, deferred_retry: Ok(None) }
+        }),
     }
 }
 
 /// Processes the task's delivery, if any, and then the aggregate's due parked events. Returns the key if more are due.
 async fn run_task(
-    context: JobContext<'_>,
-    permit: &mut Permit<'_>,
+    context: &JobContext,
+    permit: &mut Permit,
     mut key: AggregateKey,
     task: Task,
 ) -> Result<Option<AggregateKey>, Halt> {
@@ -286,12 +285,8 @@ async fn run_task(
 }
 
 /// Retries `item` indefinitely. Releases the permit while waiting on a problem that affects only this aggregate.
-async fn process_until_committed(
-    context: JobContext<'_>,
-    permit: &mut Permit<'_>,
-    item: &WorkItem,
-) -> Result<Outcome, Halt> {
-    let JobContext { processor, poller, throttle } = context;
+async fn process_until_committed(context: &JobContext, permit: &mut Permit, item: &WorkItem) -> Result<Outcome, Halt> {
+    let JobContext { processor, throttle, retry_scheduled } = context;
     let instance = processor.instance();
     let mut retry = Retry::new(instance).with_disconnect_probe();
     let mut rejection_delays = rejection_backoff();
@@ -304,7 +299,7 @@ async fn process_until_committed(
                 let requested = prior.failed().and_then(|failed| failed.failure.outage_delay());
                 throttle.record(&outcome, requested.unwrap_or_default(), Instant::now());
                 if matches!(outcome, Outcome::Parked { reason: ParkReason::Failing | ParkReason::Unavailable, .. }) {
-                    poller.wake();
+                    retry_scheduled.notify_one();
                 }
                 return Ok(outcome);
             }
@@ -320,7 +315,7 @@ async fn process_until_committed(
 }
 
 /// Applies and acknowledges as many deliveries as possible in one transaction, and returns the others.
-async fn run_batch(context: JobContext<'_>, mut batches: Vec<AggregateBatch>) -> Vec<AggregateBatch> {
+async fn run_batch(context: &JobContext, mut batches: Vec<AggregateBatch>) -> Vec<AggregateBatch> {
     let JobContext { processor, throttle, .. } = context;
     let status = &processor.instance().status;
     batches.sort_by(|left, right| left.key.cmp(&right.key));

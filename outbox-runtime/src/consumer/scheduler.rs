@@ -11,8 +11,8 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::{
-    batching::{BatchLimits, MAX_DURATION, MIN_DURATION},
-    config::BatchKeyFn,
+    batching::{BatchLimits, MAX_DURATION, MAX_HOLD},
+    config::{BatchKeyFn, MAX_BATCH_SIZE},
     memory::Reservation,
     status::StatusReporter,
     types::{AggregateKey, Outcome},
@@ -34,10 +34,22 @@ pub(super) struct UnackedDelivery {
     duplicates: Vec<Box<dyn Acknowledge>>,
     /// Deliveries with the same key can share a batch. Cleared when a batch fails to apply the delivery.
     batch_key: Option<String>,
+    /// Whether no application code sees the event, so that it can always share a batch.
+    pub(super) is_ignored: bool,
     _memory: Reservation,
 }
 
 impl UnackedDelivery {
+    pub(super) fn new(incoming: Incoming, memory: Reservation) -> Self {
+        let Incoming { envelope: mut event, acknowledger } = incoming;
+        // A custom source may not have validated the key.
+        if let Some(problem) = event.context.ordering_key().validation_error() {
+            let body = serde_json::to_string(&*event).unwrap_or_default();
+            event = Envelope::unreadable(event.context.event_id, json!({ "problem": problem }), body.as_bytes()).into();
+        }
+        Self { event, acknowledger, duplicates: Vec::new(), batch_key: None, is_ignored: false, _memory: memory }
+    }
+
     pub(super) fn event(&self) -> Arc<Envelope> {
         Arc::clone(&self.event)
     }
@@ -74,6 +86,10 @@ pub(super) enum Task {
 impl Task {
     fn has_batch_key(&self, key: &str) -> bool {
         matches!(self, Self::Deliver(delivery) if delivery.batch_key.as_deref() == Some(key))
+    }
+
+    fn is_ignored(&self) -> bool {
+        matches!(self, Self::Deliver(delivery) if delivery.is_ignored)
     }
 
     fn is_batchable(&self) -> bool {
@@ -137,14 +153,8 @@ impl Scheduler {
     ///
     /// A broker may keep redelivering the events of a blocked aggregate. Counting these duplicates would fill the
     /// buffer, and dropping them would cause an immediate redelivery.
-    pub(super) fn push_delivery(&mut self, incoming: Incoming, memory: Reservation) {
-        let Incoming { mut envelope, acknowledger } = incoming;
-        // A custom source may not have validated the key.
-        if let Some(problem) = envelope.context.ordering_key().validation_error() {
-            let body = serde_json::to_string(&envelope).unwrap_or_default();
-            envelope = Envelope::unreadable(envelope.context.event_id, json!({ "problem": problem }), body.as_bytes());
-        }
-        let context = &envelope.context;
+    pub(super) fn push_delivery(&mut self, mut delivery: UnackedDelivery) {
+        let context = &delivery.event.context;
         let key = if self.is_serial { String::new() } else { context.ordering_key().to_string() };
         for task in self.queues.get_mut(&key).into_iter().flatten() {
             if let Task::Deliver(original) = task
@@ -152,18 +162,16 @@ impl Scheduler {
                 // The original may be addressed to another consumer, and would then be ignored.
                 && original.event.context.headers.get(RECIPIENT_HEADER) == context.headers.get(RECIPIENT_HEADER)
             {
-                original.duplicates.push(acknowledger);
+                original.duplicates.push(delivery.acknowledger);
                 return;
             }
         }
-        let event = Arc::new(envelope);
-        let batch_key = match &self.batch_key {
+        delivery.batch_key = match &self.batch_key {
             // A batch detects duplicates by their sequence.
-            _ if event.context.is_foreign() => None,
-            Some(key_of) => catch_unwind(AssertUnwindSafe(|| key_of(&event.context))).unwrap_or(None),
+            _ if context.is_foreign() => None,
+            Some(key_of) => catch_unwind(AssertUnwindSafe(|| key_of(context))).unwrap_or(None),
             None => Some(String::new()),
         };
-        let delivery = UnackedDelivery { event, acknowledger, duplicates: Vec::new(), batch_key, _memory: memory };
         self.push(key, Task::Deliver(delivery));
     }
 
@@ -251,19 +259,22 @@ impl Scheduler {
             self.running_batches.push(batch);
         }
         // Tasks that remain ready may have waited already, so they are not held again.
-        self.latest = self.ready.is_empty().then_some((key, now + MIN_DURATION));
+        self.latest = self.ready.is_empty().then_some((key, now + MAX_HOLD));
         job
     }
 
     fn take_job(&mut self, limits: BatchLimits, parallelism: usize) -> Option<Job> {
         let (key, task) = self.ready.pop_front()?;
         self.queued = self.queued.saturating_sub(1);
+        let only_ignored = limits.max == 1 && task.is_ignored();
+        let limits = if only_ignored { BatchLimits { min: MAX_BATCH_SIZE, max: MAX_BATCH_SIZE } } else { limits };
         let (batch_key, first) = match task {
             Task::Deliver(first) if limits.max > 1 && first.batch_key.is_some() => {
                 (first.batch_key.clone().unwrap_or_default(), first)
             }
             task => return Some(Job::Single(key, task)),
         };
+        let fits = |task: &Task| task.has_batch_key(&batch_key) && (!only_ignored || task.is_ignored());
         let max_aggregates = self.queues.len().div_ceil(parallelism.max(1));
         let (mut batches, mut taken, mut skipped) = (Vec::new(), 0, 0);
         let mut next = Some((key, Task::Deliver(first)));
@@ -271,14 +282,14 @@ impl Scheduler {
             let mut deliveries = vec![first];
             while taken + deliveries.len() < limits.max
                 && let Some(queue) = self.queues.get_mut(&key)
-                && let Some(Task::Deliver(delivery)) = queue.pop_front_if(|task| task.has_batch_key(&batch_key))
+                && let Some(Task::Deliver(delivery)) = queue.pop_front_if(|task| fits(task))
             {
                 deliveries.push(delivery);
             }
             taken += deliveries.len();
             batches.push(AggregateBatch { key, deliveries });
             if taken < limits.max && (taken < limits.min || batches.len() < max_aggregates) {
-                skipped += self.ready.range(skipped..).take_while(|(_, task)| !task.has_batch_key(&batch_key)).count();
+                skipped += self.ready.range(skipped..).take_while(|(_, task)| !fits(task)).count();
                 next = self.ready.remove(skipped);
             }
         }
@@ -323,7 +334,7 @@ mod tests {
     use super::*;
     use crate::consumer::memory::MemoryBudget;
 
-    /// The limits that handlers reach if they take microseconds, or 5 milliseconds.
+    /// The limits that handlers reach if they take microseconds, or many milliseconds.
     const FAST: BatchLimits = BatchLimits { min: 256, max: 256 };
     const SLOW: BatchLimits = BatchLimits { min: 4, max: 32 };
     const PARALLELISM: usize = 16;
@@ -335,7 +346,10 @@ mod tests {
             event.context.event_id = Uuid::now_v7();
             event.context.aggregate_type = "ledger".into();
             event.context.aggregate_id = id.to_string();
-            scheduler.push_delivery(Incoming::new(event, async || Ok(())), MemoryBudget::new(1).reserve(0));
+            scheduler.push_delivery(UnackedDelivery::new(
+                Incoming::new(event, async || Ok(())),
+                MemoryBudget::new(1).reserve(0),
+            ));
         }
     }
 
@@ -436,8 +450,8 @@ mod tests {
         let now = Instant::now();
         let (mut scheduler, _) = busy(now);
         deliver(&mut scheduler, 1..4);
-        assert_eq!(scheduler.held_until(FAST, now), Some(now + MIN_DURATION));
-        assert_eq!(sizes(&start(&mut scheduler, FAST, now + MIN_DURATION)), [3]);
+        assert_eq!(scheduler.held_until(FAST, now), Some(now + MAX_HOLD));
+        assert_eq!(sizes(&start(&mut scheduler, FAST, now + MAX_HOLD)), [3]);
     }
 
     #[test]

@@ -81,6 +81,7 @@ fn merge(config: &Config, entry: &mut Entry) {
     for event_type in &config.event_types {
         record.add_event_type(event_type, now);
     }
+    record.add_aggregates(config.aggregates.as_ref(), now);
     for event_type in &config.dropped_types {
         record.drop_event_type(event_type);
     }

@@ -32,6 +32,13 @@ pub(super) enum WorkItem {
 }
 
 impl WorkItem {
+    pub(super) fn sequence_name(&self) -> &str {
+        match self {
+            Self::Delivery(event) => event.context.ordering_key().name,
+            Self::Parked(key) => key.split('/').nth(1).unwrap_or_default(),
+        }
+    }
+
     pub(super) fn key(&self) -> AggregateKey {
         match self {
             Self::Delivery(event) => key_of(event),
@@ -302,7 +309,7 @@ impl<E: Into<StoreError>> From<E> for AttemptError {
 #[derive(Debug)]
 pub(crate) enum Halt {
     Shutdown,
-    /// A rebuild or a takeover has started another generation, which only ends the turn.
+    /// A rebuild, a takeover or a failover has ended the turn, but not the instance.
     Superseded,
     Fatal(ConsumerError),
 }

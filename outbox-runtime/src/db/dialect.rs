@@ -74,6 +74,15 @@ impl Dialect {
         }
     }
 
+    /// Returns SQL for a 64-bit integer that changes when another server takes over, which may lack recent commits.
+    pub(crate) fn server(self) -> &'static str {
+        match self {
+            Self::Postgres => "(date_part('epoch', pg_postmaster_start_time()) * 1e6)::bigint",
+            Self::MySql => "CAST(@@server_id AS SIGNED)",
+            Self::Sqlite => "0",
+        }
+    }
+
     /// Returns SQL for an interval of `millis` milliseconds, to add to or subtract from a timestamp.
     pub(crate) fn interval(self, millis: &str) -> String {
         match self {

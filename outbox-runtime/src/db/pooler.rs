@@ -19,24 +19,26 @@ pub(super) fn transaction_preamble(isolation: Option<IsolationLevel>, access: Op
 /// Returns whether `db` is configured for a PostgreSQL pooler, that is, whether its statement cache is disabled.
 #[cfg(feature = "postgres")]
 pub fn is_behind_pooler(db: &DatabaseConnection) -> bool {
-    use std::sync::{PoisonError, RwLock, Weak};
+    use std::sync::{Arc, PoisonError, RwLock, Weak};
 
     use sea_orm::{DatabaseConnectionType::SqlxPostgresPoolConnection, sqlx::postgres::PgConnectOptions};
 
-    /// The most recent result, keyed by the address of the options. The `Weak` prevents reuse of that address.
-    static CACHE: RwLock<(Weak<PgConnectOptions>, bool)> = RwLock::new((Weak::new(), false));
+    /// The result for each pool, keyed by the address of its options. The `Weak` prevents reuse of that address.
+    static CACHE: RwLock<Vec<(Weak<PgConnectOptions>, bool)>> = RwLock::new(Vec::new());
 
     if !matches!(db.inner, SqlxPostgresPoolConnection(_)) {
         return false;
     }
     let options = db.get_postgres_connection_pool().connect_options();
     let cached = CACHE.read().unwrap_or_else(PoisonError::into_inner);
-    if cached.0.as_ptr() == std::sync::Arc::as_ptr(&options) {
-        return cached.1;
+    if let Some((_, is_behind)) = cached.iter().find(|(known, _)| known.as_ptr() == Arc::as_ptr(&options)) {
+        return *is_behind;
     }
     drop(cached);
     let is_behind = has_no_statement_cache(&options);
-    *CACHE.write().unwrap_or_else(PoisonError::into_inner) = (std::sync::Arc::downgrade(&options), is_behind);
+    let mut cached = CACHE.write().unwrap_or_else(PoisonError::into_inner);
+    cached.retain(|(known, _)| known.strong_count() > 0);
+    cached.push((Arc::downgrade(&options), is_behind));
     is_behind
 }
 

@@ -66,10 +66,10 @@ impl Schemas {
             let (before, after) = sql.split_at(underscore);
             let (before, after) = (before.trim_end_matches(is_word), after.trim_start_matches(is_word));
             end = sql.len() - after.len();
-            let Some(schema) = sql.get(before.len()..end).and_then(|word| self.tables.get(word)) else { continue };
             let is_literal =
                 before.ends_with("to_regclass('") || after.starts_with("'::regclass") && before.ends_with('\'');
             if is_literal || before.ends_with([' ', '\n', '(']) && !after.starts_with('.') {
+                let Some(schema) = sql.get(before.len()..end).and_then(|word| self.tables.get(word)) else { continue };
                 let schema = if is_literal { &schema.replace('\'', "''") } else { schema };
                 qualified.extend([before.split_at(copied).1, schema, "."]);
                 copied = before.len();

@@ -11,7 +11,7 @@ use super::payload::DomainEvent;
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct EmittedEvent {
-    #[cfg_attr(not(feature = "_database"), allow(dead_code, reason = "only an erasure reads it"))]
+    #[cfg_attr(not(feature = "_database"), allow(dead_code, reason = "only erasures and consumers read it"))]
     aggregate: &'static str,
     event_type: &'static str,
     version: u16,
@@ -55,6 +55,17 @@ pub struct DuplicateEventError {
 #[cfg(feature = "_database")]
 pub(super) fn emits(aggregate: &str, event_type: &str) -> bool {
     inventory::iter::<EmittedEvent>().any(|event| (event.aggregate, event.event_type) == (aggregate, event_type))
+}
+
+/// Returns the names of the linked aggregates that can emit `event_type`, which may be a former name.
+#[cfg(feature = "_database")]
+pub(crate) fn emitters(event_type: &str) -> Vec<&'static str> {
+    let current = super::descriptor::EventDescriptor::find(event_type).map(|event| event.event_type);
+    let events = inventory::iter::<EmittedEvent>();
+    events
+        .filter(|event| event.event_type == event_type || Some(event.event_type) == current)
+        .map(|event| event.aggregate)
+        .collect()
 }
 
 pub(crate) fn check_emitted_events() -> Result<(), DuplicateEventError> {

@@ -37,6 +37,8 @@ pub use descriptor::{EventDescriptor, Redaction};
 pub(crate) use descriptor::{check_decodable, reset_compatible_version};
 pub use emitted::DuplicateEventError;
 pub(crate) use emitted::check_emitted_events;
+#[cfg(feature = "_database")]
+pub(crate) use emitted::emitters;
 #[cfg(feature = "transport")]
 pub(crate) use envelope::SPLIT_HEADER;
 pub use envelope::{

@@ -45,14 +45,16 @@ pub enum FaultPoint {
     AfterSubscription,
     /// A consumer is about to save the checkpoint of a catch-up.
     DuringCatchUp,
-    /// The database transport is about to delete acknowledged deliveries.
-    BeforeDequeue,
+    /// Events have been appended to the feed. Except on PostgreSQL, their pending rows still exist.
+    DuringMove,
+    /// The database transport is about to store how far its sources have read.
+    BeforeCursor,
 }
 
 #[cfg(feature = "testing")]
 impl FaultPoint {
     /// Every fault point.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::BeforeCommit,
         Self::AfterCommit,
         Self::BeforeClaim,
@@ -71,7 +73,8 @@ impl FaultPoint {
         Self::AfterApply,
         Self::AfterSubscription,
         Self::DuringCatchUp,
-        Self::BeforeDequeue,
+        Self::DuringMove,
+        Self::BeforeCursor,
     ];
 }
 
@@ -97,7 +100,8 @@ impl fmt::Display for FaultPoint {
             Self::AfterApply => "after_apply",
             Self::AfterSubscription => "after_subscription",
             Self::DuringCatchUp => "during_catch_up",
-            Self::BeforeDequeue => "before_dequeue",
+            Self::DuringMove => "during_move",
+            Self::BeforeCursor => "before_cursor",
         })
     }
 }

@@ -77,7 +77,7 @@ pub(crate) fn spawn(
 }
 
 struct Listener {
-    /// The relay's pool, used to resolve the channel and send the probe.
+    /// The outbox's pool, used to resolve the channel and send the probe.
     db: DatabaseConnection,
     /// Supplies the connect options for `pool`.
     direct: DatabaseConnection,
@@ -184,7 +184,7 @@ impl Listener {
         Ok(other.close().await?)
     }
 
-    /// Sends a unique notification through the relay's pool and waits for it to arrive.
+    /// Sends a unique notification through the outbox's pool and waits for it to arrive.
     async fn probe(&mut self, channel: &Channel, listener: &mut PgListener) -> Result<(), ListenError> {
         let probe = Notification::Probe(Uuid::now_v7());
         with_timeout(TIMEOUT, channel.send(&self.db, probe)).await?;

@@ -1,7 +1,7 @@
-//! Wakes relays in other processes after a commit, on PostgreSQL.
+//! Wakes relays and the database transport in other processes after a commit, on PostgreSQL.
 //!
-//! Start a [`Notifier`] in each producer and enable [`listen`](crate::relay::RelayBuilder::listen) on the relays.
-//! Notifications only reduce latency: if one is lost, a relay finds the event by polling.
+//! Start a [`Notifier`] in each producer and enable `listen` on each relay or `DatabaseBus`.
+//! Notifications only reduce latency: if one is lost, polling finds the event.
 
 #[cfg(feature = "cdc")]
 pub(crate) mod cdc;

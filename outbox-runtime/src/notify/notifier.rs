@@ -52,16 +52,17 @@ pub struct NotifierStatus {
     pub last_error: Option<Arc<str>>,
 }
 
-/// Wakes relays in other processes when this process commits events. Requires PostgreSQL.
+/// Wakes other processes when this process commits events. Requires PostgreSQL.
 ///
-/// A notifier only reduces latency: without one, relays find new events at their next poll. Relays opt in with
-/// [`RelayBuilder::listen`](crate::relay::RelayBuilder::listen). One notifier covers all saves in the process.
+/// A notifier only reduces latency: without one, they find new events at their next poll. They opt in with
+/// [`RelayBuilder::listen`](crate::relay::RelayBuilder::listen) or
+/// [`DatabaseBus::listen`](crate::transport::DatabaseBus::listen). One notifier covers all saves in the process.
 ///
 /// - It sends `NOTIFY` on one additional connection, opened at the first commit. Sending inside the application's
 ///   transactions would serialize their commits, which reduced throughput to 53% with 8 writers and 33% with 32.
 /// - The first commit is notified immediately. Commits in the following 10 ms share one notification.
 /// - The library cannot observe the commit of a transaction that it did not begin. After a save in such a
-///   transaction, relays poll several times in quick succession.
+///   transaction, listeners poll several times in quick succession.
 /// - It never delays or fails a save. Failed notifications are retried with a backoff of 100 ms to 10 seconds.
 ///
 /// Dropping the notifier aborts its task. Call [`stop`](Self::stop) to send outstanding notifications first.

@@ -42,7 +42,7 @@ pub(crate) fn subscribe() -> watch::Receiver<SignalCounters> {
 
 static WAITERS: LazyLock<Mutex<HashMap<Uuid, Vec<Weak<Notify>>>>> = LazyLock::new(Mutex::default);
 
-/// Waits for a relay in this process to publish an event. Unregisters itself on drop.
+/// Waits for this process to publish an event. Unregisters itself on drop.
 #[derive(Debug)]
 pub(crate) struct PublishWaiter {
     event_id: Uuid,

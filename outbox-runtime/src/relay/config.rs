@@ -6,7 +6,7 @@ use super::{error::RelayError, quarantine::QuarantinePolicy, status::Quarantined
 use crate::{
     backoff::RetryPolicy,
     db::Dialect,
-    retention::{CleanupConfig, Retention, SharedSink},
+    retention::{LogRetention, Retention},
 };
 
 const MAX_FETCH_SIZE: usize = 1_000_000;
@@ -33,10 +33,8 @@ pub(super) struct RelayConfig {
     pub(super) quarantine_policy: QuarantinePolicy,
     #[debug(skip)]
     pub(super) on_quarantine: Option<QuarantineCallback>,
-    pub(super) retention: Option<Retention>,
+    pub(super) retention: LogRetention,
     pub(super) audit_publications: bool,
-    pub(super) archive: Option<SharedSink>,
-    pub(super) cleanup: CleanupConfig,
     /// The `database` label of metrics. Set when the relay starts.
     pub(super) database: Arc<str>,
 }
@@ -61,10 +59,8 @@ impl Default for RelayConfig {
             retries: RetryPolicy::default(),
             quarantine_policy: QuarantinePolicy::default(),
             on_quarantine: None,
-            retention: None,
+            retention: LogRetention::default(),
             audit_publications: false,
-            archive: None,
-            cleanup: CleanupConfig::default(),
             database: Arc::default(),
         }
     }
@@ -109,11 +105,9 @@ impl RelayConfig {
             "minimum poll interval and initial backoff must be greater than zero".into()
         } else if self.relay_id.as_ref().is_some_and(|id| id.is_empty() || id.contains('\0')) {
             "the relay id must not be empty or contain U+0000".into()
-        } else if self.retention == Some(Retention::For(Duration::ZERO)) {
-            "the retention must be greater than zero; use `Retention::None` to delete events on acknowledgement".into()
-        } else if self.archive.is_some() && !matches!(self.retention, Some(Retention::For(_))) {
-            "an archive requires `Retention::For`; `Retention::None` and unlimited retention archive nothing".into()
-        } else if self.audit_publications && self.retention == Some(Retention::None) {
+        } else if let Err(problem) = self.retention.validate() {
+            problem
+        } else if self.audit_publications && self.retention.policy == Some(Retention::None) {
             "publications cannot be audited with `Retention::None`; use `Retention::For`".into()
         } else {
             return Ok(());

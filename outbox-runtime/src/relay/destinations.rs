@@ -39,7 +39,7 @@ impl Destinations {
         let profile = Profile {
             outbox_name,
             destinations: destinations.iter().flatten().map(|destination| (destination.label.clone(), None)).collect(),
-            has_unknown_route: destinations.iter().any(Option::is_none) && routes.transport() == "broker",
+            has_unknown_route: destinations.iter().any(Option::is_none),
         };
         let routes = destinations.into_iter().map(|destination| (destination, Checked::default())).collect();
         Self { db, profile: Mutex::new(profile), routes }

@@ -2,8 +2,8 @@
 
 use crate::{db::StoreError, event::DuplicateEventError};
 
-pub(super) const TRANSPORT_REMEDY: &str = "use one transport for all relays, and forward `Publisher::routes` in a \
-    wrapper. To move to a broker, stop the relays, let the consumers catch up and remove their subscriptions";
+pub(super) const TRANSPORT_REMEDY: &str =
+    "that transport needs no relay. To move to a broker, run `outbox subscriptions close` first";
 
 pub(super) const SERVICE_REMEDY: &str = "relays divide the events among themselves, so they must all use the same \
     brokers and `outbox_name`. To switch, or to accept a broker that has lost its data, stop the relays that use \
@@ -18,7 +18,8 @@ pub enum RelayError {
     /// A setting is out of range or conflicts with another.
     #[error("invalid relay configuration: {0}")]
     InvalidConfig(String),
-    /// Only some of the outbox's relays and consumers would use the database transport, so consumers would miss events.
+    /// Consumers read the database transport, and would miss the relay's events. See
+    /// [`close_feed`](crate::admin::close_feed).
     #[error("{0}; {TRANSPORT_REMEDY}")]
     OtherTransport(String),
     /// The outbox has another name or other destinations, so events would reach the wrong broker. See

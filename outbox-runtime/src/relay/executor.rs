@@ -33,9 +33,10 @@ use crate::{
             completion::{self, LeasedEvent},
             firing,
             holds::{self, Head},
-            lanes::{Lanes, Lease, RelayReport, find_conflict},
+            lanes::{Lanes, Lease, RelayReport},
             payloads::Page,
             pending::{self, PendingRow},
+            subscriptions,
         },
         quarantine::redacted_error,
     },
@@ -68,8 +69,8 @@ impl Executor {
         routes: Routes,
         destinations: Arc<Destinations>,
     ) -> Result<Self, StoreError> {
-        let retention_ms = config.retention.map(Retention::retention_ms);
-        let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms, routes.transport())?;
+        let retention_ms = config.retention.policy.map(Retention::retention_ms);
+        let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms)?;
         Ok(Self {
             db,
             relay_id,
@@ -214,8 +215,12 @@ impl Executor {
         }
         let peers = self.lanes.heartbeat(report).await?;
         if is_check_due {
-            // This follows the heartbeat, so two relays that start together cannot overlook each other.
-            let conflict = match find_conflict(&self.db, &self.relay_id, self.routes.transport()).await? {
+            // This follows the heartbeat, which prevents new subscriptions and the reopening of the feed.
+            let feed = subscriptions::feed_state(&self.db).await?;
+            if let Some(problem) = feed.find_unread() {
+                return Err(StoreError::Setting { problem, remedy: subscriptions::UNREAD_REMEDY });
+            }
+            let conflict = match feed.find_conflict() {
                 Some(problem) => Some((problem, TRANSPORT_REMEDY)),
                 None => self.destinations.profile().compare(&self.db).await?.map(|problem| (problem, SERVICE_REMEDY)),
             };
@@ -232,8 +237,9 @@ impl Executor {
 
     async fn complete(&self, events: &[LeasedEvent], has_large_backlog: bool) -> Result<Vec<i16>, StoreError> {
         let may_be_late = events.iter().any(LeasedEvent::may_be_late);
-        let options = Retention::completion_options(self.config.retention, self.config.audit_publications, may_be_late);
-        if self.config.retention == Some(Retention::None) && !self.has_recorded_expiry.load(Ordering::Relaxed) {
+        let options =
+            Retention::completion_options(self.config.retention.policy, self.config.audit_publications, may_be_late);
+        if self.config.retention.policy == Some(Retention::None) && !self.has_recorded_expiry.load(Ordering::Relaxed) {
             begin_delete_on_ack(&self.db).boxed().await?;
             self.has_recorded_expiry.store(true, Ordering::Relaxed);
         }

@@ -27,11 +27,11 @@ use crate::{
     db::{Dialect, StoreError, pool::RelayPool},
     event::check_emitted_events,
     notify::ListenerState,
-    retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, Retention, SharedSink, policy::is_forever},
+    retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, LogRetention, Retention, SharedSink},
     settings::apply_settings,
     store::{
         migrations::{check_outbox, pin_schemas},
-        outbox::lanes::find_conflict,
+        outbox::subscriptions::feed_state,
         stats::database,
     },
     telemetry::{Health, quiet},
@@ -45,15 +45,16 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A handle to a background task that publishes committed events at least once, in order per aggregate.
 ///
 /// Any number of relays can serve one outbox. They divide its lanes among themselves, and also fire its timers.
+/// The [database transport](crate::transport::DatabaseBus) needs no relay, and is refused as its publisher.
 ///
 /// Call [`stop`](Self::stop) for a graceful shutdown. Dropping the handle aborts the task: its lanes stay idle until
 /// their leases expire, and events in flight are published again.
 ///
 /// ```
-/// use outbox_runtime::{Relay, transport::DatabaseBus};
+/// use outbox_runtime::{BoxError, Relay, transport::Publisher};
 ///
-/// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::BoxError> {
-/// let relay = Relay::builder(db.clone(), DatabaseBus::new(db)).start().await?;
+/// # async fn run(db: sea_orm::DatabaseConnection, broker: impl Publisher) -> Result<(), BoxError> {
+/// let relay = Relay::builder(db, broker).start().await?;
 /// relay.status().wait_for(|status| status.caught_up).await?;
 /// relay.stop().await?;
 /// # Ok(()) }
@@ -216,7 +217,7 @@ impl<P: Publisher> RelayBuilder<P> {
             self.config.retries = retries.apply_to(self.config.retries);
         }
         if let Some(cleanup) = settings.cleanup_config {
-            self.config.cleanup = cleanup.apply_to(self.config.cleanup);
+            self.config.retention.cleanup = cleanup.apply_to(self.config.retention.cleanup);
         }
         #[cfg(feature = "postgres")]
         apply_settings!(self, settings, [listen]);
@@ -374,7 +375,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// applies. A relay with no retention or [`Retention::Forever`] does not record late publications, so those events
     /// expire as if they had been published on time.
     pub fn retention(mut self, retention: Retention) -> Self {
-        self.config.retention = Some(retention);
+        self.config.retention.policy = Some(retention);
         self
     }
 
@@ -396,24 +397,28 @@ impl<P: Publisher> RelayBuilder<P> {
     /// ```
     /// use std::time::Duration;
     /// use outbox_runtime::{Relay, retention::Retention};
-    /// # use outbox_runtime::{relay::RelayError, retention::ArchiveSink, transport::DatabaseBus};
+    /// # use outbox_runtime::{relay::RelayError, retention::ArchiveSink, transport::Publisher};
     ///
-    /// # async fn run(db: sea_orm::DatabaseConnection, bus: DatabaseBus, sink: impl ArchiveSink)
+    /// # async fn run(db: sea_orm::DatabaseConnection, broker: impl Publisher, sink: impl ArchiveSink)
     /// # -> Result<(), RelayError> {
     /// let week = Duration::from_secs(7 * 24 * 3_600);
-    /// let relay = Relay::builder(db, bus).retention(Retention::For(week)).archive(sink).start().await?;
+    /// let relay = Relay::builder(db, broker).retention(Retention::For(week)).archive(sink).start().await?;
     /// # drop(relay);
     /// # Ok(()) }
     /// ```
     pub fn archive(mut self, sink: impl ArchiveSink) -> Self {
-        self.config.archive = Some(SharedSink::new(sink));
+        self.config.retention.archive = Some(SharedSink::new(sink));
         self
     }
 
     /// Sets the interval, batch size and throttling of cleanup. See [`CleanupConfig`] for the defaults.
     pub fn cleanup_config(mut self, config: CleanupConfig) -> Self {
-        self.config.cleanup = config;
+        self.config.retention.cleanup = config;
         self
+    }
+
+    pub(crate) fn retention_mut(&mut self) -> &mut LogRetention {
+        &mut self.config.retention
     }
 
     /// Sets whether to listen for commits in processes that run a [`Notifier`](crate::notify::Notifier). Requires
@@ -465,8 +470,9 @@ impl<P: Publisher> RelayBuilder<P> {
     /// is unreachable, has autocommit turned off, or has a missing or incompatible schema. With CDC, returns
     /// `RelayError::Cdc` if the server or role does not allow it. Once started, the relay retries database errors.
     ///
-    /// Returns [`RelayError::OtherTransport`] if this relay would mix the database transport with a broker, and
-    /// [`RelayError::OtherService`] if the outbox belongs to another service.
+    /// Returns [`RelayError::OtherService`] if the outbox belongs to another service, and
+    /// [`RelayError::OtherTransport`] if consumers subscribe to the database transport. Once its feed is
+    /// [closed](crate::admin::close_feed), the relay starts, but is not ready until they have read all of it.
     ///
     /// A setting that would silently stop the relay, such as row-level security, makes it [not ready](Relay::health)
     /// until the setting is corrected. The relay checks again after every four lease durations.
@@ -493,7 +499,12 @@ impl<P: Publisher> RelayBuilder<P> {
         }
         let schemas = Box::pin(quiet(pin_schemas(&db))).await?;
         let routes = publisher.routes();
-        if let Some(problem) = Box::pin(find_conflict(&db, &id, routes.transport())).await? {
+        if routes.has_database() {
+            let problem = "the database transport needs no relay and cannot be combined with a broker; start only its \
+                           consumers, or publish only to brokers";
+            return Err(RelayError::InvalidConfig(problem.into()));
+        }
+        if let Some(problem) = Box::pin(feed_state(&db)).await?.find_conflict() {
             return Err(RelayError::OtherTransport(problem));
         }
         let destinations = Arc::new(Destinations::new(db.clone(), config.outbox_name.clone(), &routes));
@@ -501,7 +512,7 @@ impl<P: Publisher> RelayBuilder<P> {
             return Err(RelayError::OtherService(problem));
         }
         config.database = Box::pin(quiet(database::label(&db))).await?;
-        let cleanup = Box::pin(cleanup_runner(&db, &id, &config)).await?;
+        let cleanup = Box::pin(config.retention.runner(&db, id.clone(), lease, RelayError::InvalidConfig)).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());
         #[cfg(feature = "postgres")]
         let direct = self.listen;
@@ -540,27 +551,6 @@ impl<P: Publisher> RelayBuilder<P> {
         });
         Ok(Relay { id, lease, shutdown_timeout, shutdown, status, task: Some(task), cleanup, pool_closed })
     }
-}
-
-/// Returns the runner that deletes expired events, if the retention is finite, and records that they are archived.
-async fn cleanup_runner(
-    db: &DatabaseConnection,
-    relay_id: &str,
-    config: &RelayConfig,
-) -> Result<Option<CleanupRunner>, RelayError> {
-    let Some(retention_ms) = config.retention.map(Retention::retention_ms).filter(|ms| !is_forever(*ms)) else {
-        return Ok(None);
-    };
-    let (owner, sink) = (relay_id.to_owned(), config.archive.clone());
-    let runner = CleanupRunner::log(db, owner, config.lease, retention_ms, sink, config.cleanup)?;
-    if config.archive.is_some() {
-        runner.require_archive(true).await?;
-    } else if config.retention == Some(Retention::None) && runner.lacks_archive().await? {
-        let problem = "`Retention::None` would bypass the archive that a relay was started with; use `Retention::For` \
-                       and the archive, or run `outbox cleanup --stop-archiving`";
-        return Err(RelayError::InvalidConfig(problem.into()));
-    }
-    Ok(Some(runner.database_label(Arc::clone(&config.database))))
 }
 
 fn spawn_cleanup(

@@ -33,7 +33,7 @@ use crate::{event::BoxError, store::cleanup::archive::ArchivedEvent};
 pub trait ArchiveSink: Send + Sync + 'static {
     /// Stores a non-empty batch of events, ordered oldest first. Return `Ok` only once the whole batch is durable.
     ///
-    /// There is no timeout; the cleanup lease is renewed during the call. The future is dropped if the relay stops or
+    /// There is no timeout; the cleanup lease is renewed during the call. The future is dropped on shutdown, or if
     /// the lease cannot be renewed.
     ///
     /// # Errors

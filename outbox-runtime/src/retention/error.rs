@@ -6,17 +6,17 @@ use crate::{db::StoreError, event::BoxError};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CleanupError {
-    /// A relay or another manual cleanup holds the cleanup lease.
+    /// A service, a relay or another manual cleanup holds the cleanup lease.
     #[error("another cleanup is in progress; try again later")]
     Busy,
-    /// A live relay is configured with [`Retention::Forever`](crate::retention::Retention::Forever).
-    #[error("cleanup is disabled by a running relay with `Retention::Forever`; stop it or change its retention")]
+    /// A live service or relay is configured with [`Retention::Forever`](crate::retention::Retention::Forever).
+    #[error("cleanup is disabled by a running process with `Retention::Forever`; stop it or change its retention")]
     RetainedForever,
-    /// A relay has been started with an [archive](crate::relay::RelayBuilder::archive), but this cleanup has none.
+    /// A process has been started with an [archive](crate::ServiceBuilder::archive), but this cleanup has none.
     /// Nothing was deleted.
     #[error(
-        "cannot delete events without archiving them, because a relay was started with an archive; configure it here \
-         too, or run `outbox cleanup` with `--without-archive` or `--stop-archiving`"
+        "cannot delete events without archiving them, because a process was started with an archive; configure it \
+         here too, or run `outbox cleanup` with `--without-archive` or `--stop-archiving`"
     )]
     ArchiveRequired,
     /// [Debezium](crate::admin::debezium) publishes the outbox and may still need the events. Nothing was deleted.

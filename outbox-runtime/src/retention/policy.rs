@@ -15,19 +15,20 @@ const FOREVER_MS: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
 ///
 /// ```
 /// use std::time::Duration;
-/// use outbox_runtime::{Relay, retention::Retention, transport::DatabaseBus};
+/// use outbox_runtime::{Service, retention::Retention, transport::DatabaseBus};
 ///
-/// # async fn run(db: sea_orm::DatabaseConnection, bus: DatabaseBus) -> Result<(), outbox_runtime::relay::RelayError> {
+/// # async fn run(db: sea_orm::DatabaseConnection, bus: DatabaseBus) -> Result<(), outbox_runtime::ServiceError> {
 /// let month = Duration::from_secs(30 * 24 * 3_600);
-/// let relay = Relay::builder(db, bus).retention(Retention::For(month)).start().await?;
-/// # drop(relay);
+/// let service = Service::builder(db, bus).retention(Retention::For(month)).start().await?;
+/// # drop(service);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(alias("TTL", "expiry"))]
 pub enum Retention {
-    /// Deletes each event once the broker has acknowledged it, so events cannot be replayed.
+    /// Deletes each event once the broker has acknowledged it, so events cannot be replayed. With the database
+    /// transport, each cleanup pass deletes the events that every subscription has read.
     ///
     /// A `save` that is retried after a commit with an unknown outcome may then fail to detect that the first attempt
     /// succeeded. If the database generates the primary key, it stores the row and its events twice. To prevent this,
@@ -35,10 +36,10 @@ pub enum Retention {
     None,
     /// Keeps each event for this long after it was recorded, by the database clock.
     ///
-    /// If more than half of the duration passes before an event is published, the event is late and the duration
+    /// If more than half of the duration passes before a relay publishes an event, the event is late and the duration
     /// counts from its publication.
     For(Duration),
-    /// Keeps all events, and prevents other processes from deleting them while this relay is running.
+    /// Keeps all events, and prevents other processes from deleting them while this service or relay is running.
     Forever,
 }
 

@@ -22,7 +22,7 @@ use crate::{
     telemetry::{chain, metrics, quiet},
 };
 
-/// Duration of the cleanup lease for consumers and manual cleanup. Relays use the duration of their lane leases.
+/// Duration of the cleanup lease. Relays use the duration of their lane leases instead.
 pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
 /// Keeps cleanup from competing with a relay's first queries.
@@ -124,10 +124,10 @@ impl CleanupRunner {
         Ok(state)
     }
 
-    /// Returns the longest retention of this runner and all live relays.
+    /// Returns the longest retention of this runner and all live services and relays.
     pub(crate) async fn effective_retention_ms(&self) -> Result<i64, CleanupError> {
         let state = self.load_permitted().await?;
-        Ok(self.retention_ms.max(state.relay_retention_ms.unwrap_or(0)))
+        Ok(self.retention_ms.max(state.longest_retention_ms))
     }
 
     /// Runs one pass, even if none is due. The time remaining until the next periodic pass is preserved.
@@ -294,5 +294,5 @@ impl CleanupRunner {
 }
 
 fn is_retained_forever(state: &TaskState) -> bool {
-    state.relay_retention_ms.is_some_and(is_forever)
+    is_forever(state.longest_retention_ms)
 }

@@ -9,7 +9,7 @@ pub struct CleanupReport {
     /// Number of deleted events.
     pub deleted: u64,
     /// Number of expired events kept because they are unpublished, were published late, may be needed by a running
-    /// replay or cannot be decoded for archiving.
+    /// replay or cannot be decoded for archiving. Excludes the events kept for a subscription, which are not scanned.
     pub kept: u64,
 }
 
@@ -28,7 +28,7 @@ pub struct CleanupStatus {
     pub kept: u64,
     /// Duration of the last completed pass.
     pub last_pass_duration: Option<Duration>,
-    /// Whether cleanup is suspended because another live relay uses
+    /// Whether cleanup is suspended because another live process uses
     /// [`Retention::Forever`](crate::retention::Retention::Forever).
     pub retained_forever: bool,
     /// The most recent database, archive or decoding error. Not cleared on recovery.

@@ -14,8 +14,9 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 10] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 11] = [
     ("outbox_events", &["recorded_at"]),
+    ("outbox_feed", &["oldest_at"]),
     ("outbox_expired", &["expired_until"]),
     ("outbox_timers", &["due_at", "fire_at"]),
     ("outbox_holds", &["retry_at", "since"]),
@@ -80,7 +81,8 @@ pub async fn advance_clock(db: &DatabaseConnection, duration: Duration) -> Resul
     if autocommit::query_one(db, &dialect.table_exists("consumer_registry")).await?.is_some() {
         // These times are compared with `recorded_at`.
         let shift = |Entry { record, .. }: &mut Entry| {
-            for time in record.event_types.values_mut().chain(&mut record.policy.joined_at) {
+            let added = record.event_types.values_mut().chain(record.added_aggregates.values_mut());
+            for time in added.chain(&mut record.policy.joined_at) {
                 *time = time.checked_sub_signed(TimeDelta::microseconds(micros)).unwrap_or_default();
             }
         };

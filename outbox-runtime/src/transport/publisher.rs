@@ -41,7 +41,7 @@ use crate::event::Envelope;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a publisher",
     label = "a relay needs a `Publisher`",
-    note = "use an adapter such as `DatabaseBus`, or implement `Publisher` for `{Self}`"
+    note = "use an adapter from `outbox-brokers`, or implement `Publisher` for `{Self}`"
 )]
 #[doc(alias("producer", "sink", "transport"))]
 pub trait Publisher: Send + Sync + 'static {
@@ -84,7 +84,7 @@ pub trait Publisher: Send + Sync + 'static {
     ///
     /// A wrapper should forward this, in case it contains a [`Router`](crate::transport::Router). Otherwise every event
     /// still reaches the right broker, but an outage of one broker can delay the others. A wrapper of the
-    /// database transport must forward it, or the relay counts as publishing to a broker.
+    /// database transport must forward it, or a service takes it for a broker and starts a relay.
     fn routes(&self) -> Routes {
         Routes::single()
     }

@@ -93,13 +93,14 @@ impl Routes {
         destinations
     }
 
-    /// Returns the value of `outbox_relays.transport` for a relay with these routes.
-    pub(crate) fn transport(&self) -> &'static str {
-        match self.databases {
-            0 => "broker",
-            databases if databases == self.count => "database",
-            _ => "both",
-        }
+    /// Returns whether every route leads to the database transport.
+    pub(crate) fn is_database(&self) -> bool {
+        self.databases == self.count
+    }
+
+    /// Returns whether any route leads to the database transport.
+    pub(crate) fn has_database(&self) -> bool {
+        self.databases > 0
     }
 
     /// Returns the index of the event's route, which is less than [`count`](Self::count).

@@ -1,6 +1,6 @@
 //! The interface between a consumer and a broker.
 
-use std::{fmt, future::Future, pin::Pin};
+use std::{fmt, future::Future, pin::Pin, sync::Arc};
 
 use chrono::{DateTime, Utc};
 use tokio::sync::mpsc;
@@ -140,7 +140,13 @@ pub struct ConsumerInfo {
     pub started_at: Option<DateTime<Utc>>,
     /// Set by the database transport. Unlike a method of [`Source`], this passes through every wrapper.
     #[cfg(feature = "_database")]
-    pub(crate) subscription: std::sync::Arc<std::sync::OnceLock<Subscription>>,
+    pub(crate) subscription: Arc<std::sync::OnceLock<Subscription>>,
+    /// Whether this is the consumer's only active instance, which needs every event.
+    #[cfg(feature = "_database")]
+    pub(crate) is_exclusive: bool,
+    /// Cancelled once all sources of the consumer's service have connected.
+    #[cfg(feature = "_database")]
+    pub(crate) peers_connected: Option<tokio_util::sync::CancellationToken>,
 }
 
 /// What the database transport has found when it subscribed.
@@ -153,6 +159,8 @@ pub(crate) struct Subscription {
     pub(crate) oldest_published: Option<DateTime<Utc>>,
     /// Whether the call has created the subscription, and no event can have been published before.
     pub(crate) is_complete: bool,
+    /// After a return from a broker, the time before which the consumer had read everything.
+    pub(crate) missed_since: Option<DateTime<Utc>>,
 }
 
 /// Where a new consumer starts. See [`ConsumerBuilder::start_from`](crate::consumer::ConsumerBuilder::start_from).
@@ -194,7 +202,11 @@ impl ConsumerInfo {
             start_from: StartFrom::Beginning,
             started_at: None,
             #[cfg(feature = "_database")]
-            subscription: std::sync::Arc::default(),
+            subscription: Arc::default(),
+            #[cfg(feature = "_database")]
+            is_exclusive: false,
+            #[cfg(feature = "_database")]
+            peers_connected: None,
         }
     }
 }
@@ -242,14 +254,14 @@ where
 
 /// A delivered event and the handle that acknowledges it.
 pub struct Incoming {
-    pub(crate) envelope: Envelope,
+    pub(crate) envelope: Arc<Envelope>,
     pub(crate) acknowledger: Box<dyn Acknowledge>,
 }
 
 impl Incoming {
     /// Creates a delivery.
     pub fn new(envelope: Envelope, acknowledger: impl Acknowledge) -> Self {
-        Self { envelope, acknowledger: Box::new(acknowledger) }
+        Self { envelope: Arc::new(envelope), acknowledger: Box::new(acknowledger) }
     }
 
     /// Returns the delivered event.

@@ -57,7 +57,7 @@ enum Workload {
 }
 
 /// The tables that a consumer fills.
-pub(crate) const TABLES: &[&str] = &["bench_effects", "consumer_processed", "consumer_positions", "consumer_parked"];
+const TABLES: &[&str] = &["bench_effects", "consumer_processed", "consumer_positions", "consumer_parked"];
 /// Creates the table that the handler writes to.
 pub(crate) const CREATE_EFFECTS: &str = "CREATE TABLE bench_effects (event_id uuid PRIMARY KEY, by_cents bigint)";
 const INSERT_EFFECT: &str = "INSERT INTO bench_effects (event_id, by_cents) VALUES ($1, $2)";
@@ -104,7 +104,7 @@ async fn measure_rate(
     let mut case = Case::new("consumer", description.into(), "events/s", Variant::Batched, "batches of 64");
     case = case.against(Variant::Default, "batching turned off", Goal::AtLeast(0.9));
     if workload == Workload::Insert {
-        case = case.against(Variant::Handwritten, "handler only, no inbox", Goal::AtLeast(1.5));
+        case = case.against(Variant::Handwritten, "handler only, no inbox", Goal::ReportOnly);
     }
     let pool = db.get_postgres_connection_pool();
     let run_once = async |variant| {

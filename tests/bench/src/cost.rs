@@ -18,6 +18,8 @@ pub(crate) struct Cost {
     pub(crate) wal_bytes: f64,
     pub(crate) dead_rows: f64,
     pub(crate) commits: f64,
+    /// Transaction IDs used. A rollback or savepoint that wrote counts too.
+    pub(crate) writing_commits: f64,
     /// CPU time of this process, and of its child processes that have exited.
     pub(crate) process_micros: f64,
     /// CPU time of all other processes. On an otherwise idle machine, this is the database server.
@@ -27,7 +29,8 @@ pub(crate) struct Cost {
 /// Counts updates and deletes instead of dead rows, which vacuum may already have removed.
 const COUNTERS_SQL: &str = "SELECT CAST(pg_wal_lsn_diff(pg_current_wal_lsn(), '0/0') AS double precision), \
     (SELECT CAST(COALESCE(sum(n_tup_upd + n_tup_del), 0) AS double precision) FROM pg_stat_user_tables), \
-    (SELECT CAST(xact_commit AS double precision) FROM pg_stat_database WHERE datname = current_database())";
+    (SELECT CAST(xact_commit AS double precision) FROM pg_stat_database WHERE datname = current_database()), \
+    CAST(txid_snapshot_xmax(txid_current_snapshot()) AS double precision)";
 
 /// Runs `work`, which returns the measured value and an event count, and adds the per-event cost.
 ///
@@ -54,6 +57,7 @@ pub(crate) async fn measure_cost(
         wal_bytes: per_event(after.0, before.0),
         dead_rows: per_event(after.1, before.1),
         commits: per_event(after.2, before.2 + own_commits).max(0.0),
+        writing_commits: per_event(after.3, before.3),
         process_micros: per_event(cpu_time.process, 0.0),
         server_micros: per_event(cpu_time.others, 0.0),
     };
@@ -88,11 +92,11 @@ fn sum_micros<'f>(mut fields: impl Iterator<Item = &'f str>) -> Result<f64> {
     fields.try_fold(0.0, |sum, field| Ok(sum + field.parse::<f64>()? * 10_000.0))
 }
 
-/// Returns the WAL position, the number of updated or deleted rows, and the number of commits.
+/// Returns the WAL position, the number of updated or deleted rows, the number of commits and the next transaction ID.
 ///
 /// Backends buffer their statistics, so this first flushes the pool's backends and waits up to a second for any others
 /// opened after `started` to exit.
-async fn read_counters(pool: &PgPool, started: DateTime<Utc>) -> Result<(f64, f64, f64)> {
+async fn read_counters(pool: &PgPool, started: DateTime<Utc>) -> Result<(f64, f64, f64, f64)> {
     // Acquire the whole pool. A connection that was just used may not be idle yet and would otherwise be missed.
     let pool_size = pool.options().get_max_connections();
     let sessions = try_join_all((0..pool_size).map(|_| pool.acquire())).await?;

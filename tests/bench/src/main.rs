@@ -1,4 +1,4 @@
-//! Benchmarks that compare the library with handwritten code and other outbox crates.
+//! Benchmarks that measure the cost of the library and compare it with other outbox crates.
 //!
 //! Run with `cargo run --release -p outbox-bench -- relay`.
 #![allow(clippy::print_stdout, reason = "results are printed to stdout")]
@@ -41,7 +41,7 @@ use clap::{Parser, Subcommand};
 use self::database::DatabaseKind;
 
 #[derive(Parser)]
-#[command(about = "Benchmarks outbox-runtime against equivalent handwritten code")]
+#[command(about = "Benchmarks outbox-runtime")]
 struct Arguments {
     #[command(subcommand)]
     suite: Suite,
@@ -80,11 +80,15 @@ enum Suite {
     /// Measures end-to-end throughput through real brokers.
     #[cfg(feature = "brokers")]
     Brokers(brokers::BrokersArguments),
-    /// Compares the database transport with the in-process bus, and measures how it scales.
+    /// Measures how the database transport scales with consumers, instances and the size of the log.
     DatabaseBus(database_bus::DatabaseBusArguments),
-    /// Child process of `database-bus`. Applies queued events and prints its peak memory use in kB.
+    /// Child process of `database-bus`. Runs a replica until killed.
     #[command(hide = true)]
-    DatabaseBusChild { url: String, events: u32 },
+    DatabaseBusChild {
+        url: String,
+        #[arg(long)]
+        notify: bool,
+    },
     /// Measures save latency while cleanup deletes expired events.
     Cleanup(cleanup::CleanupArguments),
     /// Measures how the relay scales with table size, holds, lanes, relay count and long transactions.
@@ -212,7 +216,7 @@ async fn main() -> anyhow::Result<()> {
         #[cfg(feature = "brokers")]
         Suite::Brokers(arguments) => Box::pin(brokers::run(&arguments)).await,
         Suite::DatabaseBus(arguments) => Box::pin(database_bus::run(&arguments)).await,
-        Suite::DatabaseBusChild { url, events } => Box::pin(database_bus::drain_sample(&url, events)).await,
+        Suite::DatabaseBusChild { url, notify } => Box::pin(database_bus::run_replica(&url, notify)).await,
         Suite::Cleanup(arguments) => Box::pin(cleanup::run(&arguments)).await,
         Suite::Growth(arguments) => Box::pin(growth::run(&arguments)).await,
         Suite::Evolution(arguments) => Box::pin(evolution::run(&arguments)).await,

@@ -47,8 +47,10 @@ pub(crate) async fn run(arguments: &MemoryArguments) -> Result<()> {
     let MemoryArguments { events, options } = arguments;
     let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
     database.fill_log(*events, *events).await?;
-    let enlarge =
-        format!("UPDATE outbox_events SET payload = jsonb_build_object('by', 1, 'note', repeat('x', {PAYLOAD_BYTES}))");
+    let enlarge = format!(
+        "UPDATE outbox_events SET size_bytes = {PAYLOAD_BYTES}, \
+         payload = jsonb_build_object('by', 1, 'note', repeat('x', {PAYLOAD_BYTES}))"
+    );
     database.conn.execute_unprepared(&enlarge).await?;
     // The consumer must be slower than its source.
     let slow_down = "ALTER TABLE bench_effects ADD delay text DEFAULT pg_sleep(0.02)::text";

@@ -1,9 +1,9 @@
-//! Compares a projection's catch-up from the log with draining its queue on the database transport. PostgreSQL only.
+//! Compares a projection's catch-up from the log with draining pending events. PostgreSQL only.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{Delivery, Projection, Relay, Tx, consumer::ConsumerStatus, transport::DatabaseBus};
+use outbox_runtime::{Delivery, Projection, Tx, consumer::ConsumerStatus, transport::DatabaseBus};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement};
 use tokio::time::timeout;
 
@@ -74,18 +74,15 @@ async fn measure(side: Side, events: u32, batch_size: usize) -> Result<(f64, f64
     database.fill_log(events, events.div_ceil(EVENTS_PER_AGGREGATE)).await?;
     if side == Side::Baseline {
         database.fill_queue().await?;
-        let relay = Relay::builder(db.clone(), DatabaseBus::new(db.clone())).start().await?;
-        timeout(TIMEOUT, relay.status().wait_for(|status| status.published >= u64::from(events))).await??;
-        relay.stop().await?;
     }
-    db.execute_unprepared("VACUUM ANALYZE outbox_events, outbox_deliveries").await?;
+    db.execute_unprepared("VACUUM ANALYZE outbox_events").await?;
     database.checkpoint(events.into()).await?;
 
     let peak =
         child_peak_memory(&["projection-child", &database.url, &events.to_string(), &batch_size.to_string()]).await?;
     let applied = count_applied(&database).await?;
     ensure!(applied == events, "{applied} of {events} events were applied, {side:?}");
-    let rate = applied_rate(&database, 0, events).await?;
+    let rate = applied_rate(&database).await?;
     database.drop().await?;
     Ok((rate, peak))
 }
@@ -98,8 +95,10 @@ pub(crate) async fn run_child(url: &str, events: u32, batch_size: usize) -> Resu
 
 /// Runs the projection until it has applied `events` events and has caught up.
 async fn project(db: &DatabaseConnection, events: u32, batch_size: usize) -> Result<()> {
-    let builder = Projection::builder(db.clone(), "bench");
-    let builder = if batch_size > 1 { builder.batch_size(batch_size).on_batch(record_all) } else { builder.on(record) };
+    // The generated log does not use the aggregate name of `Order`.
+    let builder = Projection::builder(db.clone(), "bench").aggregates(["order"]);
+    let builder =
+        if batch_size > 1 { builder.batch_size(batch_size).on_batch(record_all) } else { builder.on(record::<Raised>) };
     let projection = builder.start(DatabaseBus::new(db.clone()).source()).await?;
     let mut status = projection.status();
     let is_done = |status: &ConsumerStatus| status.caught_up && status.applied >= u64::from(events);

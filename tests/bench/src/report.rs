@@ -93,6 +93,7 @@ impl<V> Series<V> {
             wal_bytes: median_of(|cost| cost.wal_bytes),
             dead_rows: median_of(|cost| cost.dead_rows),
             commits: median_of(|cost| cost.commits),
+            writing_commits: median_of(|cost| cost.writing_commits),
             process_micros: median_of(|cost| cost.process_micros),
             server_micros: median_of(|cost| cost.server_micros),
         })
@@ -219,12 +220,13 @@ impl<V: Copy + PartialEq> Case<V> {
         });
         let Some(fields) = line.as_object_mut() else { return line };
         for (prefix, series) in [("ours", ours), ("baseline", baseline)] {
-            if let Some(Cost { wal_bytes, dead_rows, commits, process_micros, server_micros }) = series.cost() {
-                fields.insert(format!("{prefix}_wal_bytes"), wal_bytes.into());
-                fields.insert(format!("{prefix}_dead_rows"), dead_rows.into());
-                fields.insert(format!("{prefix}_commits"), commits.into());
-                fields.insert(format!("{prefix}_process_micros"), process_micros.into());
-                fields.insert(format!("{prefix}_server_micros"), server_micros.into());
+            if let Some(cost) = series.cost() {
+                fields.insert(format!("{prefix}_wal_bytes"), cost.wal_bytes.into());
+                fields.insert(format!("{prefix}_dead_rows"), cost.dead_rows.into());
+                fields.insert(format!("{prefix}_commits"), cost.commits.into());
+                fields.insert(format!("{prefix}_writing_commits"), cost.writing_commits.into());
+                fields.insert(format!("{prefix}_process_micros"), cost.process_micros.into());
+                fields.insert(format!("{prefix}_server_micros"), cost.server_micros.into());
             }
             if let Some(count) = series.out_of_order() {
                 fields.insert(format!("{prefix}_out_of_order"), count.into());

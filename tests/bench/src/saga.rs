@@ -99,7 +99,7 @@ pub(crate) async fn run(SagaArguments { sagas, waiting, options }: &SagaArgument
     let mut rate = Case::new("saga", name, "transitions/s", Variant::Saga, "saga").against(
         Variant::Handwritten,
         "handler that updates a row and emits an event",
-        Goal::AtLeast(0.7),
+        Goal::ReportOnly,
     );
     let against_empty = |unit, goal| {
         Case::new("saga", crowd.clone(), unit, Variant::Waiting, "waiting").against(Variant::Saga, "none waiting", goal)

@@ -272,7 +272,7 @@ fn kafka_config(servers: &str) -> ClientConfig {
     ClientConfig::new().set("bootstrap.servers", servers).clone()
 }
 
-/// Runs a relay and the consumers with their default settings. Only returns after an error.
+/// Runs the service with its default settings. Only returns after an error.
 async fn serve<T: Transport>(url: &str, transport: impl FnOnce(DatabaseConnection) -> T) -> Result<()> {
     let db = database::open(url, false).await?;
     let service = Service::builder(db.clone(), transport(db))

@@ -143,7 +143,7 @@ impl Replica {
     }
 }
 
-/// Runs a producer, a relay and the consumers of `release` until standard input is closed.
+/// Runs a producer and the consumers of `release` until standard input is closed.
 async fn serve(url: &str, index: i32, release: &str) -> Result<()> {
     let (stop, stopped) = oneshot::channel::<()>();
     // Tokio's standard input would keep the runtime from shutting down after an error.
@@ -153,7 +153,6 @@ async fn serve(url: &str, index: i32, release: &str) -> Result<()> {
     });
     let db = database::open(url, false).await?;
     let mut builder = Service::builder(db.clone(), DatabaseBus::new(db.clone()).lease(LEASE))
-        .relay(|relay| relay.lease(LEASE).publish_timeout(LEASE / 2))
         .consumer(loyalty::NAME, |consumer| configure(consumer.on(loyalty::handle)).lease(LEASE))
         .consumer(tiers::NAME, |consumer| configure(consumer.on(tiers::handle)).lease(LEASE));
     if release == NEW {

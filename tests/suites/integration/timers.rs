@@ -131,6 +131,16 @@ async fn timer_does_not_delay_later_events(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
+async fn service_with_the_database_transport_fires_timers(db: TestDb) {
+    schedule::<Alarm>(&db, 1, "wake", earlier(), rang(7)).await;
+    let service = Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone())).start().await.unwrap();
+    db.until(WAITING, 0).await;
+    assert!(service.status().relay().is_none());
+    assert_eq!((logged(&db, "number").await, db.rows("outbox_relays").await), (vec![(1, 7)], 0));
+    service.stop().await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
 async fn relay_fires_a_timer_once_it_is_due(db: TestDb) {
     schedule::<Alarm>(&db, 1, "wake", Utc::now() + Duration::from_millis(700), rang(1)).await;
     let due_at = timers_of::<Alarm>(&db, 1).await[0].due_at;
@@ -286,6 +296,9 @@ async fn aggregate_moves_only_without_timers(db: TestDb) {
 async fn timer_that_cannot_be_appended_is_reported_while_others_fire(db: TestDb) {
     for (id, name, number) in [(1, "broken", 1), (1, "wake", 2), (2, "wake", 3)] {
         schedule::<Alarm>(&db, id, name, later(), rang(number)).await;
+    }
+    if db.kind == crate::support::Kind::Postgres {
+        db.run("ALTER TABLE outbox_events ADD CHECK (schema_version > 0)").await;
     }
     // This violates a constraint of the log.
     db.run("UPDATE outbox_timers SET schema_version = 0 WHERE name = 'broken'").await;

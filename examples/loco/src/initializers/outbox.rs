@@ -1,4 +1,4 @@
-//! Creates the library's tables, and runs the relay and the consumers.
+//! Creates the library's tables, and runs the consumers.
 
 use loco_rs::prelude::*;
 use outbox_runtime::{Service, transport::DatabaseBus};

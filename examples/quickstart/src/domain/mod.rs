@@ -8,7 +8,7 @@ pub mod tiers;
 use outbox_runtime::{ServiceBuilder, prelude::*};
 use sea_orm::DatabaseConnection;
 
-/// Returns a service with a relay and the three consumers. `configure` sets the options that all consumers share.
+/// Returns a service with the three consumers. `configure` sets the options that all consumers share.
 pub fn service(
     db: &DatabaseConnection,
     bus: DatabaseBus,

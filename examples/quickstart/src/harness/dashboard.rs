@@ -44,7 +44,7 @@ async fn request_refunds(db: &DatabaseConnection) -> Result<()> {
     .await
 }
 
-/// Runs the relay, the consumers and the dashboard until the process is interrupted.
+/// Runs the consumers and the dashboard until the process is interrupted.
 #[expect(clippy::print_stdout, reason = "the example prints its URL")]
 pub async fn serve(db: &DatabaseConnection) -> Result<()> {
     let service = domain::service(db, DatabaseBus::new(db.clone()), journal::attach)

@@ -1,17 +1,11 @@
-//! Runs the producer, a relay and three consumers in one process, connected by the database transport.
+//! Runs the producer and three consumers in one process, connected by the database transport.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
-use outbox_runtime::{
-    admin,
-    consumer::ConsumerStatus,
-    prelude::*,
-    relay::{DEFAULT_LANES, RelayStatus},
-    transport::StartFrom,
-};
+use outbox_runtime::{admin, consumer::ConsumerStatus, prelude::*, transport::StartFrom};
 use sea_orm::DatabaseConnection;
 use tokio::{
     sync::watch,
@@ -27,7 +21,6 @@ use crate::{
 
 /// Kept short, because a resumed run must wait for the crashed process's leases to expire.
 const LEASE: Duration = Duration::from_secs(5);
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for progress before giving up. The final check then reports the missing events.
 const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -57,10 +50,7 @@ pub async fn run(
     let bus = DatabaseBus::new(db.clone()).lease(LEASE);
     let configure =
         |consumer| journal::attach(consumer).start_from(StartFrom::Beginning).lease(LEASE).batch_size(batch_size);
-    let service = domain::service(db, bus, configure)
-        .relay(|relay| relay.lease(LEASE).publish_timeout(PUBLISH_TIMEOUT))
-        .start()
-        .await?;
+    let service = domain::service(db, bus, configure).start().await?;
     let status = service.status();
     let consumer = |name: &str| status.consumer(name).context("unknown consumer");
     let waits = [
@@ -68,18 +58,16 @@ pub async fn run(
         wait_for_consumer(consumer(loyalty::NAME)?, missing.loyalty, bar),
         wait_for_consumer(consumer(tiers::NAME)?, missing.tiers, bar),
     ];
-    let relay = status.relay().context("no relay")?;
     let done = async {
         try_join!(shop::run(db, remaining, counter), try_join_all(waits))?;
         // Ignore a timeout: the final check reports any missing events.
-        timeout(STALL_TIMEOUT, drain(db, relay)).await.unwrap_or(Ok(()))
+        timeout(STALL_TIMEOUT, drain(db)).await.unwrap_or(Ok(()))
     };
     Box::pin(service.run_until(done)).await?
 }
 
-/// Waits until no event is pending or queued, so that the check also covers redelivered and unexpected events.
-async fn drain(db: &DatabaseConnection, mut relay: watch::Receiver<RelayStatus>) -> Result<()> {
-    relay.wait_for(|status| status.lanes == usize::from(DEFAULT_LANES) && status.caught_up).await?;
+/// Waits until no event is pending or unread, so that the check also covers redelivered and unexpected events.
+async fn drain(db: &DatabaseConnection) -> Result<()> {
     while admin::subscriptions(db).await?.iter().any(|queue| queue.instances > 0 && queue.backlog > 0) {
         sleep(Duration::from_millis(50)).await;
     }

@@ -10,7 +10,7 @@ use chrono::TimeDelta;
 use sea_orm::DatabaseConnection;
 
 use super::{
-    classify::{Reader, Transit},
+    classify::Transit,
     error::VerifyError,
     report::{EventState, Report, VerifyProgress},
     scan::{Origin, Prefix, Scan, Subject},
@@ -25,7 +25,7 @@ use crate::{
         stats::{
             database,
             slots::{self, SlotState},
-            subscriptions, verify as store,
+            verify as store,
         },
     },
     telemetry::metrics,
@@ -82,6 +82,7 @@ impl Verify {
     ///
     /// By default, all types of which the consumer has received an event are verified. The others are listed in
     /// [`Report::unread_types`], because a topic that it does not read looks like one that was lost completely.
+    /// Aggregates that the consumer [omits](crate::consumer::ConsumerBuilder::aggregates) are never verified or listed.
     pub fn aggregate_type(mut self, name: impl Into<String>) -> Self {
         self.aggregate_types.insert(name.into());
         self
@@ -129,7 +130,8 @@ impl Verify {
             return Ok(Report { progress, ..Report::default() });
         }
         let mut report = Report::default();
-        let selected = self.select(&subject.name, &origins, &mut report).await?;
+        let mut selected = self.select(subject, &origins, &mut report).await?;
+        selected.retain(|(_, name)| subject.record.reads(name));
         let mut total = 0;
         for prefix in &selected {
             total += origins.iter().filter_map(|origin| origin.stored.get(prefix)).sum::<u64>();
@@ -172,21 +174,22 @@ impl Verify {
         if origins.is_empty() { Err(VerifyError::NoOutbox) } else { Ok(origins) }
     }
 
-    /// Must precede all reads of positions: an event that has left the queue by now has been committed there.
+    /// Must precede all reads of positions: an event that is acknowledged by now has been committed there.
     async fn transit(&self, db: &DatabaseConnection, consumer: &str) -> Result<Transit, StoreError> {
         let now = store::now(db).await?;
-        let subscription = subscriptions::list(db).await?.into_iter().find(|found| found.consumer == consumer);
-        let uses_broker = subscription.is_none();
-        let queued_ms = subscription.map_or(0, |found| millis(found.oldest.unwrap_or_default()) + LATE_AFTER_MS);
-        let transit_ms = millis(self.grace).max(queued_ms);
+        let unread_ms = store::unread_millis(db, consumer).await?;
+        let uses_broker = unread_ms.is_none();
+        // An open transaction may have recorded an older event.
+        let transit_ms = millis(self.grace).max(unread_ms.map_or(0, |age| age + LATE_AFTER_MS));
         let mut is_interrupted = uses_broker && store::is_held_back(&self.db, consumer).await?;
         if let Some(name) = debezium::slot(db).await? {
             let slots = slots::list(db, Some(&name)).await?;
             is_interrupted |= !slots.iter().any(|slot| slot.name == name && slot.state == SlotState::Active);
         }
         Ok(Transit {
+            uses_broker,
             horizon: now.checked_sub_signed(TimeDelta::milliseconds(transit_ms)).unwrap_or_default(),
-            outlasts_log: store::has_retention_below(db, transit_ms).await?,
+            outlasts_log: uses_broker && store::has_retention_below(db, transit_ms).await?,
             is_interrupted,
         })
     }
@@ -197,18 +200,17 @@ impl Verify {
         Schema::Inbox.check_settings(db).await?;
         let found = registry::find(db, consumer).await?;
         let Entry { name, record, .. } = found.ok_or_else(|| VerifyError::UnknownConsumer(consumer.clone()))?;
-        let reader = Reader::new(&record);
-        let trusts_positions = reader.is_ordered && !reader.may_join;
-        Ok(Subject { db: db.clone(), name, reader, trusts_positions, caught_up_at: record.catch_up.finished_at })
+        Ok(Subject { db: db.clone(), name, record })
     }
 
     /// Returns the producer IDs and sequence names to verify, and reports what that omits.
     async fn select(
         &self,
-        consumer: &str,
+        subject: &Subject,
         origins: &[Origin],
         report: &mut Report,
     ) -> Result<BTreeSet<Prefix>, VerifyError> {
+        let Subject { name: consumer, record, .. } = subject;
         let stored: BTreeSet<Prefix> = origins.iter().flat_map(|origin| origin.stored.keys().cloned()).collect();
         // A restored outbox may lack a name that the consumer has.
         let (mut read, mut others) = (BTreeSet::new(), BTreeSet::new());
@@ -221,7 +223,16 @@ impl Verify {
         }
         if self.aggregate_types.is_empty() {
             report.other_producers = others;
-            report.unread_types = stored.difference(&read).map(|(id, name)| format!("{id}/{name}")).collect();
+            for prefix @ (id, name) in stored.iter().filter(|(_, name)| record.reads(name)) {
+                // An added aggregate may have had no event since. A broker may not deliver those that have no handler.
+                let is_added = record.added_aggregates.contains_key(name)
+                    || (!record.has_always_read(name) && origins.iter().all(|origin| !origin.transit.uses_broker));
+                if is_added {
+                    read.insert(prefix.clone());
+                } else if !read.contains(prefix) {
+                    report.unread_types.insert(format!("{id}/{name}"));
+                }
+            }
             return Ok(read);
         }
         let (mut selected, mut unknown) = (BTreeSet::new(), self.aggregate_types.clone());

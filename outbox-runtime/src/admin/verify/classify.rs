@@ -8,7 +8,7 @@ use crate::store::{inbox::record::Record, stats::verify::Logged};
 /// The time that a new consumer gets to subscribe, including any difference between the databases' clocks.
 const START_MARGIN: TimeDelta = TimeDelta::minutes(1);
 
-/// The weakest guarantees that a consumer has run with.
+/// The weakest guarantees that a consumer has run with, for the sequences of one name.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader {
     pub(super) is_ordered: bool,
@@ -17,20 +17,24 @@ pub(super) struct Reader {
     start: Option<DateTime<Utc>>,
     /// It does not need the events that were published before this time, even if they follow its start.
     joined_at: Option<DateTime<Utc>>,
+    /// It has omitted these sequences until this time.
+    added_at: Option<DateTime<Utc>>,
     pub(super) retention_ms: Option<i64>,
 }
 
 impl Reader {
-    pub(super) fn new(record: &Record) -> Self {
+    pub(super) fn new(record: &Record, name: &str) -> Self {
+        let added_at = record.reads_since(name).filter(|_| !record.has_always_read(name));
         let Record { policy, start, created_at, .. } = *record;
         let is_partial = record.accepts_partial_history || (record.is_projection && record.catch_up.logs.is_empty());
         // A join that a catch-up has caused is dated at the start.
         let joined_at = policy.joined_at.map(|at| if Some(at) == start { at.max(created_at) } else { at });
         Self {
             is_ordered: !policy.is_unordered,
-            may_join: policy.joined_at.is_some(),
+            may_join: policy.joined_at.is_some() || added_at.is_some(),
             start,
             joined_at: joined_at.filter(|_| is_partial),
+            added_at,
             retention_ms: policy.retention_ms,
         }
     }
@@ -39,6 +43,8 @@ impl Reader {
 /// The events that may still be in transit from an outbox to the consumer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transit {
+    /// Whether they pass through a broker instead of the feed.
+    pub(super) uses_broker: bool,
     /// Events that were published after this time.
     pub(super) horizon: DateTime<Utc>,
     /// Whether the log may lack events that are still on their way.
@@ -80,6 +86,7 @@ pub(super) fn classify(reader: &Reader, transit: &Transit, evidence: &Evidence) 
         return None;
     }
     let is_early = reader.start.is_some_and(|start| event.occurred_at < start)
+        || reader.added_at.is_some_and(|at| event.recorded_at <= at)
         || reader.joined_at.is_some_and(|at| event.published_at - at < START_MARGIN);
     let may_have_expired = is_passed && inbox_cutoff.is_some_and(|cutoff| event.recorded_at < cutoff);
     let is_in_transit = event.is_pending || event.published_at > transit.horizon;

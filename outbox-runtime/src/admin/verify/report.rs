@@ -29,9 +29,9 @@ pub enum EventState {
     Unverified,
     /// The consumer has parked it.
     Parked,
-    /// It is unpublished or recent, or may be queued in the database transport.
+    /// It is unpublished or recent, or may be unread in the feed of the database transport.
     Waiting,
-    /// It precedes the consumer's start, or the time since which it joins mid-stream.
+    /// It precedes the consumer's start, or the time since which it joins mid-stream or reads the aggregate.
     BeforeStart,
 }
 

@@ -11,7 +11,7 @@ use std::{
     mem,
 };
 
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::TimeDelta;
 use sea_orm::DatabaseConnection;
 
 use super::{
@@ -23,7 +23,7 @@ use super::{
 use crate::{
     store::{
         inbox::{
-            record::{ConsumerProgress, Stage},
+            record::{ConsumerProgress, Record, Stage},
             registry::Registry,
         },
         stats::verify::{self as store, Logged, Numbered, PAGE_ROWS},
@@ -38,11 +38,8 @@ const EVENTS_PER_LOOKUP: usize = 1_000;
 pub(super) struct Subject {
     pub(super) db: DatabaseConnection,
     pub(super) name: String,
-    pub(super) reader: Reader,
-    /// Whether the consumer has processed every event up to its position, or has given it up.
-    pub(super) trusts_positions: bool,
-    /// When the last catch-up before the verification ended.
-    pub(super) caught_up_at: Option<DateTime<Utc>>,
+    /// The record when the verification began.
+    pub(super) record: Record,
 }
 
 impl Subject {
@@ -54,7 +51,7 @@ impl Subject {
         let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.subscription.is_some())
             || record.waiting.is_some()
             || !record.needs_rebuild.is_empty()
-            || record.catch_up.finished_at != self.caught_up_at;
+            || record.catch_up.finished_at != self.record.catch_up.finished_at;
         Ok(is_blocked.then(|| entry.progress()))
     }
 }
@@ -74,6 +71,7 @@ pub(super) type Prefix = (String, String);
 
 pub(super) struct Scan<'a> {
     subject: &'a Subject,
+    reader: Reader,
     origins: &'a [Origin],
     /// The outboxes that had such sequences at the start.
     holders: Vec<&'a Origin>,
@@ -91,7 +89,8 @@ impl<'a> Scan<'a> {
         let holders = origins.iter().filter(|origin| origin.stored.contains_key(prefix)).collect();
         let (producer_id, name) = (prefix.0.as_str(), prefix.1.as_str());
         let prefix = format!("{producer_id}/{name}/");
-        Self { subject, origins, holders, producer_id, name, report, prefix, missing: BTreeMap::new() }
+        let reader = Reader::new(&subject.record, name);
+        Self { subject, reader, origins, holders, producer_id, name, report, prefix, missing: BTreeMap::new() }
     }
 
     /// Calls `on_page` with the number of sequences in the report.
@@ -172,7 +171,7 @@ impl<'a> Scan<'a> {
         let (mut matched, mut events) = (0, Vec::new());
         for ((id, last), position) in page.iter().zip(positions) {
             matched += u64::from((1..=*last).contains(&position));
-            let proven = if self.subject.trusts_positions { position } else { 0 };
+            let proven = if self.reader.is_ordered && !self.reader.may_join { position } else { 0 };
             for previous in proven..*last {
                 events.push((id.clone(), previous + 1));
                 if events.len() == EVENTS_PER_LOOKUP {
@@ -212,7 +211,8 @@ impl<'a> Scan<'a> {
 
     /// Classifies events, which must be in order within each sequence.
     async fn examine(&mut self, events: &[Numbered]) -> Result<(), VerifyError> {
-        let Subject { db, name: consumer, reader, .. } = self.subject;
+        let Subject { db, name: consumer, .. } = self.subject;
+        let reader = self.reader;
         let keys: Vec<Numbered> = events.iter().map(|(id, sequence)| (self.key(id), *sequence)).collect();
         // These reads follow the path of an event, so that it cannot slip between them.
         let logged = self.find_logged(events).await?;
@@ -232,7 +232,8 @@ impl<'a> Scan<'a> {
             let is_processed = logged.is_some_and(|event| processed.contains(&event.event_id));
             let (first, position) = span.unwrap_or((1, 0));
             let evidence = Evidence { sequence, position, logged, is_processed, first, inbox_cutoff };
-            let state = if is_parked { Some(EventState::Parked) } else { classify(reader, &origin.transit, &evidence) };
+            let state =
+                if is_parked { Some(EventState::Parked) } else { classify(&reader, &origin.transit, &evidence) };
             let Some(state) = state else { continue };
             self.report.add(state, &key, sequence, sequence);
             if let Some(index) = index.filter(|_| state == EventState::Missing && origin.publisher.is_some()) {

@@ -17,6 +17,38 @@ const LOG_TASK: &str = "cleanup";
 /// Consumer instances have no heartbeat, so they cannot be counted.
 const ASSUMED_CONSUMER_INSTANCES: i64 = 8;
 
+/// Returns SQL for the longest retention of any live relay or service in milliseconds, or 0 if there is none.
+pub(crate) fn longest_retention(dialect: Dialect) -> String {
+    let (now, services) = (dialect.now(), service_retentions(dialect));
+    let greatest = if dialect == Dialect::Sqlite { "max" } else { "GREATEST" };
+    // Not a union, because MariaDB only uses cheap subqueries as the bound of an index scan.
+    format!(
+        "{greatest}((SELECT COALESCE(max(retention_ms), 0) FROM outbox_relays WHERE heartbeat_until > {now}),
+           (SELECT COALESCE(max(retention_ms), 0) {services}))"
+    )
+}
+
+/// Returns the `FROM` and `WHERE` clauses that select the `retention_ms` of live services without a relay.
+pub(crate) fn service_retentions(dialect: Dialect) -> String {
+    format!("FROM {LOG_TABLE} WHERE lease_until > {}", dialect.now())
+}
+
+/// Makes a retention apply to every process for `ttl`. Services with the same one share a row, so none releases it.
+pub(crate) async fn advertise_retention(
+    db: &DatabaseConnection,
+    retention_ms: i64,
+    ttl: Duration,
+) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (now, interval) = (dialect.now(), dialect.interval("$3"));
+    let sql = format!(
+        "INSERT INTO {LOG_TABLE} (task, retention_ms, lease_until) VALUES ($1, $2, {now} + {interval}) {}",
+        dialect.upsert("task", &["lease_until"])
+    );
+    let values: [Value; 3] = [format!("retention:{retention_ms}").into(), retention_ms.into(), millis(ttl).into()];
+    autocommit::execute(db, &dialect.statement(sql, values)).await.map(drop)
+}
+
 /// One process's handle to the row that stores a cleanup lease.
 #[derive(Debug)]
 pub(crate) struct CleanupTask {
@@ -38,8 +70,8 @@ pub(crate) struct TaskState {
     pub(crate) lease_remaining: Duration,
     /// Approximate number of processes that compete for the lease.
     pub(crate) contenders: u32,
-    /// Longest retention of any live relay. Always `None` for an inbox.
-    pub(crate) relay_retention_ms: Option<i64>,
+    /// The [`longest_retention`]. Always 0 for an inbox.
+    pub(crate) longest_retention_ms: i64,
     /// Whether events must be archived before they are deleted. Always `false` for an inbox.
     pub(crate) requires_archive: bool,
 }
@@ -93,7 +125,8 @@ impl CleanupTask {
         let relay_columns = if table == LOG_TABLE {
             format!(
                 ", requires_archive, (SELECT count(*) FROM outbox_relays WHERE heartbeat_until > {now}) AS live_relays,
-                   (SELECT max(retention_ms) FROM outbox_relays WHERE heartbeat_until > {now}) AS retention_ms"
+                   {} AS retention_ms",
+                longest_retention(dialect)
             )
         } else {
             String::new()
@@ -105,18 +138,19 @@ impl CleanupTask {
         );
         let statement = dialect.statement(sql, [self.name().into()]);
         let Some(row) = autocommit::query_one(&self.db, &statement).await? else { return Ok(None) };
-        let (contenders, relay_retention_ms): (i64, Option<i64>) = if table == LOG_TABLE {
+        let (contenders, longest_retention_ms): (i64, i64) = if table == LOG_TABLE {
             (row.try_get("", "live_relays")?, row.try_get("", "retention_ms")?)
         } else {
-            (ASSUMED_CONSUMER_INSTANCES, None)
+            (ASSUMED_CONSUMER_INSTANCES, 0)
         };
         let duration = |ms: Option<i64>| Duration::from_millis(u64::try_from(ms.unwrap_or(0)).unwrap_or(0));
         Ok(Some(TaskState {
             fence: row.try_get("", "fence")?,
             due_in: duration(row.try_get("", "due_in")?),
             lease_remaining: duration(row.try_get("", "lease_remaining")?),
-            contenders: u32::try_from(contenders).unwrap_or(u32::MAX),
-            relay_retention_ms,
+            // Services without a relay cannot be counted.
+            contenders: u32::try_from(contenders.max(1)).unwrap_or(u32::MAX),
+            longest_retention_ms,
             requires_archive: table == LOG_TABLE && row.try_get("", "requires_archive")?,
         }))
     }

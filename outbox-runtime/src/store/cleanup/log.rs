@@ -1,8 +1,8 @@
 //! Deletes published events from the log, together with their repair and publication records, and records
 //! in `outbox_expired` how far the log is incomplete.
 //!
-//! The effective retention is `$1` milliseconds or the longest retention of a live relay, whichever is greater. Each
-//! statement computes it again, so a relay that starts during a pass is taken into account.
+//! The effective retention is `$1` milliseconds or the longest retention of a live process, whichever is greater. Each
+//! statement computes it again, so a process that starts during a pass is taken into account.
 
 use chrono::{TimeDelta, Utc};
 use sea_orm::{
@@ -12,7 +12,7 @@ use sea_orm::{
 use uuid::Uuid;
 
 use super::{
-    lease::CleanupLease,
+    lease::{CleanupLease, longest_retention},
     scan::{Cursor, ExpiredBatch, event_ids},
 };
 use crate::{
@@ -22,23 +22,24 @@ use crate::{
         begin, read_committed,
     },
     fault::{Mutation, is_mutated},
-    store::outbox::completion::delete_by_id,
+    store::outbox::{completion::delete_by_id, log::oldest_unread},
 };
 
 /// Tables whose rows are deleted with their event.
 const DEPENDENT_TABLES: [&str; 2] = ["outbox_repairs", "outbox_published"];
 
-/// The effective retention in microseconds.
-const MYSQL_RETENTION: &str = "(SELECT GREATEST($1, COALESCE(max(r.retention_ms), 0)) * 1000
-    FROM outbox_relays r WHERE r.heartbeat_until > UTC_TIMESTAMP(6))";
+/// Returns SQL for the effective retention in microseconds.
+fn mysql_retention() -> String {
+    format!("GREATEST($1, {}) * 1000", longest_retention(Dialect::MySql))
+}
 
-/// Returns a `WITH` clause that defines the effective retention as `k.retention`. MySQL uses [`MYSQL_RETENTION`].
+/// Returns a `WITH` clause that defines the effective retention as `k.retention`. MySQL uses [`mysql_retention`].
 fn retention_cte(dialect: Dialect) -> String {
-    let longest = format!("(SELECT max(retention_ms) FROM outbox_relays WHERE heartbeat_until > {})", dialect.now());
+    let longest = longest_retention(dialect);
     let retention = match dialect {
         Dialect::Postgres => dialect.interval(&format!("GREATEST($1, {longest})")),
         Dialect::MySql => return String::new(),
-        Dialect::Sqlite => dialect.interval(&format!("max($1, COALESCE({longest}, 0))")),
+        Dialect::Sqlite => dialect.interval(&format!("max($1, {longest})")),
     };
     format!("WITH k AS MATERIALIZED (SELECT {retention} AS retention)")
 }
@@ -59,8 +60,9 @@ fn deletable_condition(dialect: Dialect) -> String {
         ),
         Dialect::MySql => format!(
             "SELECT 1 FROM outbox_published u WHERE u.event_id = e.event_id
-               AND u.published_at >= {now} - INTERVAL ({MYSQL_RETENTION}) MICROSECOND
-               AND u.published_at > e.recorded_at + INTERVAL ({MYSQL_RETENTION} DIV 2) MICROSECOND"
+               AND u.published_at >= {now} - INTERVAL ({retention}) MICROSECOND
+               AND u.published_at > e.recorded_at + INTERVAL ({retention} DIV 2) MICROSECOND",
+            retention = mysql_retention()
         ),
         Dialect::Sqlite => format!(
             "SELECT 1 FROM outbox_published u WHERE u.event_id = e.event_id
@@ -88,22 +90,26 @@ pub(crate) async fn scan(
 ) -> Result<ExpiredBatch, StoreError> {
     let dialect = lease.dialect();
     let (now, cte, mut deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
+    // Ending the scan there avoids a read of the feed for every page of a long backlog.
+    let unread = oldest_unread(dialect);
     let expired = match dialect {
         // The clock is volatile, so it only bounds the index scan from inside a subquery.
         Dialect::Postgres => format!(
             "SELECT event_id, recorded_at, age(xmin) AS age FROM outbox_events
-             WHERE recorded_at < (SELECT {now} - retention FROM k) AND (recorded_at, event_id) > ($2, $3)
+             WHERE recorded_at < (SELECT LEAST({now} - retention, {unread}) FROM k)
+               AND (recorded_at, event_id) > ($2, $3)
              ORDER BY recorded_at, event_id LIMIT $4"
         ),
         Dialect::MySql => format!(
             "SELECT event_id, recorded_at FROM outbox_events FORCE INDEX (outbox_events_recorded)
-             WHERE recorded_at < {now} - INTERVAL ({MYSQL_RETENTION}) MICROSECOND
+             WHERE recorded_at < {now} - INTERVAL ({retention}) MICROSECOND AND recorded_at < {unread}
                AND (recorded_at > $2 OR (recorded_at = $2 AND event_id > $3))
-             ORDER BY recorded_at, event_id LIMIT $4"
+             ORDER BY recorded_at, event_id LIMIT $4",
+            retention = mysql_retention()
         ),
         Dialect::Sqlite => format!(
             "SELECT event_id, recorded_at, rowid AS row_id FROM outbox_events
-             WHERE recorded_at < {now} - (SELECT retention FROM k) AND (recorded_at, rowid) > ($2, $3)
+             WHERE recorded_at < min({now} - (SELECT retention FROM k), {unread}) AND (recorded_at, rowid) > ($2, $3)
              ORDER BY recorded_at, rowid LIMIT $4"
         ),
     };
@@ -180,11 +186,12 @@ pub(crate) async fn end_delete_on_ack(db: &DatabaseConnection) -> Result<(), Sto
 
 async fn delete_postgres(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
     let dialect = Dialect::Postgres;
-    let (cte, deletable) = (retention_cte(dialect), deletable_condition(dialect));
+    let (cte, deletable, unread) = (retention_cte(dialect), deletable_condition(dialect), oldest_unread(dialect));
     let sql = format!(
         "{cte},
          log AS (DELETE FROM outbox_events e USING unnest($2::uuid[]) AS candidate (event_id), k
            WHERE e.event_id = candidate.event_id AND e.recorded_at < clock_timestamp() - k.retention AND {deletable}
+             AND e.recorded_at < {unread}
              AND EXISTS (SELECT 1 FROM outbox_cleanup_leases d WHERE d.task = $3 AND d.owner = $4 AND d.fence = $5)
            RETURNING e.event_id, e.event_type, e.recorded_at),
          expired AS ({}),
@@ -205,7 +212,7 @@ async fn check_and_delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uu
     let (db, dialect) = (lease.db(), lease.dialect());
     let (now, cte, deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
     let retention = if dialect == Dialect::MySql {
-        format!("INTERVAL ({MYSQL_RETENTION}) MICROSECOND")
+        format!("INTERVAL ({}) MICROSECOND", mysql_retention())
     } else {
         "(SELECT retention FROM k)".to_owned()
     };
@@ -216,8 +223,10 @@ async fn check_and_delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uu
     let mut deleted = 0;
     if lease.lock(&tx).await? {
         let sql = format!(
-            "{cte} SELECT e.event_id FROM {} WHERE e.recorded_at < {now} - {retention} AND {deletable}",
-            events("$2")
+            "{cte} SELECT e.event_id FROM {}
+             WHERE e.recorded_at < {now} - {retention} AND e.recorded_at < {} AND {deletable}",
+            events("$2"),
+            oldest_unread(dialect)
         );
         let statement = dialect.statement(sql, [retention_ms.into(), dialect.uuids(ids)]);
         let confirmed = event_ids(dialect, &tx.query_all_raw(statement).await?)?;

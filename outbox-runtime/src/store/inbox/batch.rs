@@ -38,14 +38,16 @@ impl Batches {
     /// Their positions stay locked until the transaction ends. Fails if any of their events was already processed.
     ///
     /// All callers must sort `ranges` by key to avoid deadlocks. Aggregates with parked events are skipped without
-    /// waiting for their lock: a retry in another instance would stall the whole batch.
+    /// waiting for their lock: a retry in another instance would stall the whole batch. On PostgreSQL, all are
+    /// skipped on another server than `server`.
     pub(crate) async fn record(
         &self,
         tx: &impl ConnectionTrait,
         ranges: &[EventRange],
+        server: Option<i64>,
     ) -> Result<HashSet<String>, DbErr> {
         if self.scope.dialect() == Dialect::Postgres {
-            return self.record_postgres(tx, ranges).await;
+            return self.record_postgres(tx, ranges, server).await;
         }
         let ranges = self.retain_next(tx, ranges.iter().collect()).await?;
         if ranges.is_empty() {
@@ -70,9 +72,10 @@ impl Batches {
         &self,
         tx: &impl ConnectionTrait,
         ranges: &[EventRange],
+        server: Option<i64>,
     ) -> Result<HashSet<String>, DbErr> {
         let dialect = Dialect::Postgres;
-        let timeouts = self.scope.timeouts();
+        let timeouts = self.scope.timeouts_on("$7");
         let parked = parked_for(dialect, "r.key");
         // Subqueries with a limit do one index lookup per row. Those around the arrays hide their lengths, so that the
         // server does not replan small batches, and drives the update from `ready`, which locks rows in key order.
@@ -82,7 +85,7 @@ impl Batches {
         //
         // Event IDs mostly increase with time. Inserting them in order fills the pages of the primary key.
         let sql = format!(
-            "WITH timeouts AS MATERIALIZED (SELECT {timeouts}), ready AS MATERIALIZED (
+            "WITH timeouts AS MATERIALIZED ({timeouts}), ready AS MATERIALIZED (
                SELECT r.key, r.last, b.ctid AS seen_ctid, b.xmin AS seen_xmin
                FROM unnest((SELECT $2::text[]), (SELECT $3::bigint[]), (SELECT $4::bigint[]))
                  WITH ORDINALITY AS r (key, after, last, ord)
@@ -114,6 +117,7 @@ impl Batches {
             dialect.list(ranges.iter().map(|range| range.last)),
             dialect.list(ranges.iter().flat_map(|range| range.event_ids.iter().copied())),
             dialect.list(ranges.iter().flat_map(|range| range.event_ids.iter().map(|_| range.key.clone()))),
+            server.into(),
         ];
         let rows = tx.query_all_raw(self.scope.statement(sql, values)).await?;
         rows.iter().map(|row| row.try_get_by_index(0)).collect()

@@ -3,6 +3,7 @@
 use sea_orm::{DatabaseConnection, FromQueryResult};
 use uuid::Uuid;
 
+use super::record::Record;
 use crate::db::{Dialect, StoreError, autocommit};
 
 #[derive(Debug, FromQueryResult)]
@@ -24,4 +25,18 @@ pub(crate) async fn find(db: &DatabaseConnection, consumer: &str, event_id: Uuid
     );
     let row = autocommit::query_one(db, &dialect.statement(sql, [consumer.into(), dialect.uuid(event_id)])).await?;
     Ok(Recorded::from_query_result(&row.ok_or(StoreError::NotMigrated)?, "")?)
+}
+
+/// Returns whether the consumer omits the event. That is only known if `db` has a readable log with the event.
+pub(crate) async fn is_omitted(db: &DatabaseConnection, record: &Record, event_id: Uuid) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(db)?;
+    if record.aggregates.is_none() || autocommit::query_one(db, &dialect.table_exists("outbox_events")).await?.is_none()
+    {
+        return Ok(false);
+    }
+    let sql = "SELECT sequence_name, event_type FROM outbox_events WHERE event_id = $1";
+    let found = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await;
+    let Some(row) = StoreError::unless_denied(found)?.flatten() else { return Ok(false) };
+    let (name, event_type): (String, String) = row.try_get_many_by_index()?;
+    Ok(!record.reads(&name) && !record.handles(&event_type))
 }

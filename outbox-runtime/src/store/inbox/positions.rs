@@ -133,34 +133,35 @@ impl Positions {
 
     /// Sets the timeouts, advances the position and records the event as processed, all in one statement.
     ///
-    /// Only applies if the event is next in sequence and its aggregate has no parked events.
+    /// Only applies on `server`, if the event is next in sequence and its aggregate has no parked events.
     pub(crate) async fn try_fast_path(
         &self,
         tx: &impl ConnectionTrait,
         key: &str,
         sequence: i64,
         event_id: Uuid,
+        server: Option<i64>,
     ) -> Result<FastPath, DbErr> {
         if !self.has_fast_path() {
             return Ok(FastPath::NotTaken);
         }
         let parked = parked_for(self.scope.dialect(), "$2");
-        let timeouts = self.scope.timeouts();
+        let timeouts = self.scope.timeouts_on("$5");
         // All checks use the snapshot from the start of the statement, which is stale after a lock wait. So the
         // statement skips a position whose `xmin` has changed, because parking an event writes the position first.
-        // Without a position row there is no `xmin` to compare, and only sequence 1 is next.
+        let advance = if sequence == 1 {
+            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+             SELECT $1, $2, $3 FROM ready ON CONFLICT DO NOTHING"
+        } else {
+            "UPDATE consumer_positions p SET last_sequence = $3
+             WHERE EXISTS (SELECT FROM ready) AND consumer_name = $1 AND ordering_key = $2 AND last_sequence = $3 - 1
+               AND p.xmin = (SELECT b.xmin FROM consumer_positions b WHERE b.consumer_name = $1 AND b.ordering_key = $2)"
+        };
         let sql = format!(
-            "WITH timeouts AS MATERIALIZED (SELECT {timeouts}), advanced AS (
-               INSERT INTO consumer_positions AS p (consumer_name, ordering_key, last_sequence)
-               SELECT $1, $2, $3 FROM timeouts
-               WHERE NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked})
-                 AND ($3 = 1 OR EXISTS (SELECT 1 FROM consumer_positions b
-                   WHERE b.consumer_name = $1 AND b.ordering_key = $2))
-               ON CONFLICT (consumer_name, ordering_key)
-               DO UPDATE SET last_sequence = excluded.last_sequence
-               WHERE p.last_sequence = excluded.last_sequence - 1
-                 AND p.xmin = (SELECT b.xmin FROM consumer_positions b
-                   WHERE b.consumer_name = $1 AND b.ordering_key = $2)
+            "WITH ready AS MATERIALIZED (
+               {timeouts} AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked})
+             ), advanced AS (
+               {advance}
                RETURNING consumer_name
              ), recorded AS (
                INSERT INTO consumer_processed (consumer_name, event_id) SELECT consumer_name, $4 FROM advanced
@@ -168,7 +169,7 @@ impl Positions {
              )
              SELECT EXISTS (SELECT 1 FROM recorded) AS is_new FROM advanced"
         );
-        let values = [sequence.into(), self.scope.dialect().uuid(event_id)];
+        let values = [sequence.into(), self.scope.dialect().uuid(event_id), server.into()];
         let row = tx.query_one_raw(self.scope.key_statement(sql, key, values)).await?;
         let Some(row) = row else { return Ok(FastPath::NotTaken) };
         Ok(if row.try_get::<bool>("", "is_new")? { FastPath::Recorded } else { FastPath::Duplicate })

@@ -14,6 +14,9 @@ use crate::{event::ANY_EVENT_TYPE, store::outbox::history::Range};
 /// The start of a consumer that processes every event.
 pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
 
+/// Stands for every sequence name in [`Record::added_aggregates`].
+pub(crate) const ANY_AGGREGATE: &str = "*";
+
 /// How far a consumer or projection has processed the events that precede its subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -91,6 +94,8 @@ pub(crate) struct CatchUp {
     pub(crate) is_covered: bool,
     /// Whether it follows the loss of a subscription, so that the consumer may have processed events already.
     pub(crate) is_repeated: bool,
+    /// The time before which it had processed everything, if that is known.
+    pub(crate) since: Option<DateTime<Utc>>,
     pub(crate) read: u64,
     pub(crate) total: u64,
     pub(crate) micros_per_event: Option<u64>,
@@ -124,6 +129,10 @@ pub(crate) struct Record {
     pub(crate) event_types: BTreeMap<String, DateTime<Utc>>,
     /// The types that a projection has gained, until its logs have been searched for their earlier events.
     pub(crate) added_types: BTreeSet<String>,
+    /// The sequence names that it has read from its start, or `None` for all. It omits the events of others.
+    pub(crate) aggregates: Option<BTreeSet<String>>,
+    /// The names that it has omitted until the given time, and whose sequences it therefore joins mid-stream.
+    pub(crate) added_aggregates: BTreeMap<String, DateTime<Utc>>,
     pub(crate) accepts_partial_history: bool,
     /// Whether the first events of an aggregate may be unavailable or precede the start.
     pub(crate) joins_mid_stream: bool,
@@ -133,6 +142,9 @@ pub(crate) struct Record {
     pub(crate) unknown: Option<String>,
     /// By the event type or producer ID whose earlier events are missing.
     pub(crate) needs_rebuild: BTreeMap<String, String>,
+    /// Identifies the server from which this copy was read.
+    #[serde(skip)]
+    pub(crate) server: i64,
     /// Preserves the fields of a newer version.
     #[serde(flatten)]
     pub(crate) other: serde_json::Map<String, serde_json::Value>,
@@ -141,6 +153,41 @@ pub(crate) struct Record {
 impl Record {
     pub(crate) fn handles(&self, event_type: &str) -> bool {
         self.event_types.contains_key(event_type) || self.event_types.contains_key(ANY_EVENT_TYPE)
+    }
+
+    pub(crate) fn has_always_read(&self, sequence_name: &str) -> bool {
+        self.aggregates.as_ref().is_none_or(|names| names.contains(sequence_name))
+    }
+
+    /// Returns since when it reads the sequences with this name, or `None` if it omits them.
+    pub(crate) fn reads_since(&self, sequence_name: &str) -> Option<DateTime<Utc>> {
+        let added = || [sequence_name, ANY_AGGREGATE].into_iter().find_map(|name| self.added_aggregates.get(name));
+        if self.has_always_read(sequence_name) { Some(BEGINNING) } else { added().copied() }
+    }
+
+    pub(crate) fn reads(&self, sequence_name: &str) -> bool {
+        self.reads_since(sequence_name).is_some()
+    }
+
+    pub(crate) fn add_aggregate(&mut self, sequence_name: &str, now: DateTime<Utc>) {
+        if !self.reads(sequence_name) {
+            self.added_aggregates.insert(sequence_name.to_owned(), now);
+        }
+    }
+
+    /// Reads the aggregates of a release from now on. `None` stands for all.
+    pub(crate) fn add_aggregates(&mut self, names: Option<&BTreeSet<String>>, now: DateTime<Utc>) {
+        match names {
+            Some(names) => names.iter().for_each(|name| self.add_aggregate(name, now)),
+            None => self.add_aggregate(ANY_AGGREGATE, now),
+        }
+    }
+
+    /// Makes the added aggregates count as read from the start, for a rebuild.
+    pub(crate) fn merge_aggregates(&mut self) {
+        let added = std::mem::take(&mut self.added_aggregates);
+        let names = self.aggregates.take().filter(|_| !added.contains_key(ANY_AGGREGATE));
+        self.aggregates = names.map(|names| names.into_iter().chain(added.into_keys()).collect());
     }
 
     pub(crate) fn add_event_type(&mut self, event_type: &str, now: DateTime<Utc>) {
@@ -164,7 +211,7 @@ impl Record {
 
     /// Returns whether work that began under `earlier` may continue.
     pub(crate) fn is_same_turn(&self, earlier: &Self) -> bool {
-        (self.generation, self.subscription) == (earlier.generation, earlier.subscription)
+        (self.generation, self.subscription, self.server) == (earlier.generation, earlier.subscription, earlier.server)
     }
 
     fn is_waiting_to_begin(&self) -> bool {

@@ -36,11 +36,12 @@ pub(crate) struct Entry {
 
 impl Entry {
     fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
-        let record = serde_json::from_str(&row.try_get::<String>("", "record")?);
+        let record = serde_json::from_str(&row.try_get::<String>("", "record")?)
+            .map_err(|error| StoreError::Corrupt { table: TABLE, found: format!("record: {error}") })?;
         Ok(Self {
             name: row.try_get("", "consumer_name")?,
             alias: row.try_get("", "alias")?,
-            record: record.map_err(|error| StoreError::Corrupt { table: TABLE, found: format!("record: {error}") })?,
+            record: Record { server: row.try_get("", "server")?, ..record },
             is_paused: row.try_get("", "is_paused")?,
             reader: row.try_get("", "reader_id")?,
             is_leased: row.try_get("", "is_leased")?,
@@ -54,10 +55,11 @@ impl Entry {
 }
 
 fn select(dialect: Dialect, filter: &str) -> String {
-    let now = dialect.now();
+    let (now, server) = (dialect.now(), dialect.server());
     format!(
         "SELECT consumer_name, alias, record, paused_at IS NOT NULL AS is_paused, reader_id,
-           COALESCE(reader_until > {now}, 1 = 0) AS is_leased, {now} AS clock FROM {TABLE} {filter}"
+           COALESCE(reader_until > {now}, 1 = 0) AS is_leased, {now} AS clock, {server} AS server
+         FROM {TABLE} {filter}"
     )
 }
 
@@ -248,6 +250,17 @@ impl Registry {
         let sql = format!("SELECT generation FROM consumer_generations WHERE consumer_name = $1 {lock}");
         let row = tx.query_one_raw(self.scope.statement(sql, [])).await?;
         row.map_or(Ok(0), |row| row.try_get_by_index(0)).map(Some)
+    }
+
+    /// Sets the timeouts of `tx`, and returns whether it runs on `server`. `None` accepts any.
+    pub(crate) async fn begin_on(&self, tx: &impl ConnectionTrait, server: Option<i64>) -> Result<bool, DbErr> {
+        let dialect = self.scope.dialect();
+        let sql = match dialect {
+            Dialect::Postgres => self.scope.timeouts_on("$1"),
+            Dialect::MySql if server.is_some() => format!("SELECT 1 FROM DUAL WHERE {} = $1", dialect.server()),
+            _ => return Ok(true),
+        };
+        Ok(tx.query_one_raw(dialect.statement(sql, [server.into()])).await?.is_some())
     }
 
     /// The table's ID keeps the inboxes of different schemas apart.

@@ -41,6 +41,11 @@ impl ConsumerScope {
         &self.timeouts
     }
 
+    /// Returns a PostgreSQL query that sets the timeouts. It has no row if the parameter `server` names another one.
+    pub(super) fn timeouts_on(&self, server: &str) -> String {
+        format!("SELECT {} WHERE ({server} = {}) IS NOT FALSE", self.timeouts, self.dialect.server())
+    }
+
     pub(super) async fn set_timeouts(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
         if self.dialect == Dialect::Postgres {
             tx.execute_raw(self.dialect.statement(format!("SELECT {}", self.timeouts), [])).await?;

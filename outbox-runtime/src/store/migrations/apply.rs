@@ -239,7 +239,7 @@ impl Session {
                  SELECT CAST(typname AS text), 0 FROM pg_type WHERE typrelid = 0 AND pg_type_is_visible(oid)
                  UNION ALL
                  SELECT format('%s(%s)', proname, oidvectortypes(proargtypes)),
-                        CAST(prosrc ~ 'outbox_aggregates|outbox_deliveries|outbox_pending' AS integer)
+                        CAST(prosrc ~ 'outbox_aggregates|outbox_pending' AS integer)
                  FROM pg_proc WHERE proname LIKE 'outbox%' AND pg_function_is_visible(oid)"
             }
             // A view cannot have a comment, so it is recognized by its definition, which outlives its tables.

@@ -146,9 +146,10 @@ BEGIN
   new_id := encode(int8send(micros / 1000 * 65536 + 7 * 4096 + micros % 1000 * 4096 / 1000)
                    || substr(uuid_send(gen_random_uuid()), 9), 'hex');
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
-                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
+                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id, size_bytes)
   VALUES (new_id, aggregate_type, aggregate_id, next_sequence, event_type, schema_version,
-          payload, headers, appended_at, key_producer, original, key_id);
+          payload, headers, appended_at, key_producer, original, key_id,
+          octet_length(payload::text) + octet_length(headers::text));
 
   -- Must match outbox_runtime::lane_of.
   digest := sha256(convert_to(original, 'UTF8') || decode('00', 'hex') || convert_to(key_id, 'UTF8'));
@@ -164,16 +165,72 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Returns the next rows of a subscription's queue, and the small envelopes of one instance's share. While the queue is
--- almost empty, the planner may prefer a sort, and a cached plan would then read the whole backlog after a burst.
-CREATE OR REPLACE FUNCTION outbox_scan_deliveries(bigint, bigint, bigint, bigint, integer, integer)
-RETURNS TABLE ("position" bigint, queued_at timestamptz, key_hash bigint, size_bytes bigint, envelope text)
-LANGUAGE plpgsql STABLE SET enable_sort = off SET jit = off AS $$
+-- Moves up to max_events of the lowest pending rows to the feed, and returns the feed's last batch.
+--
+-- An old snapshot keeps deleted rows in the queue. To skip them, each batch stores the positions that no move has seen.
+-- A gap is dropped once every transaction that could fill it has ended. With recheck, a row outside of those positions
+-- is found too, which takes a reset of the sequence.
+--
+-- The settings keep a plan that was made for an empty queue from reading the whole backlog after a burst.
+CREATE OR REPLACE FUNCTION outbox_move(max_events integer, recheck boolean, OUT first_position bigint,
+  OUT next_position bigint, OUT stamp bigint, OUT event_ids bytea, OUT headers text, OUT has_more boolean,
+  OUT has_moved boolean)
+LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+  -- Taken before the queue is read, so that the read sees every transaction that has ended by now.
+  running CONSTANT pg_snapshot := pg_current_snapshot();
+  last record;
+  batch record;
 BEGIN
-  RETURN QUERY
-  SELECT d.position, d.queued_at, d.key_hash, d.size_bytes,
-    CASE WHEN d.size_bytes <= $5 AND d.key_hash % $3 = $4 THEN d.envelope END
-  FROM outbox_deliveries d WHERE d.subscription_id = $1 AND d.position > $2 ORDER BY d.position LIMIT $6;
+  SELECT f.first_position, f.next_position, f.stamp, f.event_ids, f.headers, f.unseen, f.sweep_xid, f.sweep_until
+  INTO STRICT last FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1;
+  first_position := last.first_position; next_position := last.next_position; stamp := last.stamp;
+  event_ids := last.event_ids; headers := last.headers; has_more := false; has_moved := false;
+  IF first_position = next_position THEN RETURN; END IF;
+  IF recheck THEN
+    IF NOT last.unseen @> (SELECT min(position) FROM outbox_pending WHERE lane >= 0) THEN
+      last.unseen := '{[0,)}'; last.sweep_until := 0;
+    END IF;
+  END IF;
+
+  SELECT count(*) AS size, array_agg(p.ctid) AS tids, string_agg(uuid_send(p.event_id), '') AS ids,
+    range_agg(int8range(p.position, p.position + 1)) AS positions,
+    min((SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = p.event_id)) AS oldest_at
+  INTO batch FROM (
+    SELECT p.* FROM unnest(last.unseen) gap, LATERAL (
+      SELECT ctid, event_id, position FROM outbox_pending
+      WHERE lane >= 0 AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
+      ORDER BY position LIMIT max_events) p
+    WHERE EXISTS (SELECT FROM outbox_subscriptions) ORDER BY p.position LIMIT max_events) p;
+  IF batch.size = 0 THEN RETURN; END IF;
+
+  last.unseen := last.unseen - batch.positions;
+  IF pg_snapshot_xmin(running) > last.sweep_xid THEN
+    last.unseen := last.unseen * int8multirange(int8range(least(last.sweep_until, upper(batch.positions)), NULL));
+  END IF;
+  -- A save has its transaction ID before it draws a position, and this transaction gets its own after the read.
+  -- A stored ID that is higher comes from another server.
+  IF last.sweep_xid NOT BETWEEN pg_snapshot_xmin(running) AND pg_current_xact_id() THEN
+    last.sweep_xid := pg_current_xact_id(); last.sweep_until := upper(batch.positions);
+  END IF;
+  -- Rollbacks during a long transaction must not enlarge the rows without limit.
+  IF pg_column_size(last.unseen) > 1500 THEN
+    last.unseen := last.unseen + (SELECT int8multirange(int8range(lower(last.unseen), lower(gap)))
+                                  FROM unnest(last.unseen) gap ORDER BY gap OFFSET 8 LIMIT 1);
+  END IF;
+
+  last.stamp := date_part('epoch', clock_timestamp()) * 1e6;
+  INSERT INTO outbox_feed (first_position, next_position, stamp, oldest_at, event_ids, unseen, sweep_xid, sweep_until)
+  VALUES (last.next_position, last.next_position + batch.size, last.stamp, batch.oldest_at, batch.ids, last.unseen,
+          last.sweep_xid, last.sweep_until)
+  ON CONFLICT DO NOTHING;
+  has_moved := FOUND; has_more := NOT FOUND OR batch.size = max_events;
+  IF has_moved THEN
+    DELETE FROM outbox_pending WHERE ctid = ANY (batch.tids);
+    first_position := last.next_position; next_position := last.next_position + batch.size; stamp := last.stamp;
+    event_ids := batch.ids; headers := NULL;
+  END IF;
 END $$;
 
 -- Binds the functions to this outbox, regardless of the caller's search path and temporary tables.
@@ -181,5 +238,5 @@ DO $$ BEGIN
 EXECUTE format('ALTER FUNCTION outbox_declare_aggregate(text, text) SET search_path = %I, pg_temp', current_schema());
 EXECUTE format('ALTER FUNCTION outbox_append(text, text, text, integer, jsonb, jsonb) SET search_path = %I, pg_temp',
                current_schema());
-EXECUTE format('ALTER FUNCTION outbox_scan_deliveries SET search_path = %I, pg_temp', current_schema());
+EXECUTE format('ALTER FUNCTION outbox_move SET search_path = %I, pg_temp', current_schema());
 END $$;

@@ -11,7 +11,7 @@ CREATE TABLE consumer_meta (
 
 -- The IDs of processed events, for deduplication.
 CREATE TABLE consumer_processed (
-  consumer_name text NOT NULL,
+  consumer_name text COLLATE "C" NOT NULL,
   event_id uuid NOT NULL,
   -- The same for all events of a batch, so that consumer_processed_age stores their key once.
   processed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
@@ -26,7 +26,7 @@ CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, proces
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 -- A batch updates many rows of a page at once. The free space keeps their new versions there, without index entries.
 CREATE TABLE consumer_positions (
-  consumer_name text NOT NULL,
+  consumer_name text COLLATE "C" NOT NULL,
   ordering_key text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
   first_sequence bigint NOT NULL DEFAULT 1,

@@ -41,7 +41,7 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_replays",
     "outbox_subscriptions",
     "outbox_subscribers",
-    "outbox_deliveries",
+    "outbox_feed",
     "outbox_idempotency_keys",
     "outbox_audit",
 ];
@@ -115,7 +115,7 @@ impl Schema {
             Self::Outbox => &[
                 "outbox_append(text, text, text, integer, jsonb, jsonb)",
                 "outbox_declare_aggregate(text, text)",
-                "outbox_scan_deliveries(bigint, bigint, bigint, bigint, integer, integer)",
+                "outbox_move(integer, boolean)",
                 "outbox_skip_queue()",
             ],
             Self::Inbox => &[],
@@ -219,7 +219,7 @@ pub(crate) async fn pin_schemas(db: &DatabaseConnection) -> Result<Option<Arc<Sc
     let (outbox, inbox, search_path): (Option<String>, Option<String>, String) = row.try_get_many_by_index()?;
     let outbox = outbox.or_else(|| inbox.clone()).ok_or(StoreError::NotMigrated)?;
     let inbox = inbox.as_ref().unwrap_or(&outbox);
-    let tables = OUTBOX_TABLES.iter().chain(&["outbox_status", "outbox_scan_deliveries"]);
+    let tables = OUTBOX_TABLES.iter().chain(&["outbox_status", "outbox_move"]);
     let tables =
         tables.map(|name| (*name, outbox.clone())).chain(INBOX_TABLES.iter().map(|name| (*name, inbox.clone())));
     Ok(Some(Schemas::pin(db, tables.collect(), search_path)))

@@ -17,19 +17,20 @@ CREATE TABLE outbox_meta (
 -- Here and in the queue, the columns are ordered by alignment, so that no bytes are wasted between them.
 CREATE TABLE outbox_events (
   event_id uuid PRIMARY KEY,
-  aggregate_sequence bigint NOT NULL CHECK (aggregate_sequence > 0),
+  aggregate_sequence bigint NOT NULL,
   occurred_at timestamptz NOT NULL,
   recorded_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  -- Lets readers limit their memory use without reading the payload.
-  size_bytes bigint GENERATED ALWAYS AS (octet_length(payload::text) + octet_length(headers::text)) STORED,
-  schema_version integer NOT NULL CHECK (schema_version > 0),
+  -- Lets readers limit their memory use without reading the payload and headers. Appends compute it, because
+  -- PostgreSQL would prepare a generated column or a check constraint again for every statement.
+  size_bytes bigint NOT NULL DEFAULT 0,
+  schema_version integer NOT NULL,
   event_type text NOT NULL,
   aggregate_type text NOT NULL,
   aggregate_id text NOT NULL,
   -- The ordering key: the sequence in which the event was numbered.
   producer_id text NOT NULL,
-  sequence_name text NOT NULL,
-  sequence_id text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
+  sequence_id text COLLATE "C" NOT NULL,
   payload jsonb NOT NULL,
   headers jsonb NOT NULL DEFAULT '{}',
   UNIQUE (sequence_name, sequence_id, aggregate_sequence)
@@ -47,11 +48,13 @@ CREATE TABLE outbox_pending (
   held boolean NOT NULL DEFAULT false
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
+-- For moves to the feed. The predicate is always true, but keeps relays from using this index.
+CREATE INDEX outbox_pending_moving ON outbox_pending (position) WHERE lane >= 0;
 
 -- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
-  sequence_name text NOT NULL,
-  sequence_id text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
+  sequence_id text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
   -- Never changes, so a copy of this row continues the sequence in another outbox.
   producer_id text NOT NULL,
@@ -73,8 +76,8 @@ CREATE TABLE outbox_timers (
   due_at timestamptz NOT NULL,
   -- The time of the next attempt. Later than due_at only after a failure.
   fire_at timestamptz NOT NULL,
-  sequence_name text NOT NULL,
-  sequence_id text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
+  sequence_id text COLLATE "C" NOT NULL,
   aggregate_type text NOT NULL,
   aggregate_id text NOT NULL,
   event_type text NOT NULL,
@@ -91,7 +94,7 @@ CREATE INDEX outbox_timers_due ON outbox_timers (fire_at, timer_id);
 -- The original name of each declared aggregate type.
 CREATE TABLE outbox_aggregates (
   aggregate_type text NOT NULL PRIMARY KEY,
-  sequence_name text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
   requires_tenant boolean NOT NULL DEFAULT false
 );
 
@@ -111,8 +114,6 @@ CREATE TABLE outbox_relays (
   -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
   standby boolean NOT NULL DEFAULT false,
   unavailable_routes bigint NOT NULL DEFAULT 0,
-  -- Where the relay publishes: `database`, `broker` or `both`.
-  transport text NOT NULL DEFAULT 'broker',
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
@@ -127,8 +128,8 @@ CREATE TABLE outbox_owner (
 
 -- Aggregates whose next event is failing or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
-  sequence_name text NOT NULL,
-  sequence_id text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
+  sequence_id text COLLATE "C" NOT NULL,
   lane smallint NOT NULL,
   event_id uuid NOT NULL,
   aggregate_sequence bigint NOT NULL,
@@ -178,7 +179,9 @@ CREATE TABLE outbox_cleanup_leases (
   lease_until timestamptz,
   next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
   fence bigint NOT NULL DEFAULT 0,
-  -- Set by a relay with an archive. Cleanup without one is then refused, also while that relay is stopped.
+  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
+  retention_ms bigint,
+  -- Set by a process with an archive. Cleanup without one is then refused, also while that process is stopped.
   requires_archive boolean NOT NULL DEFAULT false
 );
 
@@ -199,29 +202,46 @@ CREATE TABLE outbox_subscriptions (
   consumer_name text PRIMARY KEY NOT NULL,
   -- Random, so that a subscription that is removed and created again has another ID.
   subscription_id bigint NOT NULL,
+  -- Every earlier event of the feed is acknowledged.
+  next_position bigint NOT NULL,
+  -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
+  missed_since timestamptz,
   -- Empty until the consumer has connected.
   inbox_id text NOT NULL DEFAULT '',
   created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
--- Heartbeats of the instances that read a subscription.
+-- The cursors and heartbeats of the instances that read a subscription.
 CREATE TABLE outbox_subscribers (
-  instance_id uuid PRIMARY KEY NOT NULL,
+  instance_id bigint NOT NULL,
+  -- One bit for each hash slot whose events before next_position are acknowledged.
+  slots bigint NOT NULL,
   subscription_id bigint NOT NULL,
-  heartbeat_until timestamptz NOT NULL
+  next_position bigint NOT NULL,
+  heartbeat_until timestamptz NOT NULL,
+  PRIMARY KEY (instance_id, slots)
 );
 
--- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
-CREATE TABLE outbox_deliveries (
-  subscription_id bigint NOT NULL,
-  position bigint GENERATED ALWAYS AS IDENTITY,
-  -- A hash of the ordering key, which selects an instance.
-  key_hash bigint NOT NULL,
-  queued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  size_bytes bigint NOT NULL,
-  envelope text NOT NULL,
-  PRIMARY KEY (subscription_id, position)
+-- The batches of events that subscriptions read. Positions count events. An empty range closes the feed.
+CREATE TABLE outbox_feed (
+  first_position bigint PRIMARY KEY,
+  next_position bigint NOT NULL,
+  -- Differs if the database loses the batch and assigns its position again.
+  stamp bigint NOT NULL,
+  moved_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- The earliest recorded_at of its events.
+  oldest_at timestamptz,
+  -- The queue positions that may still be pending; see outbox_move. Those below sweep_until were drawn by
+  -- transactions that are older than sweep_xid.
+  sweep_xid xid8 NOT NULL DEFAULT '0',
+  sweep_until bigint NOT NULL DEFAULT 0,
+  unseen int8multirange NOT NULL DEFAULT '{[0,)}',
+  -- JSON with the headers of a redelivery.
+  headers text,
+  -- 16 bytes per event.
+  event_ids bytea NOT NULL
 );
+ALTER TABLE outbox_feed ALTER event_ids SET STORAGE EXTERNAL;
 
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (
@@ -283,7 +303,7 @@ LEFT JOIN outbox_lanes l ON l.lane = p.lane;
 -- truncating them. Four rows fill a page. The rows are rolled back, so nothing else sees them.
 
 ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
-ALTER TABLE outbox_deliveries SET (vacuum_truncate = false);
+ALTER TABLE outbox_feed SET (vacuum_truncate = false);
 ALTER TABLE outbox_timers SET (vacuum_truncate = false);
 ALTER TABLE outbox_holds SET (vacuum_truncate = false);
 ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
@@ -301,8 +321,8 @@ INSERT INTO outbox_repairs (event_id, kind, actor, reason)
 SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);
 INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint)
 SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
-INSERT INTO outbox_deliveries (subscription_id, key_hash, size_bytes, envelope)
-SELECT 0, 0, 0, repeat(' ', 1850) FROM generate_series(1, 400);
+INSERT INTO outbox_feed (first_position, next_position, stamp, event_ids, headers)
+SELECT -n, 0, 0, '', repeat(' ', 1850) FROM generate_series(1, 100) n;
 INSERT INTO outbox_timers (owner, aggregate_key, name, timer_id, due_at, fire_at, sequence_name, sequence_id,
                            aggregate_type, aggregate_id, event_type, schema_version, headers, payload)
 SELECT '', '', n::text, gen_random_uuid(), now(), now(), '', '', '', '', repeat(' ', 1850), 1, '{}', '{}'

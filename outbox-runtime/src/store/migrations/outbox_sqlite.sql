@@ -108,8 +108,6 @@ CREATE TABLE outbox_relays (
   -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
   standby INTEGER NOT NULL DEFAULT 0,
   unavailable_routes INTEGER NOT NULL DEFAULT 0,
-  -- Where the relay publishes: `database`, `broker` or `both`.
-  transport TEXT NOT NULL DEFAULT 'broker',
   -- Why the relay cannot publish. NULL while it can.
   error TEXT,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
@@ -175,7 +173,9 @@ CREATE TABLE outbox_cleanup_leases (
   lease_until INTEGER,
   next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   fence INTEGER NOT NULL DEFAULT 0,
-  -- Set by a relay with an archive. Cleanup without one is then refused, also while that relay is stopped.
+  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
+  retention_ms INTEGER,
+  -- Set by a process with an archive. Cleanup without one is then refused, also while that process is stopped.
   requires_archive INTEGER NOT NULL DEFAULT 0
 );
 
@@ -196,29 +196,40 @@ CREATE TABLE outbox_subscriptions (
   consumer_name TEXT PRIMARY KEY NOT NULL,
   -- Random, so that a subscription that is removed and created again has another ID.
   subscription_id INTEGER NOT NULL,
+  -- Every earlier event of the feed is acknowledged.
+  next_position INTEGER NOT NULL,
+  -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
+  missed_since INTEGER,
   -- Empty until the consumer has connected.
   inbox_id TEXT NOT NULL DEFAULT '',
   created_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
 );
 
--- Heartbeats of the instances that read a subscription.
+-- The cursors and heartbeats of the instances that read a subscription.
 CREATE TABLE outbox_subscribers (
-  instance_id TEXT PRIMARY KEY NOT NULL,
+  instance_id INTEGER NOT NULL,
+  -- One bit for each hash slot whose events before next_position are acknowledged.
+  slots INTEGER NOT NULL,
   subscription_id INTEGER NOT NULL,
-  heartbeat_until INTEGER NOT NULL
+  next_position INTEGER NOT NULL,
+  heartbeat_until INTEGER NOT NULL,
+  PRIMARY KEY (instance_id, slots)
 );
 
--- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
-CREATE TABLE outbox_deliveries (
-  subscription_id INTEGER NOT NULL,
-  position INTEGER PRIMARY KEY AUTOINCREMENT,
-  -- A hash of the ordering key, which selects an instance.
-  key_hash INTEGER NOT NULL,
-  queued_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  size_bytes INTEGER NOT NULL,
-  envelope TEXT NOT NULL
+-- The batches of events that subscriptions read. Positions count events. An empty range closes the feed.
+CREATE TABLE outbox_feed (
+  first_position INTEGER PRIMARY KEY,
+  next_position INTEGER NOT NULL,
+  -- Differs if the database loses the batch and assigns its position again.
+  stamp INTEGER NOT NULL,
+  moved_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- The earliest recorded_at of its events.
+  oldest_at INTEGER,
+  -- JSON with the headers of a redelivery.
+  headers TEXT,
+  -- 16 bytes per event.
+  event_ids BLOB NOT NULL
 );
-CREATE INDEX outbox_deliveries_reading ON outbox_deliveries (subscription_id, position);
 
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (

@@ -3,7 +3,7 @@
 use std::{
     borrow::Cow,
     collections::{BTreeSet, HashMap},
-    sync::{Mutex, PoisonError},
+    sync::{LazyLock, Mutex, PoisonError},
 };
 
 use chrono::{DateTime, Utc};
@@ -164,9 +164,9 @@ seq AS (
   RETURNING s.last_sequence, s.producer_id
 ), log AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
-                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
+                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id, size_bytes)
   SELECT $3::uuid, $4, $2, seq.last_sequence, $5, $6::integer, $7::jsonb, $8::jsonb, $9::timestamptz,
-         seq.producer_id, $1, $11 FROM seq
+         seq.producer_id, $1, $11, octet_length($7::jsonb::text) + octet_length($8::jsonb::text) FROM seq
   RETURNING event_id
 ), queue AS (
   INSERT INTO outbox_pending (lane, event_id)
@@ -192,8 +192,9 @@ fn append_one_values(event: &NewEvent) -> [Value; 11] {
 }
 
 async fn append_one_postgres(tx: &impl ConnectionTrait, event: &NewEvent) -> Result<i64, DbErr> {
-    let sql = format!("WITH {} SELECT last_sequence FROM seq", append_one_sql(""));
-    let row = tx.query_one_raw(Dialect::Postgres.statement(sql, append_one_values(event))).await?;
+    static SQL: LazyLock<String> =
+        LazyLock::new(|| format!("WITH {} SELECT last_sequence FROM seq", append_one_sql("")));
+    let row = tx.query_one_raw(Dialect::Postgres.statement(SQL.as_str(), append_one_values(event))).await?;
     row.ok_or_else(|| event.missing_sequence())?.try_get("", "last_sequence").map_err(unexpected_result)
 }
 
@@ -217,10 +218,10 @@ input AS (
   RETURNING s.sequence_name, s.sequence_id, s.last_sequence, s.producer_id
 ), log AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
-                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
+                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id, size_bytes)
   SELECT n.event_id, n.aggregate_type, n.aggregate_id, seq.last_sequence - n.of + n.nth, n.event_type,
-         n.schema_version, n.payload, n.headers, n.occurred_at,
-         seq.producer_id, seq.sequence_name, seq.sequence_id
+         n.schema_version, n.payload, n.headers, n.occurred_at, seq.producer_id, seq.sequence_name, seq.sequence_id,
+         octet_length(n.payload::text) + octet_length(n.headers::text)
   FROM numbered n JOIN seq ON seq.sequence_name = n.sequence_name AND seq.sequence_id = n.sequence_id ORDER BY n.ord
   RETURNING event_id, aggregate_sequence
 ), queue AS (

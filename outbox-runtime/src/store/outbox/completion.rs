@@ -7,12 +7,15 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement};
 use uuid::Uuid;
 
 use super::lanes::{Lease, lane_numbers, lease_values, lock_owned, select_owned};
-use crate::db::{
-    Dialect, StoreError, TransactionGuard, TxError,
-    autocommit::{self, Plan},
-    begin,
-    dialect::mysql::uuid_table,
-    read_committed,
+use crate::{
+    db::{
+        Dialect, StoreError, TransactionGuard, TxError,
+        autocommit::{self, Plan},
+        begin,
+        dialect::mysql::uuid_table,
+        read_committed,
+    },
+    store::cleanup::lease::longest_retention,
 };
 
 /// A publication is recorded if it follows the save by more than this, so that a redelivery can select the event.
@@ -135,12 +138,12 @@ fn postgres_statement(
         } else {
             ""
         };
+        let longest = longest_retention(dialect);
         // With outdated statistics, a join would scan the whole log.
         let sql = format!(
             "{delete} RETURNING event_id
              ), longest AS MATERIALIZED (
-               SELECT GREATEST($5, max(retention_ms)) * interval '1 millisecond' AS retention
-               FROM outbox_relays WHERE heartbeat_until > clock_timestamp()
+               SELECT GREATEST($5, {longest}) * interval '1 millisecond' AS retention
              ), recorded AS (
                INSERT INTO outbox_published (event_id, published_at, relay)
                SELECT c.event_id, clock_timestamp(), $1 FROM completed c CROSS JOIN longest
@@ -167,7 +170,7 @@ async fn apply_retention(
 ) -> Result<(), DbErr> {
     // As a subquery of a write, this would lock every relay's row on MySQL.
     let now = dialect.now();
-    let sql = format!("SELECT COALESCE(max(retention_ms), 0) FROM outbox_relays WHERE heartbeat_until > {now}");
+    let sql = format!("SELECT {}", longest_retention(dialect));
     let longest = tx.query_one_raw(dialect.statement(sql, [])).await?.map_or(Ok(0), |row| row.try_get_by(0))?;
     let retention_ms = options.retention_ms.max(longest);
 
@@ -200,7 +203,12 @@ async fn apply_retention(
 
 /// Deletes the rows of `table`, aliased as `t`, that have one of `ids` and satisfy `condition`.
 pub(crate) fn delete_by_id(dialect: Dialect, table: &str, ids: &[Uuid], condition: &str) -> Statement {
-    let sql = if dialect == Dialect::MySql {
+    dialect.statement(delete_by_id_sql(dialect, table, condition), [dialect.uuids(ids)])
+}
+
+/// Returns the SQL of [`delete_by_id`], with the IDs in `$1`.
+pub(super) fn delete_by_id_sql(dialect: Dialect, table: &str, condition: &str) -> String {
+    if dialect == Dialect::MySql {
         format!(
             "DELETE t FROM {} j STRAIGHT_JOIN {table} t FORCE INDEX (PRIMARY) ON t.event_id = j.event_id
              WHERE {condition}",
@@ -208,6 +216,5 @@ pub(crate) fn delete_by_id(dialect: Dialect, table: &str, ids: &[Uuid], conditio
         )
     } else {
         format!("DELETE FROM {table} AS t WHERE {} AND {condition}", dialect.in_list("t.event_id", "$1"))
-    };
-    dialect.statement(sql, [dialect.uuids(ids)])
+    }
 }

@@ -7,12 +7,12 @@ use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, FromQueryResult as _, 
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{deliveries::key_hash, producer::SequenceRow, timers::Owner};
+use super::{producer::SequenceRow, timers::Owner};
 use crate::{
     db::{ConnectionRef, Dialect, StoreError, autocommit},
     event::{
-        ERASED_TEXT, Envelope, Erased, Headers, OrderingKey, Payload as _, SKIPPED_EVENT, TENANT_HEADER, erase_copy,
-        erase_headers, erase_original, is_shared_sequence, with_tenant_prefix,
+        ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SKIPPED_EVENT, TENANT_HEADER, erase_headers,
+        erase_original, is_shared_sequence, with_tenant_prefix,
     },
     store::{preview::as_text, quarantine::error_group},
 };
@@ -99,7 +99,6 @@ impl AggregateErasure<'_> {
         self.erase_audit_reasons(&names).await?;
         let Some(sequence) = sequence else { return Ok(Cleared { marker: None, events, last_without_tenant }) };
         Box::pin(self.erase_timers(&mut marker)).await?;
-        self.erase_deliveries(&sequence.producer_id, &marker).await?;
         let marker = (sequence.moved_after != Some(sequence.last_sequence)).then_some(marker);
         Ok(Cleared { marker, events, last_without_tenant })
     }
@@ -227,16 +226,24 @@ impl AggregateErasure<'_> {
         let (event_type, version): (String, i32) = (row.try_get("", "event_type")?, row.try_get("", "schema_version")?);
         let original = parse(row.try_get("", "payload")?);
         let payload = erased_payload(event_id, &event_type, version, original.clone(), marker)?;
-        if payload != original {
+        let has_new_payload = payload != original;
+        if has_new_payload {
             let sql = "UPDATE outbox_events SET payload = $2 WHERE event_id = $1";
             self.execute(sql, vec![id.clone(), payload.into()]).await?;
         }
         let stored = serde_json::from_str::<Headers>(&row.try_get::<String>("", "headers")?).ok();
         let mut headers = stored.clone().unwrap_or_default();
         erase_headers(&mut headers);
-        if stored.as_ref() != Some(&headers) {
+        let has_new_headers = stored.as_ref() != Some(&headers);
+        if has_new_headers {
             let sql = "UPDATE outbox_events SET headers = $2 WHERE event_id = $1";
             self.execute(sql, vec![id.clone(), json!(headers).into()]).await?;
+        }
+        // The other databases generate this column.
+        if self.dialect == Dialect::Postgres && (has_new_payload || has_new_headers) {
+            let sql = "UPDATE outbox_events SET size_bytes = octet_length(payload::text) + octet_length(headers::text)
+                       WHERE event_id = $1";
+            self.execute(sql, vec![id.clone()]).await?;
         }
         let Some(kind) = row.try_get::<Option<String>>("", "kind")? else { return Ok(()) };
         let repaired_type = if kind == "skip" { SKIPPED_EVENT } else { event_type.as_str() };
@@ -302,48 +309,6 @@ impl AggregateErasure<'_> {
             self.execute(&sql, Vec::from(values)).await?;
         }
         Ok(())
-    }
-
-    /// Clears the copies in the queues of the database transport.
-    async fn erase_deliveries(&self, producer_id: &str, marker: &Erased) -> Result<(), DbErr> {
-        let key = OrderingKey { producer_id, name: self.sequence_name, id: self.sequence_id() };
-        // On MySQL, only a locking read sees the rows that were queued after the transaction's snapshot.
-        let (hint, lock) = if self.dialect == Dialect::MySql {
-            ("FORCE INDEX (outbox_deliveries_key)", "FOR UPDATE")
-        } else {
-            ("", "")
-        };
-        let select = format!(
-            "SELECT subscription_id, position, envelope FROM outbox_deliveries {hint}
-             WHERE key_hash = $1 AND position > $2 ORDER BY position LIMIT {PAGE_ROWS} {lock}"
-        );
-        let update =
-            "UPDATE outbox_deliveries SET envelope = $3, size_bytes = $4 WHERE subscription_id = $1 AND position = $2";
-        let mut after = 0_i64;
-        loop {
-            let rows = self.query(&select, vec![key_hash(key).into(), after.into()]).await?;
-            for row in &rows {
-                after = row.try_get("", "position")?;
-                let Ok(mut event) = serde_json::from_str::<Envelope>(&row.try_get::<String>("", "envelope")?) else {
-                    continue;
-                };
-                let context = &event.context;
-                let is_own = context.ordering_key() == key
-                    && context.aggregate_id == self.aggregate_id
-                    && !self.is_other_tenant(&context.headers)
-                    && (!is_shared_sequence(key.name) || context.aggregate_type == self.aggregate_type);
-                if is_own {
-                    erase_copy(&mut event, marker);
-                    let text = serde_json::to_string(&event).map_err(|error| DbErr::Json(error.to_string()))?;
-                    let size = i64::try_from(text.len()).unwrap_or(i64::MAX);
-                    let subscription: i64 = row.try_get("", "subscription_id")?;
-                    self.execute(update, vec![subscription.into(), after.into(), text.into(), size.into()]).await?;
-                }
-            }
-            if rows.len() < PAGE_ROWS {
-                return Ok(());
-            }
-        }
     }
 
     async fn query(&self, sql: &str, values: Vec<Value>) -> Result<Vec<QueryResult>, DbErr> {

@@ -5,16 +5,18 @@ use std::collections::{BTreeMap, HashMap};
 use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use uuid::Uuid;
 
 use super::{
-    payloads::{self, PayloadColumns, PayloadRow},
+    payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::envelope,
 };
 use crate::{
     db::{
         Dialect, StoreError,
         autocommit::{self, Plan},
+        dialect::mysql,
     },
     event::Envelope,
     store::cleanup::scan::Cursor,
@@ -77,6 +79,25 @@ pub(crate) struct LogRow {
 }
 
 impl LogRow {
+    /// Returns the columns of the event `e` and its repair `r`. `envelope` reads them by index.
+    fn columns(dialect: Dialect, limit: usize, max_bytes: usize) -> String {
+        let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit, max_bytes);
+        format!(
+            "e.recorded_at AS stored_at, {} AS tiebreaker, e.event_id, e.aggregate_type, e.aggregate_id,
+             e.aggregate_sequence, CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END AS event_type,
+             COALESCE(r.schema_version, e.schema_version) AS schema_version, {content}, e.occurred_at,
+             e.producer_id, e.sequence_name, e.sequence_id, {omitted}, e.schema_version AS stored_version",
+            tiebreaker(dialect)
+        )
+    }
+
+    /// Returns the event, or the placeholder that a consumer quarantines if the row is corrupt.
+    pub(crate) fn into_envelope(self) -> Envelope {
+        self.event.unwrap_or_else(|error| {
+            Envelope::unreadable(self.event_id, json!({ "problem": error.to_string(), "place": "outbox_events" }), b"")
+        })
+    }
+
     fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
         let (cursor, event_id) = (Cursor::decode(dialect, row)?, dialect.get_uuid(row, "event_id")?);
         let omitted_bytes = payloads::omitted_bytes(row, 14)?;
@@ -103,17 +124,12 @@ pub(crate) async fn read(
     max_bytes: usize,
 ) -> Result<Vec<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit, max_bytes);
+    let columns = LogRow::columns(dialect, limit, max_bytes);
     let ((condition, values), tiebreaker) = (range.condition(dialect), tiebreaker(dialect));
     let needs_hint = dialect == Dialect::MySql && !filter.sql.contains("e.sequence_id");
     let index = if needs_hint { "FORCE INDEX (outbox_events_recorded)" } else { "" };
-    // `envelope` reads columns by index.
     let sql = format!(
-        "SELECT e.recorded_at AS stored_at, {tiebreaker} AS tiebreaker, e.event_id, e.aggregate_type, e.aggregate_id,
-           e.aggregate_sequence, CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END AS event_type,
-           COALESCE(r.schema_version, e.schema_version) AS schema_version, {content}, e.occurred_at,
-           e.producer_id, e.sequence_name, e.sequence_id, {omitted}, e.schema_version AS stored_version
-         FROM outbox_events e {index} LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
+        "SELECT {columns} FROM outbox_events e {index} LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
          WHERE {condition} {} ORDER BY e.recorded_at, {tiebreaker} LIMIT {limit}",
         filter.sql
     );
@@ -130,6 +146,39 @@ pub(crate) async fn read(
         rows.truncate(index + 1);
     }
     Ok(rows)
+}
+
+/// Returns those of the events that are in the log, in the given order and up to about `max_bytes`.
+pub(crate) async fn read_ids(
+    db: &DatabaseConnection,
+    ids: &[Uuid],
+    max_bytes: usize,
+) -> Result<Page<LogRow>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let join = "outbox_events e ON e.event_id = j.id LEFT JOIN outbox_repairs r ON r.event_id = e.event_id";
+    let (index, tables) = match dialect {
+        // The subqueries hide the length of the list and force index lookups, so one cached plan fits every read.
+        Dialect::Postgres => (
+            "j.n",
+            "unnest((SELECT $1::uuid[])) WITH ORDINALITY j (id, n)
+             CROSS JOIN LATERAL (SELECT * FROM outbox_events WHERE event_id = j.id LIMIT 1) e
+             LEFT JOIN LATERAL (SELECT * FROM outbox_repairs WHERE event_id = j.id LIMIT 1) r ON true"
+                .to_owned(),
+        ),
+        Dialect::MySql => (
+            "CAST(j.n AS SIGNED)",
+            format!(
+                "JSON_TABLE($1, '$[*]' COLUMNS (n FOR ORDINALITY, id {} PATH '$')) j STRAIGHT_JOIN {join}",
+                mysql::UUID
+            ),
+        ),
+        Dialect::Sqlite => ("j.n", format!("(SELECT key AS n, value AS id FROM json_each($1)) j CROSS JOIN {join}")),
+    };
+    let sql = format!("SELECT {}, {index} FROM {tables}", LogRow::columns(dialect, ids.len().max(512), max_bytes));
+    let decode = |row: &QueryResult| Ok((row.try_get_by_index::<i64>(16)?, LogRow::decode(dialect, row)?));
+    let mut rows = autocommit::query_map(db, || dialect.statement(&sql, [dialect.uuids(ids)]), decode).await?;
+    rows.sort_by_key(|(index, _)| *index);
+    payloads::load(db, rows.into_iter().map(|(_, row)| row).collect(), max_bytes).await
 }
 
 /// Sorts each aggregate's events by sequence, within the places that they occupy. Equal times or a clock step can

@@ -80,8 +80,6 @@ pub(crate) struct Lanes {
     ttl: Duration,
     /// The log retention that this relay advertises, if it has one configured.
     retention_ms: Option<i64>,
-    /// Where this relay publishes: `database`, `broker` or `both`.
-    transport: &'static str,
     /// Whether the last attempt to claim lanes may have committed without returning them.
     has_unconfirmed_claim: Arc<AtomicBool>,
 }
@@ -92,17 +90,8 @@ impl Lanes {
         relay_id: String,
         ttl: Duration,
         retention_ms: Option<i64>,
-        transport: &'static str,
     ) -> Result<Self, StoreError> {
-        Ok(Self {
-            dialect: Dialect::of(&db)?,
-            db,
-            relay_id,
-            ttl,
-            retention_ms,
-            transport,
-            has_unconfirmed_claim: Arc::default(),
-        })
+        Ok(Self { dialect: Dialect::of(&db)?, db, relay_id, ttl, retention_ms, has_unconfirmed_claim: Arc::default() })
     }
 
     /// Returns a handle for the same relay that uses another pool.
@@ -115,13 +104,9 @@ impl Lanes {
         let Self { db, dialect, relay_id, .. } = self;
         let (now, ttl) = (dialect.now(), dialect.interval("$2"));
         let heartbeat = format!(
-            "INSERT INTO outbox_relays
-               (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error, transport)
-             VALUES ($1, {now} + {ttl}, $3, $4, $5, $6, $7) {}",
-            dialect.upsert(
-                "relay_id",
-                &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error", "transport"]
-            )
+            "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error)
+             VALUES ($1, {now} + {ttl}, $3, $4, $5, $6) {}",
+            dialect.upsert("relay_id", &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error"])
         );
         let count = format!(
             "SELECT count(*) AS live, count(CASE WHEN NOT standby THEN 1 END) AS active,
@@ -135,7 +120,6 @@ impl Lanes {
             report.is_standby.into(),
             report.unavailable_routes.into(),
             report.error.into(),
-            self.transport.into(),
         ];
         let query = if *dialect == Dialect::Postgres {
             dialect.statement(format!("WITH beat AS ({heartbeat}) {count}"), values)
@@ -245,33 +229,6 @@ impl Lanes {
         let statement = self.dialect.statement(sql, lease_values(self.dialect, &self.relay_id, leases));
         autocommit::execute(&self.db, &statement).await.map(drop)
     }
-}
-
-/// Compares a relay with the other live relays and the subscriptions.
-pub(crate) async fn find_conflict(
-    db: &DatabaseConnection,
-    relay_id: &str,
-    transport: &str,
-) -> Result<Option<String>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let sql = format!(
-        "SELECT r.relay_id, r.transport, s.consumer
-         FROM (SELECT min(consumer_name) AS consumer FROM outbox_subscriptions) s
-         LEFT JOIN outbox_relays r ON r.heartbeat_until > {} AND r.relay_id <> $1 ORDER BY r.relay_id",
-        dialect.now()
-    );
-    let statement = dialect.statement(sql, [relay_id.into()]);
-    let mut consumer = None;
-    for row in autocommit::query_all(db, || statement.clone()).await? {
-        let text = |column: &str| row.try_get::<Option<String>>("", column);
-        consumer = text("consumer")?.filter(|_| transport == "broker");
-        let Some(relay) = text("relay_id")? else { continue };
-        if text("transport")?.as_deref() != Some(transport) {
-            let problem = format!("relay `{relay}` publishes this outbox through another transport");
-            return Ok(Some(problem));
-        }
-    }
-    Ok(consumer.map(|name| format!("consumer `{name}` subscribes to the database transport, which this relay omits")))
 }
 
 /// Locks the lanes of `leases` against claims until the transaction ends. Returns those that `relay` still owns.

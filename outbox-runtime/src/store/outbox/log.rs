@@ -342,12 +342,26 @@ pub(crate) async fn count_recent(db: &DatabaseConnection, limit: u64) -> Result<
     Ok((get_count(&row, "recorded")?, get_count(&row, "pending")?))
 }
 
-/// Counts the published events that were recorded before `cutoff`.
+/// Returns SQL for the earliest `recorded_at` in the batches that some subscription has not read, or else for now.
+///
+/// Use it in the statement that checks the queue, so that an event that is being moved is found in one of them.
+pub(crate) fn oldest_unread(dialect: Dialect) -> String {
+    format!(
+        "(SELECT COALESCE(min(f.oldest_at), {}) FROM outbox_feed f
+          WHERE f.next_position > (SELECT min(s.next_position) FROM outbox_subscriptions s))",
+        dialect.now()
+    )
+}
+
+/// Counts the published events that were recorded before `cutoff` and before every unread event.
 pub(crate) async fn count_published_before(db: &DatabaseConnection, cutoff: DateTime<Utc>) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = "SELECT count(e.event_id) AS event_count
-               FROM outbox_events e LEFT JOIN outbox_pending p ON p.event_id = e.event_id
-               WHERE p.event_id IS NULL AND e.recorded_at < $1";
+    let sql = format!(
+        "SELECT count(e.event_id) AS event_count
+         FROM outbox_events e LEFT JOIN outbox_pending p ON p.event_id = e.event_id
+         WHERE p.event_id IS NULL AND e.recorded_at < $1 AND e.recorded_at < {}",
+        oldest_unread(dialect)
+    );
     let row = autocommit::query_one(db, &dialect.statement(sql, [dialect.timestamp(cutoff)])).await?;
     get_count(&row.ok_or(StoreError::NotMigrated)?, "event_count")
 }

@@ -2,15 +2,17 @@
 
 pub(crate) mod append;
 pub(crate) mod completion;
+pub(crate) mod cursors;
 pub(crate) mod debezium;
-pub(crate) mod deliveries;
 pub(crate) mod erasure;
+pub(crate) mod feed;
 pub(crate) mod firing;
 pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod idempotency;
 pub(crate) mod lanes;
 pub(crate) mod log;
+pub(crate) mod mover;
 pub(crate) mod names;
 pub(crate) mod owner;
 pub(crate) mod payloads;

@@ -83,7 +83,7 @@ impl Profile {
             has_match = true;
         }
         let recorded = owner.destinations.keys().next().filter(|_| !has_match)?;
-        let ours = self.destinations.keys().next().map_or("the database transport", String::as_str);
+        let ours = self.destinations.keys().next()?;
         Some(format!("this outbox is published to {recorded}, not to {ours}"))
     }
 }
@@ -101,6 +101,11 @@ async fn read_owner(db: &DatabaseConnection) -> Result<Option<(Profile, String)>
     let owner: Profile = serde_json::from_str(&stored)
         .map_err(|error| StoreError::Corrupt { table: "outbox_owner", found: error.to_string() })?;
     Ok(Some((owner, stored)))
+}
+
+/// Returns the label of a recorded destination.
+pub(super) async fn destination(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
+    Ok(read_owner(db).await?.and_then(|(owner, _)| owner.destinations.into_keys().next()))
 }
 
 /// Describes the conflict if another name than `outbox_name` is recorded.

@@ -115,10 +115,10 @@ pub(super) async fn load<T: PayloadRow>(
                 break;
             }
         }
-        let mut fetched = if large.is_empty() { HashMap::new() } else { Box::pin(fetch(db, large)).await? };
+        let fetched = if large.is_empty() { HashMap::new() } else { Box::pin(fetch(db, large)).await? };
         for row in rows.iter_mut().skip(kept).take(step) {
             kept += 1;
-            match complete(row, &mut fetched) {
+            match complete(row, &fetched) {
                 Ok(bytes) => left = left.saturating_sub(bytes),
                 Err(problem) => row.set_corrupt(problem),
             }
@@ -150,11 +150,11 @@ async fn fetch(db: &DatabaseConnection, event_ids: Vec<Uuid>) -> Result<HashMap<
 }
 
 /// Decodes the row's payload if it was omitted. Returns the event's size in memory, or why it is corrupt.
-fn complete<T: PayloadRow>(row: &mut T, fetched: &mut HashMap<Uuid, QueryResult>) -> Result<usize, String> {
+fn complete<T: PayloadRow>(row: &mut T, fetched: &HashMap<Uuid, QueryResult>) -> Result<usize, String> {
     let Some((envelope, omitted)) = row.event_mut() else { return Ok(0) };
     if omitted.is_some() {
-        let result = fetched.remove(&envelope.context.event_id).ok_or(MISSING)?;
-        fill(envelope, &result).map_err(|error| error.to_string())?;
+        let result = fetched.get(&envelope.context.event_id).ok_or(MISSING)?;
+        fill(envelope, result).map_err(|error| error.to_string())?;
     }
     Ok(envelope.memory_size())
 }

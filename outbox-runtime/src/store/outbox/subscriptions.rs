@@ -1,41 +1,60 @@
-//! The subscriptions of the database transport, and the heartbeats of the instances that read them.
+//! The subscriptions of the database transport, and the switch between its feed and a broker.
 
-use std::time::Duration;
-
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, FromQueryResult, Value};
+use chrono::{DateTime, Utc};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, FromQueryResult, Statement};
 use uuid::Uuid;
 
-use crate::db::{Dialect, StoreError, TxError, autocommit, begin, dialect::millis, read_committed};
+use super::{
+    debezium,
+    feed::{self, END, IS_CLOSED},
+    owner,
+};
+use crate::{
+    db::{Dialect, StoreError, TxError, autocommit, begin, read_committed},
+    event::Headers,
+};
+
+pub(crate) const UNREAD_REMEDY: &str =
+    "relays wait until it has. Run it with the database transport, or run `outbox subscriptions remove`";
 
 #[derive(Debug, FromQueryResult)]
 pub(crate) struct Subscription {
     pub(crate) id: i64,
     pub(crate) inbox_id: String,
+    pub(crate) next_position: i64,
+    #[sea_orm(skip)]
+    pub(crate) missed_since: Option<DateTime<Utc>>,
 }
 
 pub(crate) async fn find(db: &DatabaseConnection, consumer: &str) -> Result<Option<Subscription>, StoreError> {
-    let sql = "SELECT subscription_id AS id, inbox_id FROM outbox_subscriptions WHERE consumer_name = $1";
+    let sql = "SELECT subscription_id AS id, inbox_id, next_position, missed_since
+               FROM outbox_subscriptions WHERE consumer_name = $1";
     let row = autocommit::query_one(db, &Dialect::of(db)?.statement(sql, [consumer.into()])).await?;
-    Ok(row.map(|row| Subscription::from_query_result(&row, "")).transpose()?)
+    let Some(row) = row else { return Ok(None) };
+    let missed_since = Dialect::of(db)?.get_timestamp(&row, "missed_since").ok();
+    Ok(Some(Subscription { missed_since, ..Subscription::from_query_result(&row, "")? }))
 }
 
-/// Creates the consumer's subscription, unless it exists.
+/// Creates the consumer's subscription at the end of the feed, unless it exists.
 pub(crate) async fn create(db: &DatabaseConnection, consumer: &str) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
+    feed::initialize(db).await?;
     let sql = format!(
-        "INSERT INTO outbox_subscriptions (consumer_name, subscription_id) VALUES ($1, $2) {}",
+        "INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position) VALUES ($1, $2, {END}) {}",
         dialect.upsert("consumer_name", &["consumer_name"])
     );
-    let (time, random) = Uuid::now_v7().as_u64_pair();
-    let id = ((time ^ random) >> 1).cast_signed();
-    autocommit::execute(db, &dialect.statement(sql, [consumer.into(), id.into()])).await.map(drop)
+    autocommit::execute(db, &dialect.statement(sql, [consumer.into(), feed::random_id().into()])).await.map(drop)
 }
 
-/// Returns whether a relay may have queued a pending event for other subscriptions, before this consumer had one.
-pub(crate) async fn may_have_missed_events(db: &DatabaseConnection, consumer: &str) -> Result<bool, StoreError> {
-    let sql = "SELECT 1 FROM outbox_subscriptions
-               WHERE consumer_name <> $1 AND EXISTS (SELECT 1 FROM outbox_lanes WHERE fence > 0) LIMIT 1";
-    Ok(autocommit::query_one(db, &Dialect::of(db)?.statement(sql, [consumer.into()])).await?.is_some())
+/// Counts the events after a subscription's stored position, including up to 100,000 that will be moved.
+pub(crate) async fn lag(db: &DatabaseConnection, id: i64) -> Result<u64, StoreError> {
+    let sql = format!(
+        "SELECT {END} - s.next_position + CASE WHEN {IS_CLOSED} THEN 0
+           ELSE (SELECT count(*) FROM (SELECT 1 AS one FROM outbox_pending LIMIT 100000) p) END
+         FROM outbox_subscriptions s WHERE s.subscription_id = $1"
+    );
+    let row = autocommit::query_one(db, &Dialect::of(db)?.statement(sql, [id.into()])).await?;
+    Ok(row.ok_or(StoreError::RowMissing { table: "outbox_subscriptions" })?.try_get_by_index::<i64>(0)?.unsigned_abs())
 }
 
 /// Assigns the subscription to an inbox, unless it has one.
@@ -44,61 +63,7 @@ pub(crate) async fn claim(db: &DatabaseConnection, consumer: &str, inbox_id: &st
     autocommit::execute(db, &Dialect::of(db)?.statement(sql, [consumer.into(), inbox_id.into()])).await.map(drop)
 }
 
-/// Returns the ID of a live relay that does not use the database transport.
-pub(crate) async fn broker_relay(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let now = dialect.now();
-    let sql = format!("SELECT relay_id FROM outbox_relays WHERE heartbeat_until > {now} AND transport = 'broker'");
-    let row = autocommit::query_one(db, &dialect.statement(sql, [])).await?;
-    Ok(row.map(|row| row.try_get("", "relay_id")).transpose()?)
-}
-
-/// Records a heartbeat for each pair of an instance and its subscription. `instances` must not be empty.
-///
-/// Returns every subscription's ID once for each of its live instances, or once with `None`, ordered by instance.
-pub(crate) async fn heartbeat(
-    db: &DatabaseConnection,
-    instances: &[(Uuid, i64)],
-    ttl: Duration,
-) -> Result<Vec<(i64, Option<Uuid>)>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let (now, interval) = (dialect.now(), dialect.interval("$1"));
-    let (mut rows, mut values) = (Vec::new(), vec![Value::from(millis(ttl))]);
-    for (instance, subscription) in instances {
-        values.extend([dialect.uuid(*instance), Value::from(*subscription)]);
-        rows.push(format!("(${}, ${}, {now} + {interval})", values.len() - 1, values.len()));
-    }
-    let sql = format!(
-        "INSERT INTO outbox_subscribers (instance_id, subscription_id, heartbeat_until) VALUES {} {}",
-        rows.join(", "),
-        dialect.upsert("instance_id", &["heartbeat_until"])
-    );
-    let upsert = dialect.statement(sql, values);
-    // Unlike `execute`, this retries after a lost connection.
-    autocommit::query_all(db, || upsert.clone()).await?;
-    let sql = format!(
-        "SELECT s.subscription_id, m.instance_id, m.instance_id IS NOT NULL AS has_instance FROM outbox_subscriptions s
-         LEFT JOIN outbox_subscribers m ON m.subscription_id = s.subscription_id AND m.heartbeat_until > {now}
-         ORDER BY m.instance_id"
-    );
-    let mut members = Vec::new();
-    for row in autocommit::query_all(db, || dialect.statement(&sql, [])).await? {
-        let has_instance: bool = row.try_get("", "has_instance")?;
-        let instance = has_instance.then(|| dialect.get_uuid(&row, "instance_id")).transpose()?;
-        members.push((row.try_get("", "subscription_id")?, instance));
-    }
-    Ok(members)
-}
-
-/// Deletes an instance's heartbeat, and those that expired long ago.
-pub(crate) async fn deregister(db: &DatabaseConnection, instance: Uuid) -> Result<(), StoreError> {
-    let dialect = Dialect::of(db)?;
-    let (now, hour) = (dialect.now(), dialect.interval("3600000"));
-    let sql = format!("DELETE FROM outbox_subscribers WHERE instance_id = $1 OR heartbeat_until < {now} - {hour}");
-    autocommit::execute(db, &dialect.statement(sql, [dialect.uuid(instance)])).await.map(drop)
-}
-
-/// Deletes a subscription, but not its deliveries, and appends an audit entry. Returns `false` if it does not exist or
+/// Deletes a subscription and appends an audit entry. Returns `false` if it does not exist or
 /// has a live instance.
 pub(crate) async fn remove(
     db: &DatabaseConnection,
@@ -112,15 +77,137 @@ pub(crate) async fn remove(
            AND subscription_id NOT IN (SELECT subscription_id FROM outbox_subscribers WHERE heartbeat_until > {})",
         dialect.now()
     );
+    let entry = audit(dialect, ["unsubscribe", actor, reason], Some(consumer));
+    delete_audited(db, dialect.statement(delete, [consumer.into()]), entry).await
+}
+
+fn audit(dialect: Dialect, fields: [&str; 3], consumer: Option<&str>) -> Statement {
+    let sql = "INSERT INTO outbox_audit (audit_id, event_id, consumer_name, kind, actor, reason)
+               VALUES ($1, $2, $3, $4, $5, $6)";
+    let subject = [dialect.uuid(Uuid::now_v7()), dialect.uuid(Uuid::nil()), consumer.map(str::to_owned).into()];
+    dialect.statement(sql, subject.into_iter().chain(fields.map(sea_orm::Value::from)))
+}
+
+/// Returns whether `delete` has found a row. Only then is `entry` executed.
+async fn delete_audited(db: &DatabaseConnection, delete: Statement, entry: Statement) -> Result<bool, StoreError> {
     let tx = begin(db, read_committed(db)).await?;
-    let is_removed = tx.execute_raw(dialect.statement(delete, [consumer.into()])).await?.rows_affected() > 0;
-    if is_removed {
-        let audit = "INSERT INTO outbox_audit (audit_id, event_id, kind, actor, reason, consumer_name)
-                     VALUES ($1, $2, 'unsubscribe', $3, $4, $5)";
-        let values =
-            [dialect.uuid(Uuid::now_v7()), dialect.uuid(Uuid::nil()), actor.into(), reason.into(), consumer.into()];
-        tx.execute_raw(dialect.statement(audit, values)).await?;
+    let is_deleted = tx.execute_raw(delete).await?.rows_affected() > 0;
+    if is_deleted {
+        tx.execute_raw(entry).await?;
     }
     tx.commit().await.map_err(TxError::from_commit)?;
-    Ok(is_removed)
+    Ok(is_deleted)
+}
+
+/// Determines whether the feed or a relay publishes the outbox.
+#[derive(Debug, FromQueryResult)]
+pub(crate) struct FeedState {
+    pub(crate) is_closed: bool,
+    /// One of the subscribed consumers.
+    consumer: Option<String>,
+    /// One that has not reached the end of the feed.
+    behind: Option<String>,
+}
+
+impl FeedState {
+    pub(crate) fn is_in_use(&self) -> bool {
+        !self.is_closed && self.consumer.is_some()
+    }
+
+    /// Describes why a relay must not start.
+    pub(crate) fn find_conflict(&self) -> Option<String> {
+        let name = self.consumer.as_ref().filter(|_| !self.is_closed)?;
+        Some(format!("consumer `{name}` subscribes to the database transport"))
+    }
+
+    /// Describes why a relay must wait.
+    pub(crate) fn find_unread(&self) -> Option<String> {
+        let name = self.behind.as_ref().filter(|_| self.is_closed)?;
+        Some(format!("the feed is closed, but consumer `{name}` has not read all of it"))
+    }
+}
+
+pub(crate) async fn feed_state(db: &DatabaseConnection) -> Result<FeedState, StoreError> {
+    let first = "SELECT min(s.consumer_name) FROM outbox_subscriptions s";
+    let sql = format!(
+        "SELECT {IS_CLOSED} IS TRUE AS is_closed, ({first}) AS consumer,
+           ({first} WHERE s.next_position < {END}) AS behind"
+    );
+    let row = autocommit::query_one(db, &Dialect::of(db)?.statement(sql, [])).await?;
+    Ok(FeedState::from_query_result(&row.ok_or(StoreError::NotMigrated)?, "")?)
+}
+
+/// Returns evidence that the outbox is published to a broker, with its remedy.
+pub(crate) async fn find_broker(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
+    if debezium::slot(db).await?.is_some() {
+        return Ok(Some("Debezium publishes this outbox to a broker; run `outbox debezium disable`".into()));
+    }
+    let dialect = Dialect::of(db)?;
+    let relays = format!("SELECT relay_id FROM outbox_relays WHERE heartbeat_until > {}", dialect.now());
+    if let Some(row) = autocommit::query_one(db, &dialect.statement(relays, [])).await? {
+        let relay: String = row.try_get("", "relay_id")?;
+        return Ok(Some(format!("relay `{relay}` publishes this outbox to a broker; stop all relays")));
+    }
+    if autocommit::query_one(db, &dialect.statement("SELECT 1 FROM outbox_holds LIMIT 1", [])).await?.is_some() {
+        let problem = "a relay has held events of this outbox; repair those in `outbox quarantine list`, and run the \
+                       relay until none are held";
+        return Ok(Some(problem.into()));
+    }
+    let describe =
+        |label| format!("a relay has claimed this outbox for {label}; run `outbox reset-owner` to undo that");
+    Ok(owner::destination(db).await?.map(describe))
+}
+
+/// Returns the headers of a closing batch: the number of claims of lanes, which a waiting relay does not change, and the
+/// time of the oldest event that is left to relays.
+async fn closing_headers(db: &DatabaseConnection) -> Result<Headers, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let select = || dialect.statement("SELECT fence FROM outbox_lanes", []);
+    let fences = autocommit::query_map(db, select, |row| Ok(row.try_get_by_index::<i64>(0)?)).await?;
+    let sql = format!(
+        "SELECT COALESCE(min(e.recorded_at), {}) FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id",
+        dialect.now()
+    );
+    let row = autocommit::query_one(db, &dialect.statement(sql, [])).await?.ok_or(StoreError::NotMigrated)?;
+    let (claims, since) = (fences.iter().sum::<i64>(), dialect.get_timestamp(&row, 0)?);
+    Ok(Headers::from([("claims".to_owned(), claims.to_string()), ("since".to_owned(), since.to_rfc3339())]))
+}
+
+/// Appends the closing batch, unless it exists.
+pub(crate) async fn close_feed(db: &DatabaseConnection, actor: &str, reason: &str) -> Result<(), StoreError> {
+    if feed_state(db).await?.is_closed {
+        return Ok(());
+    }
+    feed::initialize(db).await?;
+    let headers = closing_headers(db).await?;
+    // Moves would wait for a transaction. The entry comes first, so that an interruption cannot lose it.
+    autocommit::execute(db, &audit(Dialect::of(db)?, ["close_feed", actor, reason], None)).await?;
+    while let Some(last) = feed::last(db).await?.filter(|last| !last.is_closed()) {
+        feed::append(db, &last, Vec::new(), headers.clone()).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the closing batch if it exists, or describes the obstacle and its remedy.
+pub(crate) async fn reopen_feed(
+    db: &DatabaseConnection,
+    actor: &str,
+    reason: &str,
+) -> Result<Option<String>, StoreError> {
+    let Some(last) = feed::last(db).await?.filter(feed::Batch::is_closed) else { return Ok(None) };
+    if let Some(problem) = find_broker(db).await? {
+        return Ok(Some(problem));
+    }
+    let dialect = Dialect::of(db)?;
+    if last.headers.get("claims") != closing_headers(db).await?.get("claims") {
+        // Consumers catch up when their subscription has another ID.
+        let since = last.headers.get("since").and_then(|time| time.parse().ok()).unwrap_or_default();
+        let sql = "UPDATE outbox_subscriptions
+                   SET subscription_id = subscription_id - 1, missed_since = COALESCE(missed_since, $1)";
+        autocommit::execute(db, &dialect.statement(sql, [dialect.timestamp(since)])).await?;
+    }
+    let delete = "DELETE FROM outbox_feed WHERE first_position = $1 AND next_position = first_position";
+    let entry = audit(dialect, ["reopen_feed", actor, reason], None);
+    delete_audited(db, dialect.statement(delete, [last.end.into()]), entry).await?;
+    Ok(None)
 }

@@ -53,8 +53,8 @@ pub struct AuditEntry {
     pub id: Uuid,
     /// The time of the repair, by the database clock.
     pub repaired_at: DateTime<Utc>,
-    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, `unsubscribe`, `erase`, `reset_owner`, or for a saga
-    /// `retry`, `resolve`, `abort` or `abandon`.
+    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, `unsubscribe`, `erase`, `reset_owner`, `close_feed`,
+    /// `reopen_feed`, or for a saga `retry`, `resolve`, `abort` or `abandon`.
     pub kind: String,
     /// The subject of the repair.
     pub subject: AuditSubject,
@@ -110,6 +110,8 @@ pub enum AuditSubject {
     },
     /// The record of the service that owns the outbox.
     Owner,
+    /// The feed of the database transport.
+    Feed,
 }
 
 /// Returns up to `limit` entries of the inbox or outbox with an ID below `before`, newest first.
@@ -141,6 +143,7 @@ pub(crate) async fn audit_log(
                 (kind, AuditSubject::Subscription { consumer: consumer.unwrap_or_default() })
             }
             None if kind.ends_with("_timer") => (kind, AuditSubject::Timer { timer_id: event_id }),
+            None if kind.ends_with("_feed") => (kind, AuditSubject::Feed),
             None if kind == "reset_owner" => (kind, AuditSubject::Owner),
             None if kind == "retry_all" => (kind, AuditSubject::Quarantined { consumer }),
             None if matches!(&*kind, "pause" | "resume" | "start" | "drop_type" | "reset_positions" | "remove") => {

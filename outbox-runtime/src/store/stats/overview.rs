@@ -49,13 +49,15 @@ pub(crate) async fn tables(db: &DatabaseConnection) -> Result<Vec<TableStats>, S
     fetch_as(db, &sql).await
 }
 
-/// Counts the relays with a current heartbeat and the lanes without a current lease.
+/// Counts the relays with a current heartbeat and the lanes without a current lease. An open feed needs no leases.
 #[cfg(feature = "metrics")]
 pub(crate) async fn live_relays_and_free_lanes(db: &DatabaseConnection) -> Result<(u64, u64), StoreError> {
     let now = Dialect::of(db)?.now();
     let sql = format!(
         "SELECT (SELECT count(*) FROM outbox_relays WHERE heartbeat_until > {now}) AS live,
-           (SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NULL OR claim_until < {now}) AS free"
+           (SELECT count(*) FROM outbox_lanes WHERE (claimed_by IS NULL OR claim_until < {now})
+              AND ({} OR NOT EXISTS (SELECT 1 FROM outbox_subscriptions))) AS free",
+        crate::store::outbox::feed::IS_CLOSED
     );
     let row = fetch_one(db, &sql).await?;
     Ok((get_unsigned(&row, "live")?, get_unsigned(&row, "free")?))

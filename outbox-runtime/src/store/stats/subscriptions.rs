@@ -5,7 +5,10 @@ use std::time::Duration;
 use sea_orm::DatabaseConnection;
 
 use super::query::{fetch, get_age, get_unsigned, millis_since};
-use crate::db::{Dialect, StoreError};
+use crate::{
+    db::{Dialect, StoreError},
+    store::outbox::feed::{END, IS_CLOSED, batch_at},
+};
 
 /// A consumer's subscription to the [database transport](crate::transport::DatabaseBus).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,9 +16,10 @@ use crate::db::{Dialect, StoreError};
 pub struct SubscriptionInfo {
     /// The name of the consumer.
     pub consumer: String,
-    /// The number of queued events that the consumer has not acknowledged. Excludes parked events.
+    /// The number of events after the consumer's stored position, including those that it does not handle. Includes
+    /// pending events unless the feed is closed, and excludes parked ones.
     pub backlog: u64,
-    /// The time since the oldest of those events was queued, or `None` without a backlog.
+    /// The approximate time since the first of those events was recorded or redelivered, or `None` without a backlog.
     pub oldest: Option<Duration>,
     /// The number of instances with a current heartbeat.
     pub instances: u64,
@@ -23,12 +27,18 @@ pub struct SubscriptionInfo {
 
 pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<SubscriptionInfo>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let queue = "FROM outbox_deliveries d WHERE d.subscription_id = s.subscription_id";
-    let (now, age) = (dialect.now(), millis_since(dialect, "d.queued_at"));
+    let (now, first_unread) = (dialect.now(), batch_at("s.next_position"));
+    let batch_age = millis_since(dialect, "CASE WHEN f.headers IS NULL THEN f.oldest_at ELSE f.moved_at END");
+    let pending_age = millis_since(dialect, "e.recorded_at");
     let sql = format!(
-        "SELECT s.consumer_name, (SELECT count(*) {queue}) AS backlog,
-           (SELECT {age} {queue} ORDER BY d.position LIMIT 1) AS age_ms,
-           (SELECT count(*) FROM outbox_subscribers m
+        "SELECT s.consumer_name, {END} - s.next_position
+             + CASE WHEN {IS_CLOSED} THEN 0 ELSE (SELECT count(*) FROM outbox_pending) END AS backlog,
+           CASE WHEN s.next_position < {END}
+             THEN (SELECT {batch_age} FROM outbox_feed f WHERE f.first_position = {first_unread})
+             ELSE (SELECT {pending_age} FROM outbox_events e WHERE e.event_id =
+                     (SELECT p.event_id FROM outbox_pending p WHERE p.lane >= 0 ORDER BY p.position LIMIT 1))
+           END AS age_ms,
+           (SELECT count(DISTINCT m.instance_id) FROM outbox_subscribers m
             WHERE m.subscription_id = s.subscription_id AND m.heartbeat_until > {now}) AS instances
          FROM outbox_subscriptions s ORDER BY s.consumer_name"
     );

@@ -7,14 +7,17 @@ use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::query::{fetch, fetch_one, get_unsigned};
+use super::query::{fetch, fetch_one, get_unsigned, millis_since};
 use crate::{
     db::{
         Dialect, StoreError,
         autocommit::{self, Plan},
         dialect::{json_list, millis, mysql},
     },
-    store::inbox::{after_name, instances::HEARTBEAT_TIMEOUT, parse_key},
+    store::{
+        inbox::{after_name, instances::HEARTBEAT_TIMEOUT, parse_key},
+        outbox::feed::{END, IS_CLOSED},
+    },
 };
 
 /// A sequence ID or an ordering key, and a sequence number.
@@ -114,6 +117,21 @@ pub(crate) async fn logged(
 /// Returns whether a relay may delete events that were published less than `millis` ago.
 pub(crate) async fn has_retention_below(db: &DatabaseConnection, millis: i64) -> Result<bool, StoreError> {
     Ok(!fetch(db, "SELECT 1 FROM outbox_relays WHERE retention_ms < $1", &[millis.into()]).await?.is_empty())
+}
+
+/// Returns the age of the oldest event that the consumer has yet to read from the feed, or 0. Returns `None` if it has
+/// no subscription, or has finished a closed feed.
+pub(crate) async fn unread_millis(db: &DatabaseConnection, consumer: &str) -> Result<Option<i64>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let [moved, pending] = ["min(f.oldest_at)", "min(e.recorded_at)"].map(|time| millis_since(dialect, time));
+    let sql = format!(
+        "SELECT (SELECT {moved} FROM outbox_feed f WHERE f.next_position > s.next_position),
+           (SELECT {pending} FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id)
+         FROM outbox_subscriptions s WHERE s.consumer_name = $1 AND (s.next_position < {END} OR NOT {IS_CLOSED})"
+    );
+    let Some(row) = fetch(db, &sql, &[consumer.into()]).await?.pop() else { return Ok(None) };
+    let (moved, pending): (Option<i64>, Option<i64>) = row.try_get_many_by_index()?;
+    Ok(moved.max(pending).or(Some(0)))
 }
 
 /// Returns the time before which cleanup may have deleted the consumer's inbox rows.

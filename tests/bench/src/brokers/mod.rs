@@ -1,6 +1,5 @@
 //! Compares end-to-end throughput with publishing the same messages directly through the broker's client.
 
-mod backlog;
 mod harness;
 mod hot;
 mod server;
@@ -113,7 +112,6 @@ async fn measure<H: BrokerHarness>(broker: &str, arguments: &BrokersArguments) -
         let bottleneck = if median(&effects) > 1.1 * median(&published) { "the consumer" } else { "publishing" };
         println!("bottleneck: {bottleneck}\n");
     }
-    Box::pin(backlog::measure::<H>(broker, &database, arguments)).await?;
     database.drop().await
 }
 

@@ -1,62 +1,68 @@
-//! Starts services on either transport, and checks what their consumers applied.
+//! Starts services on the database transport, and checks what their consumers applied.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{
-    Delivery, Envelope, HandlerError, Service, Tx,
-    consumer::ConsumerStatus,
-    testing::LocalBus,
-    transport::{DatabaseBus, Transport},
-};
+use outbox_runtime::{consumer::ConsumerStatus, notify::Notifier, prelude::*};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Schema, Statement, sqlx};
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    order,
-    report::Side,
+    order::{self, Placed, Raised},
 };
 
 /// The name of a service's first consumer.
 pub(super) const CONSUMER: &str = "bench0";
-/// Enough for a consumer's default concurrency, its poller and its source.
-pub(super) const CONNECTIONS: u32 = 20;
+pub(super) const TIMEOUT: Duration = Duration::from_mins(2);
 
 pub(crate) const CREATE_APPLIED: &str = "CREATE TABLE bench_applied (nth bigserial, aggregate_id text, \
     sequence bigint, applied_at timestamptz DEFAULT clock_timestamp())";
 
-/// The consumers of a service.
+/// An event that no aggregate in this program emits.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "bench.unrelated", version = 1)]
+pub(crate) struct Unrelated {
+    pub(crate) note: String,
+}
+
+/// The events that the consumers after the first one handle.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Others {
+    /// Those of a different aggregate each.
+    Aggregates,
+    /// Another of the order's event types.
+    Types,
+}
+
+/// The consumers of a service. Only the first handles [`Placed`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Consumers {
     pub(super) count: u32,
-    pub(super) batching: bool,
+    pub(super) others: Others,
 }
 
 impl Consumers {
-    pub(super) fn one(batching: bool) -> Self {
-        Self { count: 1, batching }
+    pub(super) const ONE: Self = Self { count: 1, others: Others::Aggregates };
+
+    pub(super) fn names(self) -> Vec<String> {
+        (0..self.count).map(|index| format!("bench{index}")).collect()
     }
 
-    pub(super) fn settings(self) -> &'static str {
-        if self.batching { "batches of 64" } else { "default settings" }
-    }
-
-    /// Starts a service on `DatabaseBus`, or on `LocalBus` for the baseline, and waits until its sources are connected.
-    pub(super) async fn start(self, db: &DatabaseConnection, side: Side) -> Result<Service> {
-        match side {
-            Side::Ours => Box::pin(self.start_on(db, DatabaseBus::new(db.clone()))).await,
-            Side::Baseline => Box::pin(self.start_on(db, LocalBus::default())).await,
+    /// Starts a service, and waits until its sources are connected.
+    pub(super) async fn start(self, db: &DatabaseConnection, notify: bool) -> Result<Service> {
+        let names = self.names();
+        let mut builder = Service::builder(db.clone(), DatabaseBus::new(db.clone()).listen(notify));
+        if notify {
+            builder = builder.add_notifier(Notifier::builder(db.clone()));
         }
-    }
-
-    async fn start_on(self, db: &DatabaseConnection, transport: impl Transport) -> Result<Service> {
-        let names: Vec<String> = (0..self.count).map(|index| format!("bench{index}")).collect();
-        let mut builder = Service::builder(db.clone(), transport);
         for name in &names {
-            builder = builder
-                .consumer(name, |consumer| if self.batching { consumer.batch_size(64) } else { consumer }.on(record));
+            builder = builder.consumer(name, |consumer| match self.others {
+                _ if name == CONSUMER => consumer.on(record::<Placed>),
+                Others::Aggregates => consumer.aggregates([name.as_str()]).on(record::<Unrelated>),
+                Others::Types => consumer.on(record::<Raised>),
+            });
         }
-        let service = builder.start().await?;
+        let service = Box::pin(builder.start()).await?;
         for name in &names {
             wait_for(&service, name, |status| status.source_connected && !status.catching_up).await?;
         }
@@ -64,18 +70,16 @@ impl Consumers {
     }
 
     /// Creates a database in which the consumers have run before, so that they receive later events live.
-    pub(super) async fn database(self, side: Side) -> Result<BenchDatabase> {
+    pub(super) async fn database(self) -> Result<BenchDatabase> {
         let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
         database.conn.execute_unprepared(CREATE_APPLIED).await?;
         database.conn.execute(&Schema::new(DbBackend::Postgres).create_table_from_entity(order::Entity)).await?;
-        if self.count > 0 {
-            self.start(&database.conn, side).await?.stop().await?;
-        }
+        self.start(&database.conn, false).await?.stop().await?;
         Ok(database)
     }
 }
 
-pub(crate) async fn record(_: Envelope, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub(crate) async fn record<E>(_: E, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let sql = "INSERT INTO bench_applied (aggregate_id, sequence) VALUES ($1, $2)";
     let values = [delivery.aggregate_id().to_owned().into(), delivery.aggregate_sequence().into()];
     tx.execute_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, values)).await?;
@@ -88,7 +92,7 @@ pub(super) async fn wait_for(
     condition: impl FnMut(&ConsumerStatus) -> bool,
 ) -> Result<()> {
     let mut status = service.status().consumer(consumer).context("unknown consumer")?;
-    let reached = tokio::time::timeout(Duration::from_mins(2), status.wait_for(condition)).await;
+    let reached = tokio::time::timeout(TIMEOUT, status.wait_for(condition)).await;
     reached.context("the consumer made too little progress")?.context("the consumer has stopped")?;
     Ok(())
 }
@@ -103,12 +107,9 @@ pub(crate) async fn count_applied(database: &BenchDatabase) -> Result<u32> {
     Ok(u32::try_from(applied)?)
 }
 
-/// Returns the rate, in events per second, of the `events` events that were applied after the first `skipped`.
-pub(crate) async fn applied_rate(database: &BenchDatabase, skipped: u32, events: u32) -> Result<f64> {
-    let sql = "SELECT count(*), CAST(extract(epoch FROM max(applied_at) - min(applied_at)) AS double precision) \
-        FROM (SELECT applied_at FROM bench_applied ORDER BY nth OFFSET $1 LIMIT $2) a";
-    let query = sqlx::query_as(sql).bind(i64::from(skipped)).bind(i64::from(events));
-    let (applied, seconds): (i64, f64) = query.fetch_one(database.conn.get_postgres_connection_pool()).await?;
-    ensure!(applied == i64::from(events), "{applied} of {events} events were applied");
-    Ok(f64::from(events) / seconds)
+/// Returns events per second, from the first event applied to the last.
+pub(crate) async fn applied_rate(database: &BenchDatabase) -> Result<f64> {
+    let sql = "SELECT CAST(count(*) / extract(epoch FROM max(applied_at) - min(applied_at)) AS double precision) \
+        FROM bench_applied";
+    Ok(sqlx::query_scalar::<_, f64>(sql).fetch_one(database.conn.get_postgres_connection_pool()).await?)
 }

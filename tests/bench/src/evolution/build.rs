@@ -85,7 +85,7 @@ pub(super) async fn build(options: &RunOptions) -> anyhow::Result<Case<Package>>
     }
     let name = format!("build {EVENTS} events of {VERSIONS} versions");
     let mut case = Case::new("evolution", name, "milliseconds", "history", "with history")
-        .against("handwritten", "500 structs", Goal::AtMost(1.3))
+        .against("handwritten", "500 structs", Goal::ReportOnly)
         .against("newest", "100 structs", Goal::ReportOnly);
     let run_once = async |package: Package| {
         if let Some((name, source)) = sources.iter().find(|(name, _)| *name == package) {

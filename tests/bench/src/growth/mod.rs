@@ -14,7 +14,7 @@ use crate::{
     report::{Case, Goal, IS_SET, RunOptions, Side},
 };
 
-pub(crate) use self::{memory::drain_once, relays::drain_shared};
+pub(crate) use self::memory::drain_once;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum GrowthCase {

@@ -25,7 +25,7 @@ pub(super) async fn run(arguments: &GrowthArguments) -> Result<()> {
 
 /// Starts the relays, waits until they are idle with equal shares of the lanes, then fills the queue in one commit.
 /// Returns the time at which the last event was completed.
-pub(crate) async fn drain_shared<P: Publisher + Clone>(
+async fn drain_shared<P: Publisher + Clone>(
     database: &BenchDatabase,
     relays: usize,
     publisher: &P,

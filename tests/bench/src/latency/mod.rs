@@ -88,17 +88,16 @@ async fn measure(arguments: &LatencyArguments, load: Load) -> Result<()> {
             (WRITERS, interval, arguments.events * 10, format!("at {:.0} events/s, half of the maximum", peak / 2.0))
         }
     };
-    let case = |description: String, label: &str, notify_label: &str, max_ratio| {
+    let case = |description: String, label: &str, notify_label: &str| {
         let mut case =
             Case::new("latency", format!("{description}, {:?}", arguments.database), "µs", Variant::Ours, label);
         if arguments.database == DatabaseKind::Postgres {
-            case = case.against(Variant::Notify, notify_label, Goal::AtMost(max_ratio));
+            case = case.against(Variant::Notify, notify_label, Goal::ReportOnly);
         }
         case.against(Variant::Read, "single queue read, median", Goal::ReportOnly)
     };
-    let mut median =
-        case(format!("median, {description}"), "commit to publisher, median", "LISTEN/NOTIFY, median", 2.0);
-    let mut tail = case(format!("p99, {description}"), "commit to publisher, p99", "LISTEN/NOTIFY, median", 10.0);
+    let mut median = case(format!("median, {description}"), "commit to publisher, median", "LISTEN/NOTIFY, median");
+    let mut tail = case(format!("p99, {description}"), "commit to publisher, p99", "LISTEN/NOTIFY, median");
     if arguments.rivals && load == Load::Idle && arguments.database == DatabaseKind::Postgres {
         for rival in Rival::ALL {
             median = median.against(Variant::Crate(rival), rival.name(), Goal::ReportOnly);

@@ -25,6 +25,8 @@ const CREATE_TABLES: &str = "CREATE TABLE bench_orders (id uuid PRIMARY KEY, cen
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Contender {
     Ours,
+    /// Our program, with projections instead of consumers.
+    Projections,
     Gears,
     Obix,
     Hexeract,
@@ -34,6 +36,7 @@ impl Contender {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Ours => "ours",
+            Self::Projections => "ours, projections",
             Self::Gears => "cf-gears-toolkit-db",
             Self::Obix => "obix",
             Self::Hexeract => "hexeract-outbox-sql",
@@ -43,7 +46,7 @@ impl Contender {
     /// Returns the name of the package and of its program.
     fn package(self) -> &'static str {
         match self {
-            Self::Ours => "peer-ours",
+            Self::Ours | Self::Projections => "peer-ours",
             Self::Gears => "peer-gears",
             Self::Obix => "peer-obix",
             Self::Hexeract => "peer-hexeract",
@@ -52,7 +55,7 @@ impl Contender {
 
     fn count_saved_events(self) -> &'static str {
         match self {
-            Self::Ours => "SELECT count(*) FROM outbox_events",
+            Self::Ours | Self::Projections => "SELECT count(*) FROM outbox_events",
             Self::Gears => "SELECT count(*) FROM toolkit_outbox_incoming",
             Self::Obix => "SELECT count(*) FROM persistent_outbox_events",
             Self::Hexeract => "SELECT count(*) FROM audit_outbox",
@@ -70,6 +73,7 @@ impl Contender {
         database.conn.execute_unprepared(CREATE_TABLES).await?;
         // Otherwise, only the contenders that are built with TLS would use it.
         settings.url = format!("{}?sslmode=disable", database.url);
+        settings.projections = self == Self::Projections;
         self.execute(programs, "prepare", &settings).await?;
         if let Workload::Drain { events, .. } = settings.workload {
             vacuum_backlog(&database).await?;

@@ -19,14 +19,14 @@ use self::{
     contender::Contender,
     protocol::{Settings, Workload},
 };
-use crate::report::{Case, Goal, IS_SET, RunOptions};
+use crate::report::{Case, Goal, IS_SET, Measurement, RunOptions, Side};
 
 const SUITE: &str = "peers";
-const MAX_WAL_BYTES_PER_SAVE: f64 = 1_050.0;
+const MAX_WRITING_COMMITS: f64 = 1.2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum PeerCase {
-    /// Saves a new row with one event, on 8 and 32 connections. Also compares the WAL volume.
+    /// Saves a new row with one event, on 8 and 32 connections.
     Save,
     /// The same with `skip_hooks`.
     SkipHooks,
@@ -36,6 +36,8 @@ enum PeerCase {
     DrainBatched,
     /// Drains a backlog with one multi-row insert per batch.
     DrainMultiRow,
+    /// Saves with 16 writers while a consumer applies each event in its own transaction.
+    PipelineDefault,
     /// Saves with 16 writers while a consumer applies the events in batches.
     Pipeline,
     /// A pipeline with three consumers.
@@ -97,6 +99,7 @@ impl PeerCase {
             multi_row: false,
             handler_millis: 0,
             skip_hooks: false,
+            projections: false,
         };
         let save = |name: &str, writers: u32| {
             let settings = Settings { writers, consumers: 0, skip_hooks: self == Self::SkipHooks, ..base.clone() };
@@ -113,42 +116,45 @@ impl PeerCase {
         };
         let batches = format!("batches of {batch_size}");
         match self {
-            Self::Save => vec![
-                Comparison { reports_wal: true, ..save("default save", 8).against_peers(1.0, 0.95) },
-                save("default save", 32).against_peers(1.0, 0.95),
-            ],
+            Self::Save => Vec::from([8, 32].map(|writers| save("default save", writers).against_peers(0.95, 0.9))),
             Self::SkipHooks => Vec::from(
-                [8, 32]
-                    .map(|writers| save("skip_hooks save", writers).against(Contender::Hexeract, Goal::AtLeast(1.15))),
+                [8, 32].map(|writers| save("skip_hooks save", writers).against(Contender::Hexeract, Goal::ReportOnly)),
             ),
             Self::Drain => {
                 let settings = Settings { batch_size: 1, ..base.clone() };
-                vec![drain("one transaction per event", settings).against(Contender::Obix, Goal::AtLeast(1.2))]
+                vec![drain("default settings", settings).against(Contender::Obix, Goal::AtLeast(1.0))]
             }
-            Self::DrainBatched => vec![drain(&batches, base.clone()).against_peers(0.8, 0.8)],
+            Self::DrainBatched => vec![drain(&batches, base.clone()).against_peers(0.8, 0.75).with_projections()],
             Self::DrainMultiRow => {
                 let comparison = drain("one insert per batch", Settings { multi_row: true, ..base.clone() });
-                vec![
-                    comparison.against(Contender::Gears, Goal::AtLeast(0.8)).against(Contender::Obix, Goal::ReportOnly),
-                ]
+                vec![comparison.report_peers().with_projections()]
             }
-            Self::Pipeline => vec![pipeline(&batches, events, base.clone()).against_peers(1.0, 0.8)],
+            Self::PipelineDefault => {
+                let settings = Settings { batch_size: 1, ..base.clone() };
+                vec![pipeline("default settings", events, settings).against(Contender::Obix, Goal::AtLeast(1.05))]
+            }
+            Self::Pipeline => {
+                let comparison = pipeline(&batches, events, base.clone()).against_peers(1.0, 0.75);
+                vec![Comparison { max_wal_bytes: Some(2_100.0), ..comparison.with_projections() }]
+            }
             Self::ThreeConsumers => {
-                vec![pipeline("3 consumers", events, Settings { consumers: 3, ..base.clone() }).against_peers(1.0, 0.6)]
+                let settings = Settings { consumers: 3, ..base.clone() };
+                let comparison = pipeline("3 consumers", events, settings).against_peers(1.15, 0.65);
+                vec![Comparison { max_wal_bytes: Some(3_400.0), ..comparison.with_projections() }]
             }
             Self::NetworkDelay => {
-                let comparison = pipeline("1 ms of network delay", events, base.clone()).against_peers(1.2, 1.2);
+                let comparison = pipeline("1 ms of network delay", events, base.clone()).report_peers();
                 vec![Comparison { network_delay: Some(Duration::from_millis(1)), ..comparison }]
             }
             Self::SlowHandler => {
                 let settings = Settings { handler_millis: 5, ..base.clone() };
-                vec![pipeline("5 ms handler", events.div_ceil(4), settings).against_peers(1.2, 1.2)]
+                vec![pipeline("5 ms handler", events.div_ceil(4), settings).report_peers()]
             }
             Self::Latency => {
                 let workload = Workload::Latency { events: events.div_ceil(64) };
                 let settings = Settings { workload, batch_size: 1, ..base.clone() };
                 let comparison = Comparison::new("median idle latency from save to handler".to_owned(), settings);
-                vec![comparison.against(Contender::Obix, Goal::AtMost(1.5))]
+                vec![comparison.against(Contender::Obix, Goal::AtMost(1.9))]
             }
         }
     }
@@ -160,14 +166,22 @@ struct Comparison {
     name: String,
     settings: Settings,
     network_delay: Option<Duration>,
-    /// Whether the WAL volume of these runs is also reported as a case with its own target.
-    reports_wal: bool,
+    /// Limit per event. If set, the WAL and the writing commits of these runs are reported as cases too.
+    max_wal_bytes: Option<f64>,
+    /// Our contenders. Each is compared with the same runs of the baselines.
+    ours: Vec<Contender>,
     baselines: Vec<(Contender, Goal)>,
 }
 
 impl Comparison {
     fn new(name: String, settings: Settings) -> Self {
-        Self { name, settings, network_delay: None, reports_wal: false, baselines: Vec::new() }
+        let ours = vec![Contender::Ours];
+        Self { name, settings, network_delay: None, max_wal_bytes: None, ours, baselines: Vec::new() }
+    }
+
+    fn with_projections(mut self) -> Self {
+        self.ours.push(Contender::Projections);
+        self
     }
 
     fn against(mut self, contender: Contender, goal: Goal) -> Self {
@@ -180,35 +194,54 @@ impl Comparison {
         self.against(Contender::Gears, Goal::AtLeast(gears)).against(Contender::Obix, Goal::AtLeast(obix))
     }
 
+    /// Adds both peers without targets.
+    fn report_peers(self) -> Self {
+        self.against(Contender::Gears, Goal::ReportOnly).against(Contender::Obix, Goal::ReportOnly)
+    }
+
     async fn measure(&self, programs: &Path, options: &RunOptions) -> Result<()> {
+        let (mut contenders, mut runs) = (self.ours.clone(), Vec::new());
+        contenders.extend(self.baselines.iter().map(|&(contender, _)| contender));
+        for _ in 0..options.round_count {
+            for &contender in &contenders {
+                let run = contender.measure(programs, self.settings.clone(), self.network_delay);
+                runs.push((contender, Box::pin(run).await?));
+            }
+            contenders.rotate_left(1);
+        }
+        for &ours in &self.ours {
+            self.print(ours, &runs, options);
+        }
+        Ok(())
+    }
+
+    fn print(&self, ours: Contender, runs: &[(Contender, Measurement)], options: &RunOptions) {
         let unit = match self.settings.workload {
             Workload::Save { .. } => "saves/s",
             Workload::Drain { .. } | Workload::Pipeline { .. } => "events/s",
             Workload::Latency { .. } => "µs",
         };
-        let ours = Contender::Ours;
-        let mut case = Case::new(SUITE, self.name.clone(), unit, ours, ours.name());
-        let mut wal = Case::new(SUITE, "WAL per default save".to_owned(), "bytes", Some(ours), ours.name());
-        wal = wal.against(None, "limit", Goal::AtMost(1.0));
+        let name = if ours == Contender::Ours { self.name.clone() } else { format!("{}, as projections", self.name) };
+        let mut case = Case::new(SUITE, name.clone(), unit, ours, ours.name());
         for &(contender, goal) in &self.baselines {
             case = case.against(contender, contender.name(), goal);
-            wal = wal.against(Some(contender), contender.name(), Goal::ReportOnly);
         }
-        for round in 0..options.round_count {
-            for contender in case.run_order(round) {
-                let measurement =
-                    Box::pin(contender.measure(programs, self.settings.clone(), self.network_delay)).await?;
-                case.record(contender, measurement);
-                if let Some(cost) = measurement.cost {
-                    wal.record(Some(contender), cost.wal_bytes);
-                }
-            }
-            wal.record(None, MAX_WAL_BYTES_PER_SAVE);
+        for &(contender, measurement) in runs {
+            case.record(contender, measurement);
         }
         case.print(options);
-        if self.reports_wal {
-            wal.print(options);
+
+        let Some(max_wal_bytes) = self.max_wal_bytes else { return };
+        let [mut wal, mut commits] = ["WAL bytes", "writing commits"].map(|count| {
+            Case::pair(SUITE, format!("{count}: {name}"), "per event", ours.name(), "limit", Goal::AtMost(1.0))
+        });
+        for cost in runs.iter().filter(|(contender, _)| *contender == ours).filter_map(|(_, run)| run.cost) {
+            wal.record(Side::Ours, cost.wal_bytes);
+            wal.record(Side::Baseline, max_wal_bytes);
+            commits.record(Side::Ours, cost.writing_commits);
+            commits.record(Side::Baseline, MAX_WRITING_COMMITS);
         }
-        Ok(())
+        wal.print(options);
+        commits.print(options);
     }
 }

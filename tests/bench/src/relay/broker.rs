@@ -2,13 +2,12 @@
 
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicI64, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use anyhow::{Context as _, Result};
 use outbox_runtime::{
     Envelope,
     transport::{PublishError, Publisher},
@@ -16,33 +15,26 @@ use outbox_runtime::{
 
 #[derive(Clone, Debug)]
 pub(crate) struct FakeBroker {
-    pub(crate) ack_delay: Duration,
+    ack_delay: Duration,
     /// Highest sequence seen per aggregate, indexed by the numeric aggregate ID.
     last_sequence: Arc<[AtomicI64]>,
     out_of_order: Arc<AtomicU64>,
-    first_publish: Arc<OnceLock<Instant>>,
 }
 
 impl FakeBroker {
     pub(crate) fn new(aggregates: u32, ack_delay: Duration) -> Self {
         let last_sequence = (0..aggregates).map(|_| AtomicI64::new(0)).collect();
-        Self { ack_delay, last_sequence, out_of_order: Arc::default(), first_publish: Arc::default() }
+        Self { ack_delay, last_sequence, out_of_order: Arc::default() }
     }
 
     /// Returns the number of events published after a later event of the same aggregate.
     pub(crate) fn out_of_order(&self) -> u64 {
         self.out_of_order.load(Ordering::Relaxed)
     }
-
-    /// Returns the time of the first publish.
-    pub(crate) fn first_publish(&self) -> Result<Instant> {
-        self.first_publish.get().copied().context("nothing was published")
-    }
 }
 
 impl Publisher for FakeBroker {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        self.first_publish.get_or_init(Instant::now);
         let context = &event.context;
         let number: usize = context.aggregate_id.parse().map_err(PublishError::rejected)?;
         let last_sequence =

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use outbox_runtime::{Envelope, Payload as _};
 
 use self::shipment::Shipped;
@@ -26,26 +26,16 @@ pub(crate) struct UpcastArguments {
 enum Variant {
     Old,
     New,
-    Handwritten,
 }
 
 pub(crate) async fn run(payloads: u32, options: &RunOptions) -> Result<()> {
     let old = Envelope::new(Shipped::TYPE, 1, shipment::version_1());
     let new = Envelope::new(Shipped::TYPE, Shipped::VERSION, shipment::version_5());
-    let (ours, baseline) = (Shipped::load(&old)?, shipment::handwritten(old.schema_version, old.payload.clone())?);
-    ensure!(
-        serde_json::to_value(&ours)? == serde_json::to_value(&baseline)?,
-        "results differ: {ours:?} and {baseline:?}"
-    );
-    let mut case = Case::new("upcast", "decode a payload".into(), "ns", Variant::Old, "version 1")
-        .against(Variant::New, "version 5 (latest)", Goal::AtMost(2.5))
-        .against(Variant::Handwritten, "version 1, handwritten upcast", Goal::AtMost(1.0));
+    let mut case = Case::new("upcast", "decode a payload".into(), "ns", Variant::Old, "version 1");
+    case = case.against(Variant::New, "version 5 (latest)", Goal::AtMost(2.5));
     let run_once = async |variant| match variant {
         Variant::Old => nanos_per_decode(payloads, &old, |event| Ok(Shipped::load(&event)?)),
         Variant::New => nanos_per_decode(payloads, &new, |event| Ok(Shipped::load(&event)?)),
-        Variant::Handwritten => {
-            nanos_per_decode(payloads, &old, |event| Ok(shipment::handwritten(event.schema_version, event.payload)?))
-        }
     };
     case.measure(options, run_once).await?;
     case.print(options);

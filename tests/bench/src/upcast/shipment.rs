@@ -1,4 +1,4 @@
-//! An event with five versions, and equivalent handwritten JSON upcasters.
+//! An event with five versions.
 
 use outbox_runtime::prelude::*;
 use serde_json::{Value, json};
@@ -46,34 +46,4 @@ pub(super) fn version_5() -> Value {
         "id": 7, "consignor": "Ada Lovelace", "consignee": "Charles Babbage", "depot": "London", "grams": 1_250,
         "price": 4_200, "express": false, "parts": PARTS,
     })
-}
-
-/// One step per version. The type changes in versions 3 and 5 do not affect the JSON, so those steps are empty.
-const UPCASTERS: [fn(&mut Value); 4] = [
-    |payload| rename(payload, "sender", "consignor"),
-    |_| {},
-    |payload| {
-        rename(payload, "receiver", "consignee");
-        if let Value::Object(fields) = payload {
-            fields.remove("note");
-            fields.insert("express".into(), false.into());
-        }
-    },
-    |_| {},
-];
-
-fn rename(payload: &mut Value, from: &str, to: &str) {
-    if let Value::Object(fields) = payload
-        && let Some(value) = fields.remove(from)
-    {
-        fields.insert(to.into(), value);
-    }
-}
-
-/// Upcasts the JSON one version at a time, then deserializes it.
-pub(super) fn handwritten(version: u16, mut payload: Value) -> serde_json::Result<Shipped> {
-    for step in UPCASTERS.iter().skip(usize::from(version).saturating_sub(1)) {
-        step(&mut payload);
-    }
-    serde_json::from_value(payload)
 }

@@ -119,8 +119,6 @@ CREATE TABLE outbox_relays (
   -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
   standby boolean NOT NULL DEFAULT false,
   unavailable_routes bigint NOT NULL DEFAULT 0,
-  -- Where the relay publishes: `database`, `broker` or `both`.
-  transport varchar(64) NOT NULL DEFAULT 'broker',
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
@@ -192,7 +190,9 @@ CREATE TABLE outbox_cleanup_leases (
   lease_until datetime(6),
   next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   fence bigint NOT NULL DEFAULT 0,
-  -- Set by a relay with an archive. Cleanup without one is then refused, also while that relay is stopped.
+  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
+  retention_ms bigint,
+  -- Set by a process with an archive. Cleanup without one is then refused, also while that process is stopped.
   requires_archive boolean NOT NULL DEFAULT false
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
@@ -215,33 +215,41 @@ CREATE TABLE outbox_subscriptions (
   consumer_name varchar(255) PRIMARY KEY NOT NULL,
   -- Random, so that a subscription that is removed and created again has another ID.
   subscription_id bigint NOT NULL,
+  -- Every earlier event of the feed is acknowledged.
+  next_position bigint NOT NULL,
+  -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
+  missed_since datetime(6),
   -- Empty until the consumer has connected.
   inbox_id varchar(255) NOT NULL DEFAULT '',
   created_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- Heartbeats of the instances that read a subscription.
+-- The cursors and heartbeats of the instances that read a subscription.
 CREATE TABLE outbox_subscribers (
-  instance_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY NOT NULL,
+  instance_id bigint NOT NULL,
+  -- One bit for each hash slot whose events before next_position are acknowledged.
+  slots bigint NOT NULL,
   subscription_id bigint NOT NULL,
-  heartbeat_until datetime(6) NOT NULL
+  next_position bigint NOT NULL,
+  heartbeat_until datetime(6) NOT NULL,
+  PRIMARY KEY (instance_id, slots)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
-CREATE TABLE outbox_deliveries (
-  subscription_id bigint NOT NULL,
-  position bigint NOT NULL AUTO_INCREMENT,
-  -- A hash of the ordering key, which selects an instance.
-  key_hash bigint NOT NULL,
-  queued_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  size_bytes bigint NOT NULL,
-  envelope longtext NOT NULL,
-  PRIMARY KEY (subscription_id, position),
-  KEY outbox_deliveries_position (position),
-  -- Limits the rows that an erasure locks.
-  KEY outbox_deliveries_key (key_hash, position)
+-- The batches of events that subscriptions read. Positions count events. An empty range closes the feed.
+CREATE TABLE outbox_feed (
+  first_position bigint PRIMARY KEY,
+  next_position bigint NOT NULL,
+  -- Differs if the database loses the batch and assigns its position again.
+  stamp bigint NOT NULL,
+  moved_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- The earliest recorded_at of its events.
+  oldest_at datetime(6),
+  -- JSON with the headers of a redelivery.
+  headers text,
+  -- 16 bytes per event.
+  event_ids blob NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

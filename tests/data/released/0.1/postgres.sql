@@ -17,19 +17,20 @@ CREATE TABLE outbox_meta (
 -- Here and in the queue, the columns are ordered by alignment, so that no bytes are wasted between them.
 CREATE TABLE outbox_events (
   event_id uuid PRIMARY KEY,
-  aggregate_sequence bigint NOT NULL CHECK (aggregate_sequence > 0),
+  aggregate_sequence bigint NOT NULL,
   occurred_at timestamptz NOT NULL,
   recorded_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  -- Lets readers limit their memory use without reading the payload.
-  size_bytes bigint GENERATED ALWAYS AS (octet_length(payload::text) + octet_length(headers::text)) STORED,
-  schema_version integer NOT NULL CHECK (schema_version > 0),
+  -- Lets readers limit their memory use without reading the payload and headers. Appends compute it, because
+  -- PostgreSQL would prepare a generated column or a check constraint again for every statement.
+  size_bytes bigint NOT NULL DEFAULT 0,
+  schema_version integer NOT NULL,
   event_type text NOT NULL,
   aggregate_type text NOT NULL,
   aggregate_id text NOT NULL,
   -- The ordering key: the sequence in which the event was numbered.
   producer_id text NOT NULL,
-  sequence_name text NOT NULL,
-  sequence_id text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
+  sequence_id text COLLATE "C" NOT NULL,
   payload jsonb NOT NULL,
   headers jsonb NOT NULL DEFAULT '{}',
   UNIQUE (sequence_name, sequence_id, aggregate_sequence)
@@ -47,11 +48,13 @@ CREATE TABLE outbox_pending (
   held boolean NOT NULL DEFAULT false
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
+-- For moves to the feed. The predicate is always true, but keeps relays from using this index.
+CREATE INDEX outbox_pending_moving ON outbox_pending (position) WHERE lane >= 0;
 
 -- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
-  sequence_name text NOT NULL,
-  sequence_id text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
+  sequence_id text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
   -- Never changes, so a copy of this row continues the sequence in another outbox.
   producer_id text NOT NULL,
@@ -73,8 +76,8 @@ CREATE TABLE outbox_timers (
   due_at timestamptz NOT NULL,
   -- The time of the next attempt. Later than due_at only after a failure.
   fire_at timestamptz NOT NULL,
-  sequence_name text NOT NULL,
-  sequence_id text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
+  sequence_id text COLLATE "C" NOT NULL,
   aggregate_type text NOT NULL,
   aggregate_id text NOT NULL,
   event_type text NOT NULL,
@@ -91,7 +94,7 @@ CREATE INDEX outbox_timers_due ON outbox_timers (fire_at, timer_id);
 -- The original name of each declared aggregate type.
 CREATE TABLE outbox_aggregates (
   aggregate_type text NOT NULL PRIMARY KEY,
-  sequence_name text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
   requires_tenant boolean NOT NULL DEFAULT false
 );
 
@@ -111,8 +114,6 @@ CREATE TABLE outbox_relays (
   -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
   standby boolean NOT NULL DEFAULT false,
   unavailable_routes bigint NOT NULL DEFAULT 0,
-  -- Where the relay publishes: `database`, `broker` or `both`.
-  transport text NOT NULL DEFAULT 'broker',
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
@@ -127,8 +128,8 @@ CREATE TABLE outbox_owner (
 
 -- Aggregates whose next event is failing or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
-  sequence_name text NOT NULL,
-  sequence_id text NOT NULL,
+  sequence_name text COLLATE "C" NOT NULL,
+  sequence_id text COLLATE "C" NOT NULL,
   lane smallint NOT NULL,
   event_id uuid NOT NULL,
   aggregate_sequence bigint NOT NULL,
@@ -178,7 +179,9 @@ CREATE TABLE outbox_cleanup_leases (
   lease_until timestamptz,
   next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
   fence bigint NOT NULL DEFAULT 0,
-  -- Set by a relay with an archive. Cleanup without one is then refused, also while that relay is stopped.
+  -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
+  retention_ms bigint,
+  -- Set by a process with an archive. Cleanup without one is then refused, also while that process is stopped.
   requires_archive boolean NOT NULL DEFAULT false
 );
 
@@ -199,29 +202,46 @@ CREATE TABLE outbox_subscriptions (
   consumer_name text PRIMARY KEY NOT NULL,
   -- Random, so that a subscription that is removed and created again has another ID.
   subscription_id bigint NOT NULL,
+  -- Every earlier event of the feed is acknowledged.
+  next_position bigint NOT NULL,
+  -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
+  missed_since timestamptz,
   -- Empty until the consumer has connected.
   inbox_id text NOT NULL DEFAULT '',
   created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
--- Heartbeats of the instances that read a subscription.
+-- The cursors and heartbeats of the instances that read a subscription.
 CREATE TABLE outbox_subscribers (
-  instance_id uuid PRIMARY KEY NOT NULL,
+  instance_id bigint NOT NULL,
+  -- One bit for each hash slot whose events before next_position are acknowledged.
+  slots bigint NOT NULL,
   subscription_id bigint NOT NULL,
-  heartbeat_until timestamptz NOT NULL
+  next_position bigint NOT NULL,
+  heartbeat_until timestamptz NOT NULL,
+  PRIMARY KEY (instance_id, slots)
 );
 
--- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
-CREATE TABLE outbox_deliveries (
-  subscription_id bigint NOT NULL,
-  position bigint GENERATED ALWAYS AS IDENTITY,
-  -- A hash of the ordering key, which selects an instance.
-  key_hash bigint NOT NULL,
-  queued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  size_bytes bigint NOT NULL,
-  envelope text NOT NULL,
-  PRIMARY KEY (subscription_id, position)
+-- The batches of events that subscriptions read. Positions count events. An empty range closes the feed.
+CREATE TABLE outbox_feed (
+  first_position bigint PRIMARY KEY,
+  next_position bigint NOT NULL,
+  -- Differs if the database loses the batch and assigns its position again.
+  stamp bigint NOT NULL,
+  moved_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- The earliest recorded_at of its events.
+  oldest_at timestamptz,
+  -- The queue positions that may still be pending; see outbox_move. Those below sweep_until were drawn by
+  -- transactions that are older than sweep_xid.
+  sweep_xid xid8 NOT NULL DEFAULT '0',
+  sweep_until bigint NOT NULL DEFAULT 0,
+  unseen int8multirange NOT NULL DEFAULT '{[0,)}',
+  -- JSON with the headers of a redelivery.
+  headers text,
+  -- 16 bytes per event.
+  event_ids bytea NOT NULL
 );
+ALTER TABLE outbox_feed ALTER event_ids SET STORAGE EXTERNAL;
 
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (
@@ -283,7 +303,7 @@ LEFT JOIN outbox_lanes l ON l.lane = p.lane;
 -- truncating them. Four rows fill a page. The rows are rolled back, so nothing else sees them.
 
 ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
-ALTER TABLE outbox_deliveries SET (vacuum_truncate = false);
+ALTER TABLE outbox_feed SET (vacuum_truncate = false);
 ALTER TABLE outbox_timers SET (vacuum_truncate = false);
 ALTER TABLE outbox_holds SET (vacuum_truncate = false);
 ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
@@ -301,8 +321,8 @@ INSERT INTO outbox_repairs (event_id, kind, actor, reason)
 SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);
 INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint)
 SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
-INSERT INTO outbox_deliveries (subscription_id, key_hash, size_bytes, envelope)
-SELECT 0, 0, 0, repeat(' ', 1850) FROM generate_series(1, 400);
+INSERT INTO outbox_feed (first_position, next_position, stamp, event_ids, headers)
+SELECT -n, 0, 0, '', repeat(' ', 1850) FROM generate_series(1, 100) n;
 INSERT INTO outbox_timers (owner, aggregate_key, name, timer_id, due_at, fire_at, sequence_name, sequence_id,
                            aggregate_type, aggregate_id, event_type, schema_version, headers, payload)
 SELECT '', '', n::text, gen_random_uuid(), now(), now(), '', '', '', '', repeat(' ', 1850), 1, '{}', '{}'
@@ -459,9 +479,10 @@ BEGIN
   new_id := encode(int8send(micros / 1000 * 65536 + 7 * 4096 + micros % 1000 * 4096 / 1000)
                    || substr(uuid_send(gen_random_uuid()), 9), 'hex');
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
-                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
+                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id, size_bytes)
   VALUES (new_id, aggregate_type, aggregate_id, next_sequence, event_type, schema_version,
-          payload, headers, appended_at, key_producer, original, key_id);
+          payload, headers, appended_at, key_producer, original, key_id,
+          octet_length(payload::text) + octet_length(headers::text));
 
   -- Must match outbox_runtime::lane_of.
   digest := sha256(convert_to(original, 'UTF8') || decode('00', 'hex') || convert_to(key_id, 'UTF8'));
@@ -477,16 +498,72 @@ BEGIN
   RETURN NULL;
 END $$;
 
--- Returns the next rows of a subscription's queue, and the small envelopes of one instance's share. While the queue is
--- almost empty, the planner may prefer a sort, and a cached plan would then read the whole backlog after a burst.
-CREATE OR REPLACE FUNCTION outbox_scan_deliveries(bigint, bigint, bigint, bigint, integer, integer)
-RETURNS TABLE ("position" bigint, queued_at timestamptz, key_hash bigint, size_bytes bigint, envelope text)
-LANGUAGE plpgsql STABLE SET enable_sort = off SET jit = off AS $$
+-- Moves up to max_events of the lowest pending rows to the feed, and returns the feed's last batch.
+--
+-- An old snapshot keeps deleted rows in the queue. To skip them, each batch stores the positions that no move has seen.
+-- A gap is dropped once every transaction that could fill it has ended. With recheck, a row outside of those positions
+-- is found too, which takes a reset of the sequence.
+--
+-- The settings keep a plan that was made for an empty queue from reading the whole backlog after a burst.
+CREATE OR REPLACE FUNCTION outbox_move(max_events integer, recheck boolean, OUT first_position bigint,
+  OUT next_position bigint, OUT stamp bigint, OUT event_ids bytea, OUT headers text, OUT has_more boolean,
+  OUT has_moved boolean)
+LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+  -- Taken before the queue is read, so that the read sees every transaction that has ended by now.
+  running CONSTANT pg_snapshot := pg_current_snapshot();
+  last record;
+  batch record;
 BEGIN
-  RETURN QUERY
-  SELECT d.position, d.queued_at, d.key_hash, d.size_bytes,
-    CASE WHEN d.size_bytes <= $5 AND d.key_hash % $3 = $4 THEN d.envelope END
-  FROM outbox_deliveries d WHERE d.subscription_id = $1 AND d.position > $2 ORDER BY d.position LIMIT $6;
+  SELECT f.first_position, f.next_position, f.stamp, f.event_ids, f.headers, f.unseen, f.sweep_xid, f.sweep_until
+  INTO STRICT last FROM outbox_feed f ORDER BY f.first_position DESC LIMIT 1;
+  first_position := last.first_position; next_position := last.next_position; stamp := last.stamp;
+  event_ids := last.event_ids; headers := last.headers; has_more := false; has_moved := false;
+  IF first_position = next_position THEN RETURN; END IF;
+  IF recheck THEN
+    IF NOT last.unseen @> (SELECT min(position) FROM outbox_pending WHERE lane >= 0) THEN
+      last.unseen := '{[0,)}'; last.sweep_until := 0;
+    END IF;
+  END IF;
+
+  SELECT count(*) AS size, array_agg(p.ctid) AS tids, string_agg(uuid_send(p.event_id), '') AS ids,
+    range_agg(int8range(p.position, p.position + 1)) AS positions,
+    min((SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = p.event_id)) AS oldest_at
+  INTO batch FROM (
+    SELECT p.* FROM unnest(last.unseen) gap, LATERAL (
+      SELECT ctid, event_id, position FROM outbox_pending
+      WHERE lane >= 0 AND position >= lower(gap) AND position < coalesce(upper(gap), 9223372036854775807)
+      ORDER BY position LIMIT max_events) p
+    WHERE EXISTS (SELECT FROM outbox_subscriptions) ORDER BY p.position LIMIT max_events) p;
+  IF batch.size = 0 THEN RETURN; END IF;
+
+  last.unseen := last.unseen - batch.positions;
+  IF pg_snapshot_xmin(running) > last.sweep_xid THEN
+    last.unseen := last.unseen * int8multirange(int8range(least(last.sweep_until, upper(batch.positions)), NULL));
+  END IF;
+  -- A save has its transaction ID before it draws a position, and this transaction gets its own after the read.
+  -- A stored ID that is higher comes from another server.
+  IF last.sweep_xid NOT BETWEEN pg_snapshot_xmin(running) AND pg_current_xact_id() THEN
+    last.sweep_xid := pg_current_xact_id(); last.sweep_until := upper(batch.positions);
+  END IF;
+  -- Rollbacks during a long transaction must not enlarge the rows without limit.
+  IF pg_column_size(last.unseen) > 1500 THEN
+    last.unseen := last.unseen + (SELECT int8multirange(int8range(lower(last.unseen), lower(gap)))
+                                  FROM unnest(last.unseen) gap ORDER BY gap OFFSET 8 LIMIT 1);
+  END IF;
+
+  last.stamp := date_part('epoch', clock_timestamp()) * 1e6;
+  INSERT INTO outbox_feed (first_position, next_position, stamp, oldest_at, event_ids, unseen, sweep_xid, sweep_until)
+  VALUES (last.next_position, last.next_position + batch.size, last.stamp, batch.oldest_at, batch.ids, last.unseen,
+          last.sweep_xid, last.sweep_until)
+  ON CONFLICT DO NOTHING;
+  has_moved := FOUND; has_more := NOT FOUND OR batch.size = max_events;
+  IF has_moved THEN
+    DELETE FROM outbox_pending WHERE ctid = ANY (batch.tids);
+    first_position := last.next_position; next_position := last.next_position + batch.size; stamp := last.stamp;
+    event_ids := batch.ids; headers := NULL;
+  END IF;
 END $$;
 
 -- Binds the functions to this outbox, regardless of the caller's search path and temporary tables.
@@ -494,7 +571,7 @@ DO $$ BEGIN
 EXECUTE format('ALTER FUNCTION outbox_declare_aggregate(text, text) SET search_path = %I, pg_temp', current_schema());
 EXECUTE format('ALTER FUNCTION outbox_append(text, text, text, integer, jsonb, jsonb) SET search_path = %I, pg_temp',
                current_schema());
-EXECUTE format('ALTER FUNCTION outbox_scan_deliveries SET search_path = %I, pg_temp', current_schema());
+EXECUTE format('ALTER FUNCTION outbox_move SET search_path = %I, pg_temp', current_schema());
 END $$;
 
 INSERT INTO outbox_lanes (lane) VALUES (0), (1), (2), (3), (4), (5), (6), (7), (8), (9), (10), (11), (12), (13), (14), (15), (16), (17), (18), (19), (20), (21), (22), (23), (24), (25), (26), (27), (28), (29), (30), (31), (32), (33), (34), (35), (36), (37), (38), (39), (40), (41), (42), (43), (44), (45), (46), (47), (48), (49), (50), (51), (52), (53), (54), (55), (56), (57), (58), (59), (60), (61), (62), (63);
@@ -513,7 +590,7 @@ CREATE TABLE consumer_meta (
 
 -- The IDs of processed events, for deduplication.
 CREATE TABLE consumer_processed (
-  consumer_name text NOT NULL,
+  consumer_name text COLLATE "C" NOT NULL,
   event_id uuid NOT NULL,
   -- The same for all events of a batch, so that consumer_processed_age stores their key once.
   processed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
@@ -528,7 +605,7 @@ CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, proces
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 -- A batch updates many rows of a page at once. The free space keeps their new versions there, without index entries.
 CREATE TABLE consumer_positions (
-  consumer_name text NOT NULL,
+  consumer_name text COLLATE "C" NOT NULL,
   ordering_key text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
   first_sequence bigint NOT NULL DEFAULT 1,

@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 use tokio::sync::Barrier;
 
 use crate::{
-    bus::fixture::subscribe,
+    bus::fixture::{bus, connect, move_all, next, subscribe},
     cli::outbox::{outbox, outbox_ok},
     consumer::{
         concurrency::wait_until_blocked,
@@ -333,7 +333,7 @@ async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn held_repaired_skipped_and_queued_events_are_cleared(db: TestDb) {
+async fn held_repaired_and_skipped_events_are_cleared(db: TestDb) {
     let decide = |event: &Envelope| {
         let is_rejected = event.event_type == Admitted::TYPE;
         if is_rejected { Err(PublishError::rejected(format!("invalid: {}", event.payload))) } else { Ok(()) }
@@ -353,20 +353,18 @@ async fn held_repaired_skipped_and_queued_events_are_cleared(db: TestDb) {
     relay.stop().await.unwrap();
     let (id, change) = (db.log().await[3].event_id.parse().unwrap(), replace(&admitted(2)));
     Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, change, QUOTING_AUDIT)).await.unwrap();
-    let bus = DatabaseBus::new(db.conn.clone());
-    subscribe(&db, "stopped").await.unwrap();
-    let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
+    let relay = Box::pin(long_lease_relay(&db.conn, Recorder::new()).start()).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 2).await;
     relay.stop().await.unwrap();
-    let tables = ["outbox_audit", "outbox_deliveries", "outbox_events", "outbox_holds", "outbox_repairs"];
+    let tables = ["outbox_audit", "outbox_events", "outbox_holds", "outbox_repairs"];
     assert_eq!(leaks(&db).await, tables);
 
     for id in 1..=3 {
         erase(&db.conn, id).await.unwrap();
     }
     assert_eq!(leaks(&db).await, NOWHERE);
-    let queued = db.texts("SELECT envelope FROM outbox_deliveries").await;
-    assert_eq!(serde_json::from_str::<Envelope>(&queued[0]).unwrap().payload, erased_payload(2));
+    let sql = "SELECT CAST(payload AS text) FROM outbox_repairs WHERE kind = 'replace'";
+    assert_eq!(serde_json::from_str::<Value>(&db.texts(sql).await[0]).unwrap(), erased_payload(2));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -1110,37 +1108,25 @@ async fn only_the_current_shard_appends_the_marker(kind: Kind) {
     assert_eq!(erasure::list(&old.conn).await.unwrap()[0].aggregate_id, "1");
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn queue_is_cleared_after_the_producer_id_has_changed(db: TestDb) {
+#[databases(sqlite, postgres, mariadb)]
+async fn unread_event_of_the_feed_is_delivered_erased(db: TestDb) {
     admit(&db, 1, &[1]).await;
-    let bus = DatabaseBus::new(db.conn.clone());
     subscribe(&db, "stopped").await.unwrap();
-    let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
-    db.until("SELECT count(*) FROM outbox_pending", 0).await;
-    relay.stop().await.unwrap();
+    move_all(&db).await;
     admin::set_producer_id(&db.conn, "renamed").await.unwrap();
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
+    let mut source = connect(&bus(&db), "stopped").await;
+    assert_eq!(next(&mut source).await.envelope().payload, erased_payload(1));
 }
 
-/// SQLite allows one writer at a time, and on PostgreSQL such an erasure is refused.
-#[databases(mariadb)]
-async fn delivery_that_is_newer_than_the_snapshot_of_an_erasure_is_cleared(kind: Kind) {
-    let db = TestDb::new(kind).await;
+#[databases(postgres)]
+async fn erasure_updates_the_stored_size(db: TestDb) {
     admit(&db, 1, &[1]).await;
-    let bus = DatabaseBus::new(db.conn.clone());
-    subscribe(&db, "stopped").await.unwrap();
-    let eraser = db.connect().await;
-    let tx = eraser.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
-    tx.execute_unprepared("SELECT count(*) FROM outbox_sequences").await.unwrap();
-    let relay = Box::pin(long_lease_relay(&db.conn, bus).start()).await.unwrap();
-    db.until("SELECT count(*) FROM outbox_pending", 0).await;
-    relay.stop().await.unwrap();
-
-    Patient::erase(&NotCancelSafe(&tx), 1_i64).await.unwrap();
-    tx.commit().await.unwrap();
-    assert_eq!(db.rows("outbox_deliveries").await, 1);
-    assert_eq!(leaks(&db).await, NOWHERE);
+    erase(&db.conn, 1).await.unwrap();
+    let sql = "SELECT size_bytes - octet_length(payload::text) - octet_length(headers::text) FROM outbox_events
+               WHERE aggregate_sequence = 1";
+    assert_eq!(db.count(sql).await, 0);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -9,4 +9,4 @@ pub mod repair_inbox;
 pub mod repair_outbox;
 mod roles;
 pub mod sampler;
-mod verify;
+pub mod verify;

@@ -20,15 +20,15 @@ use outbox_runtime::{
     consumer::{ConsumerBuilder, OrderPolicy, effects::Effects},
     replay::Selection,
     testing::advance_clock,
-    transport::{DatabaseBus, Publisher as _, StartFrom},
+    transport::{DatabaseBus, StartFrom},
 };
 use serde_json::json;
 
 use crate::{
-    bus::fixture::subscribe,
+    bus::fixture::{move_all, subscribe, until_read},
     cli::outbox::outbox,
     consumer::{
-        fixture::{Broker, effects, event, until, within},
+        fixture::{Broker, effects, until, within},
         shop::{book, publish, raise, shop},
     },
     fixtures::{
@@ -174,7 +174,7 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     fixtures::create_tables(&db).await;
     let bus = DatabaseBus::new(db.conn.clone());
     subscribe(&db, "billing").await.unwrap();
-    let builder = Service::builder(db.conn.clone(), bus.clone())
+    let builder = Service::builder(db.conn.clone(), bus)
         .consumer("billing", |consumer| consumer.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(())));
     let service = within(builder.start()).await.unwrap();
     let first = save_orders(&db, 1, 1).await[0];
@@ -197,18 +197,17 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     tokio::join!(Box::pin(load), Box::pin(check));
     until(&mut status, |status| status.applied == 141).await;
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
-    db.until("SELECT count(*) FROM outbox_deliveries", 0).await;
+    until_read(&db).await;
     within(service.stop()).await.unwrap();
 
-    // An event has been queued for an hour.
+    // An event has been pending for an hour, and then unread for another.
     raise(&db.conn, first, 1).await;
-    db.run("DELETE FROM outbox_pending").await;
-    bus.publish(&event(&first.to_string(), 22)).await.unwrap();
     advance_clock(&db.conn, HOUR).await.unwrap();
-    let earlier = db.by_kind("queued_at - 3600000000", "queued_at - interval '1 hour'", "queued_at - INTERVAL 1 HOUR");
-    db.run(&format!("UPDATE outbox_deliveries SET queued_at = {earlier}")).await;
+    move_all(&db).await;
     assert_eq!(counts(&verify(&db).await), ["1 waiting"]);
-    db.run("DELETE FROM outbox_deliveries").await;
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    assert_eq!(counts(&verify(&db).await), ["1 waiting"]);
+    db.run("UPDATE outbox_subscriptions SET next_position = next_position + 1").await;
     assert_eq!(counts(&verify(&db).await), ["1 missing"]);
 }
 

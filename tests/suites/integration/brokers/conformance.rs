@@ -16,12 +16,15 @@ use outbox_runtime::{
     },
     transport::{DatabaseBus, DatabaseSource, PublishError, Publisher},
 };
-use sea_orm::{ConnectOptions, Database};
+use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
-use crate::support::{
-    Kind, TestDb,
-    network::{Link, LinkState},
+use crate::{
+    bus::fixture::append,
+    support::{
+        Kind, TestDb,
+        network::{Link, LinkState},
+    },
 };
 
 async fn kafka_for(case: Case) -> Kafka {
@@ -100,18 +103,33 @@ each_case! {
     disconnected_source_releases_its_events: Reconnect,
 }
 
+/// Takes the place of a save, because the database transport only delivers events of its log.
+#[derive(Clone)]
+struct LogPublisher(DatabaseConnection);
+
+impl Publisher for LogPublisher {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        Box::pin(append(&self.0, event)).await.map_err(PublishError::unavailable)
+    }
+
+    fn max_batch_size(&self) -> usize {
+        10
+    }
+}
+
 /// The database transport, behind a proxy that can cut its connections. SQLite has no outages.
 struct ProxiedBus {
+    publisher: LogPublisher,
     bus: DatabaseBus,
     link: Option<Link>,
 }
 
 impl Broker for ProxiedBus {
-    type Publisher = DatabaseBus;
+    type Publisher = LogPublisher;
     type Source = DatabaseSource;
 
-    async fn publisher(&self) -> Result<DatabaseBus, BoxError> {
-        Ok(self.bus.clone())
+    async fn publisher(&self) -> Result<LogPublisher, BoxError> {
+        Ok(self.publisher.clone())
     }
 
     async fn source(&self, _group: &str) -> Result<DatabaseSource, BoxError> {
@@ -142,8 +160,8 @@ async fn check_database_bus(db: &TestDb, case: Case) {
         (Box::pin(Database::connect(options)).await.unwrap(), Some(link))
     };
     // A source that is closed during an outage keeps its share until its lease expires.
-    let bus = DatabaseBus::new(pool).lease(Duration::from_secs(2));
-    Box::pin(check(&ProxiedBus { bus, link }, case)).await.unwrap();
+    let bus = DatabaseBus::new(pool.clone()).lease(Duration::from_secs(2));
+    Box::pin(check(&ProxiedBus { publisher: LogPublisher(pool), bus, link }, case)).await.unwrap();
 }
 
 /// Publishes ordered batches and fails every seventh event.

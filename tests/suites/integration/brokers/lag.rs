@@ -10,6 +10,7 @@ use outbox_runtime::{
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
+    bus::fixture::append,
     consumer::fixture::{event, within},
     support::TestDb,
 };
@@ -125,7 +126,7 @@ async fn database_transport_reports_its_lag(db: TestDb) {
     let mut source = bus.source();
     within(source.connect(&ConsumerInfo::new("billing"))).await.unwrap();
     for sequence in 1..=3 {
-        within(bus.publish(&event("a", sequence))).await.unwrap();
+        append(&db.conn, &event("a", sequence)).await.unwrap();
     }
     until_lag(&source, 3, false).await;
     drain(&mut source, 3).await;

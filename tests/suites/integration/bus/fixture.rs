@@ -10,13 +10,13 @@ use outbox_runtime::{
     consumer::{ConsumerBuilder, effects::Effects},
     transport::{ConsumerInfo, DatabaseBus, DatabaseSource, Incoming, Publisher, Source as _, SourceError, StartFrom},
 };
-use sea_orm::{ConnectionTrait as _, DatabaseConnection};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr, Statement, Value};
 use uuid::Uuid;
 
 use crate::{
     fixtures::tally::{self, Tally, TallyEvent},
     relay::fast_relay,
-    support::TestDb,
+    support::{TestDb, begin_writing},
 };
 
 pub async fn within<T>(future: impl Future<Output = T>) -> T {
@@ -33,6 +33,7 @@ pub fn bus(db: &TestDb) -> DatabaseBus {
     DatabaseBus::new(db.conn.clone()).lease(Duration::from_secs(2)).poll_interval(Duration::from_millis(20))
 }
 
+/// Starts a relay for a broker. The database transport has none.
 pub async fn start_relay(db: &TestDb, publisher: impl Publisher) -> Relay {
     fast_relay(&db.conn, publisher).start().await.unwrap()
 }
@@ -55,11 +56,51 @@ pub async fn until_empty(db: &TestDb, table: &str) {
     db.until(&format!("SELECT count(*) FROM {table}"), 0).await;
 }
 
-/// Publishes the pending events and stops the relay.
+/// Publishes the pending events to a broker, and stops the relay.
 pub async fn publish_all(db: &TestDb, publisher: impl Publisher) {
     let relay = start_relay(db, publisher).await;
     until_empty(db, "outbox_pending").await;
     relay.stop().await.unwrap();
+}
+
+/// Moves the pending events to the feed, through a subscription that leaves no trace.
+pub async fn move_all(db: &TestDb) {
+    let name = format!("mover-{}", Uuid::new_v4());
+    let mut source = connect(&bus(db), &name).await;
+    until_empty(db, "outbox_pending").await;
+    source.disconnect().await;
+    let own = format!("FROM outbox_subscriptions WHERE consumer_name = '{name}'");
+    db.run(&format!("DELETE FROM outbox_subscribers WHERE subscription_id IN (SELECT subscription_id {own})")).await;
+    db.run(&format!("DELETE {own}")).await;
+}
+
+const UNREAD: &str = "SELECT (SELECT count(*) FROM outbox_pending) + COALESCE(
+    (SELECT max(next_position) FROM outbox_feed) - (SELECT min(next_position) FROM outbox_subscriptions), 0)";
+
+/// Counts the events that are pending, or that follow the stored position of the slowest subscription.
+pub async fn unread(db: &TestDb) -> i64 {
+    db.count(UNREAD).await
+}
+
+/// Waits until nothing is pending and no subscription has a backlog.
+pub async fn until_read(db: &TestDb) {
+    db.until(UNREAD, 0).await;
+}
+
+fn instances_sql(db: &TestDb) -> String {
+    let sqlite = "CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000";
+    let now = db.by_kind(sqlite, "clock_timestamp()", "UTC_TIMESTAMP(6)");
+    format!("SELECT count(DISTINCT instance_id) FROM outbox_subscribers WHERE heartbeat_until > {now}")
+}
+
+/// Counts the sources that have a current heartbeat.
+pub async fn instances(db: &TestDb) -> i64 {
+    db.count(&instances_sql(db)).await
+}
+
+/// Waits until this number of sources have a current heartbeat and a share of the slots.
+pub async fn until_instances(db: &TestDb, count: i64) {
+    db.until(&format!("{} AND slots <> 0", instances_sql(db)), count).await;
 }
 
 pub async fn record(_: TallyEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
@@ -72,7 +113,7 @@ pub fn consumer(db: &DatabaseConnection, name: &str) -> ConsumerBuilder {
     Consumer::builder(db.clone(), name).start_from(StartFrom::Beginning).on(record)
 }
 
-/// Runs a consumer until it has caught up, so that later events reach it only through its queue.
+/// Runs a consumer until it has caught up, so that later events reach it only through the feed.
 pub async fn register(db: &TestDb, name: &str) {
     let running = consumer(&db.conn, name).start(bus(db).source()).await.unwrap();
     let is_live = format!(r#"consumer_name = '{name}' AND record LIKE '%"stage":"live"%'"#);
@@ -149,6 +190,37 @@ pub fn envelope(aggregate: &str, sequence: i64) -> Envelope {
     event.context.aggregate_id = aggregate.into();
     event.context.aggregate_sequence = sequence;
     event
+}
+
+/// Inserts an event into the log and the queue, wherever it is missing. Unlike a save, this wakes no reader.
+pub async fn append(db: &DatabaseConnection, event: &Envelope) -> Result<(), DbErr> {
+    let (backend, context, key) = (db.get_database_backend(), &event.context, event.context.ordering_key());
+    let (payload, headers) = (event.payload.to_string(), serde_json::to_string(&context.headers).unwrap());
+    let (size, parameters) = if backend == DbBackend::Postgres {
+        (", size_bytes", "$1, $2, $3, $4, $5, $6, $7::jsonb, $8::jsonb, $9, octet_length($7) + octet_length($8)")
+    } else {
+        ("", "?, ?, ?, ?, ?, ?, ?, ?, ?")
+    };
+    let (occurred_at, on_conflict): (Value, _) = match backend {
+        DbBackend::Postgres => (context.occurred_at.into(), "ON CONFLICT DO NOTHING"),
+        DbBackend::MySql => (context.occurred_at.naive_utc().into(), "ON DUPLICATE KEY UPDATE event_id = event_id"),
+        _ => (context.occurred_at.timestamp_micros().into(), "ON CONFLICT DO NOTHING"),
+    };
+    let (id, sequence, version) = (context.event_id, context.aggregate_sequence, event.schema_version);
+    let log = format!(
+        "INSERT INTO outbox_events (event_id, aggregate_sequence, schema_version, event_type, aggregate_type,
+           aggregate_id, producer_id, sequence_name, sequence_id, payload, headers, occurred_at{size})
+         VALUES ('{id}', {sequence}, {version}, {parameters}) {on_conflict}"
+    );
+    let names: [&str; 6] =
+        [&event.event_type, &context.aggregate_type, &context.aggregate_id, &context.producer_id, key.name, key.id];
+    let mut values = names.map(Value::from).to_vec();
+    values.extend([payload.into(), headers.into(), occurred_at]);
+    let queue = format!("INSERT INTO outbox_pending (lane, event_id) VALUES (0, '{id}') {on_conflict}");
+    let tx = Box::pin(begin_writing(db)).await?;
+    tx.execute_raw(Statement::from_sql_and_values(backend, log, values)).await?;
+    tx.execute_unprepared(&queue).await?;
+    tx.commit().await
 }
 
 /// Returns the messages of an error and its causes.

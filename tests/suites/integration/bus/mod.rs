@@ -1,7 +1,10 @@
 //! The database transport.
 
 mod delivery;
+mod failover;
+mod feed;
 pub mod fixture;
+mod omitting;
 mod operations;
 mod read_your_writes;
 mod schemas;

@@ -13,7 +13,7 @@ use outbox_runtime::{
     transport::StartFrom,
 };
 
-use super::fixture::{bus, consumer, create_tables, open, publish_all, raise, register, start_relay};
+use super::fixture::{bus, consumer, create_tables, move_all, open, raise, register};
 use crate::{
     fixtures::{
         order::OrderEvent,
@@ -47,7 +47,6 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
         builder("orders").on(handle_order).start(bus.source()).await.unwrap(),
         builder("strict").on(reject_second).start(bus.source()).await.unwrap(),
     ];
-    let relay = start_relay(&db, bus.clone()).await;
     let mut tally = open(&db, 1, 1).await;
     let (second, third) = (raise(&db, &mut tally).await, raise(&db, &mut tally).await);
 
@@ -63,7 +62,6 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
     repair::apply(&db.conn, Target::Consumer("strict"), second, None, Change::Skip, RETRY).await.unwrap();
     assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Skipped);
     assert_eq!(wait("strict", third, LONG).await.unwrap(), Consumption::Applied);
-    relay.stop().await.unwrap();
     for running in consumers {
         running.stop().await.unwrap();
     }
@@ -77,11 +75,13 @@ async fn event_skipped_in_the_outbox_does_not_count_as_applied(db: TestDb) {
     }
     let mut tally = Tally::open(1, 0);
     let opened = tally.save(&db.conn).await.unwrap().events[0].event_id;
-    publish_all(&db, bus(&db)).await;
+    move_all(&db).await;
     let skipped = raise(&db, &mut tally).await;
     hold_for_an_hour(&db, "true").await;
     repair::apply(&db.conn, Target::Outbox, skipped, None, Change::Skip, RETRY).await.unwrap();
-    publish_all(&db, bus(&db)).await;
+    // Only a relay releases holds.
+    db.run("DELETE FROM outbox_holds").await;
+    move_all(&db).await;
 
     for (name, batch_size) in [("single", 1), ("batched", 10), ("late", 1)] {
         let running = consumer(&db.conn, name).batch_size(batch_size).start(bus(&db).source()).await.unwrap();

@@ -3,13 +3,13 @@
 use outbox_runtime::{Delivery, Service, Tx};
 use sea_orm::ConnectionTrait as _;
 
-use super::fixture::{bus, create_tables, open, record, until_empty};
+use super::fixture::{bus, create_tables, open, record, until_read};
 use crate::{
     fixtures::tally::{Tally, TallyEvent},
     support::{Kind, TestDb},
 };
 
-/// Returns `db` with another pool. A relay uses a pool of up to three connections directly.
+/// Returns `db` with another pool.
 async fn with_pool(db: &TestDb, connections: u32) -> TestDb {
     let mut shared = db.share();
     shared.conn = db.connect_with(connections).await;
@@ -31,8 +31,7 @@ async fn create_tenant(db: &TestDb) -> (TestDb, String, String) {
 }
 
 async fn assert_library_tables_are_empty(tenant: &TestDb) {
-    for table in ["outbox_events", "outbox_sequences", "outbox_deliveries", "consumer_processed", "consumer_positions"]
-    {
+    for table in ["outbox_events", "outbox_sequences", "outbox_feed", "consumer_processed", "consumer_positions"] {
         assert_eq!(tenant.rows(table).await, 0, "{table}");
     }
 }
@@ -56,8 +55,7 @@ async fn assert_only_application_rows_follow_the_handler(db: &TestDb, tenant: &s
     }
     db.until(&format!("SELECT count(*) FROM {tenant}.applied"), 40).await;
     assert_eq!(db.count("SELECT count(*) FROM applied").await, 0, "`{tenant}` is still selected on the pool");
-    until_empty(db, "outbox_pending").await;
-    until_empty(db, "outbox_deliveries").await;
+    until_read(db).await;
     assert_eq!((db.stored("tallies").await, db.rows("consumer_processed").await), ([20, 40, 0, 40], 40));
     assert_eq!(db.count(&format!("SELECT count(*) FROM {tenant}.tallies")).await, 20);
     service.stop().await.unwrap();
@@ -108,8 +106,7 @@ async fn application_selects_a_schema_on_the_pool(db: TestDb) {
     shared.run(&select).await;
     let _ = open(&db, 2, 20).await;
     db.until("SELECT count(*) FROM consumer_processed", 21).await;
-    until_empty(&db, "outbox_pending").await;
-    until_empty(&db, "outbox_deliveries").await;
+    until_read(&db).await;
     assert_library_tables_are_empty(&tenant).await;
 
     // The application's own statements and saves follow the session.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use outbox_runtime::{
     consumer::OrderPolicy,
-    transport::{ConsumerInfo, Publisher as _, Source as _, StartFrom},
+    transport::{ConsumerInfo, Source as _, StartFrom},
 };
 
 use super::fixture::{
-    Calls, bus, connect, consumer, create_tables, envelope, next, open, publish_all, raise, receive, subscribe,
-    until_applied, until_empty,
+    Calls, append, bus, connect, consumer, create_tables, envelope, instances, move_all, next, open, publish_all,
+    raise, receive, subscribe, until_applied, until_instances, until_read,
 };
 use crate::{
     fixtures::tally::Tally,
@@ -33,9 +33,8 @@ async fn new_consumer_starts_at_the_beginning_or_now(db: TestDb) {
     let all = all_calls.attach(consumer(&db.conn, "all")).start(bus(&db).source()).await.unwrap();
     let new = new_calls.attach(consumer(&db.conn, "new")).start_from(StartFrom::Now);
     let new = new.start(bus(&db).source()).await.unwrap();
-    db.until("SELECT count(*) FROM outbox_subscribers", 2).await;
+    until_instances(&db, 2).await;
     raise(&db, &mut tally).await;
-    publish_all(&db, bus(&db)).await;
     until_applied(&db, "all", 4).await;
     until_applied(&db, "new", 1).await;
     assert_eq!((all_calls.sequences(), new_calls.sequences()), (vec![1, 2, 3, 4], vec![4]));
@@ -45,13 +44,13 @@ async fn new_consumer_starts_at_the_beginning_or_now(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn events_that_are_queued_but_not_completed_reach_a_new_consumer(db: TestDb) {
+async fn events_that_are_moved_but_still_pending_reach_a_new_consumer(db: TestDb) {
     create_tables(&db).await;
     subscribe(&db, "billing").await.unwrap();
     let _ = open(&db, 1, 3).await;
     db.run("CREATE TABLE unfinished AS SELECT lane, event_id FROM outbox_pending").await;
-    publish_all(&db, bus(&db)).await;
-    // Undoes the completion. No relay publishes the events again.
+    move_all(&db).await;
+    // Undoes the second half of the move.
     db.run("INSERT INTO outbox_pending (lane, event_id) SELECT lane, event_id FROM unfinished").await;
     let calls = Calls::default();
     let mail = calls.attach(consumer(&db.conn, "mail")).start(bus(&db).source()).await.unwrap();
@@ -77,12 +76,12 @@ async fn consumer_finds_the_log_after_a_cancelled_or_completed_connect(db: TestD
 async fn reconnected_source_repeats_unacknowledged_deliveries(db: TestDb) {
     let mut source = connect(&bus(&db), "billing").await;
     for sequence in 1..=3 {
-        bus(&db).publish(&envelope("1", sequence)).await.unwrap();
+        append(&db.conn, &envelope("1", sequence)).await.unwrap();
     }
     assert_eq!(receive(&mut source, 1).await, [1]);
     let _unacknowledged = next(&mut source).await;
     source.disconnect().await;
-    assert_eq!(db.rows("outbox_subscribers").await, 0);
+    assert_eq!(instances(&db).await, 0);
     source.connect(&ConsumerInfo::new("billing")).await.unwrap();
     assert_eq!(receive(&mut source, 2).await, [2, 3]);
 }
@@ -98,10 +97,9 @@ async fn consumer_that_subscribes_again_ignores_history_that_it_has_passed(db: T
         for builder in [new, expiring("ordered"), expiring("unordered").order(OrderPolicy::Ignore)] {
             consumers.push(builder.start(bus(&db).source()).await.unwrap());
         }
-        db.until("SELECT count(*) FROM outbox_subscribers", 3).await;
+        until_instances(&db, 3).await;
         raise(&db, &mut tally).await;
-        publish_all(&db, bus(&db)).await;
-        until_empty(&db, "outbox_deliveries").await;
+        until_read(&db).await;
         assert_eq!(db.rows("consumer_parked").await, 0);
         for (name, history) in [("new", 0), ("ordered", 2), ("unordered", 2)] {
             until_applied(&db, name, history + live).await;
@@ -109,7 +107,7 @@ async fn consumer_that_subscribes_again_ignores_history_that_it_has_passed(db: T
         for running in consumers {
             running.stop().await.unwrap();
         }
-        until_empty(&db, "outbox_subscribers").await;
+        assert_eq!(instances(&db).await, 0);
         db.run("DELETE FROM outbox_subscriptions").await;
         db.run("DELETE FROM consumer_processed WHERE consumer_name <> 'new'").await;
         age(&db, "outbox_events", "occurred_at", 2, "1 = 1").await;

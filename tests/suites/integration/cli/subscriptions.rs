@@ -29,7 +29,8 @@ pub async fn start_billing(db: &TestDb) -> Service {
     let service = within(builder.start()).await.unwrap();
     until(&mut service.status().consumer("billing").unwrap(), |status| status.applied == 3).await;
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
-    db.until("SELECT count(*) FROM outbox_deliveries", 3).await;
+    let end = "(SELECT max(next_position) FROM outbox_feed)";
+    db.until(&format!("SELECT count(*) FROM outbox_subscriptions WHERE next_position = {end}"), 1).await;
     service
 }
 
@@ -63,7 +64,7 @@ async fn stopped_subscription_is_listed_and_removed(db: TestDb) {
 
     let removed = outbox_ok(&db, &remove("retired", "--yes")).await.json();
     assert_eq!(removed, json!({ "consumer": "retired", "discarded": 3, "dry_run": false }));
-    assert_eq!((db.rows("outbox_subscriptions").await, db.rows("outbox_deliveries").await), (1, 0));
+    assert_eq!(db.rows("outbox_subscriptions").await, 1);
     let entry = admin::audit_log(&db.conn, None, 10).await.unwrap().remove(0);
     assert_eq!([entry.kind, entry.actor, entry.reason], ["unsubscribe", "ada", "obsolete"]);
     within(service.stop()).await.unwrap();
@@ -98,14 +99,26 @@ async fn replay_checks_its_recipient(db: TestDb) {
     }
 }
 
-#[tokio::test]
-async fn relay_publishes_to_the_database_transport() {
-    let db = TestDb::new(Kind::Sqlite).await;
-    fixtures::create_tables(&db).await;
-    subscribe(&db, "billing").await.unwrap();
-    save_orders(&db, 3, 1).await;
+#[databases(sqlite)]
+async fn relay_refuses_the_database_transport(db: TestDb) {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_outbox-cli"));
     command.args(["relay", "--to", "database", "--http-address", "127.0.0.1:0", "--database-url", &db.url]);
-    let _relay = command.kill_on_drop(true).spawn().unwrap();
-    db.until("SELECT count(*) FROM outbox_deliveries", 3).await;
+    let output = within(command.kill_on_drop(true).output()).await.unwrap();
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("needs no relay"), "{output:?}");
+}
+
+#[databases(sqlite)]
+async fn feed_is_closed_and_reopened(db: TestDb) {
+    within(start_billing(&db).await.stop()).await.unwrap();
+    for (command, was_open) in [("close", true), ("reopen", false)] {
+        let line = |flag: &'static str| ["subscriptions", command, "--actor", "ada", "--reason", "move", flag];
+        assert_eq!(outbox(&db, &line("--json")).await.code, ExitCode::from(4));
+        outbox_ok(&db, &line("--dry-run")).await;
+        assert_eq!(outbox_ok(&db, &["status"]).await.stdout.contains("No relay is running"), !was_open);
+        let text = outbox_ok(&db, &line("--yes")).await.stdout;
+        let has_backlog = text.lines().any(|row| row.split_whitespace().take(3).eq(["retired", "0", "3"]));
+        assert_eq!(has_backlog, was_open, "{text}");
+        assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["uses_feed"], !was_open);
+    }
 }

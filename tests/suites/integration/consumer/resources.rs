@@ -65,9 +65,10 @@ async fn error_with_pool_of_one_tells_handler_to_use_tx(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn failure_is_recorded_before_queued_handlers_run(db: TestDb) {
+    let is_first = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let consumer = Consumer::builder(db.connect_with(1).await, "billing").handler_timeout(Duration::MAX).on(
-        async |_: Added, delivery: Delivery, _: &Tx| {
-            if delivery.aggregate_id() == "failing" {
+        async move |_: Added, _: Delivery, _: &Tx| {
+            if is_first.swap(false, std::sync::atomic::Ordering::SeqCst) {
                 anyhow::bail!("handler failed");
             }
             std::future::pending::<()>().await;
@@ -76,8 +77,8 @@ async fn failure_is_recorded_before_queued_handlers_run(db: TestDb) {
     );
     let mut status = consumer.status();
     let (broker, source) = Broker::new();
-    broker.deliver(&event("failing", 1)).await;
-    broker.deliver(&event("hanging", 1)).await;
+    broker.deliver(&event("a", 1)).await;
+    broker.deliver(&event("b", 1)).await;
     let run = tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.failures > 0).await;
     run.abort();

@@ -14,10 +14,12 @@ use super::{
     checker,
     checker::Report,
     fault::{Role, Scenario},
+    journal,
     program::REPLAY_LEASE,
     stack::{Backends, Stack},
 };
 use crate::{
+    bus::fixture::{bus, connect},
     drill::{child::Child, faketime_env},
     support::{network::LinkState, signal::Signal},
 };
@@ -32,6 +34,8 @@ const REPLAY_PAGE_SIZE: i64 = 200;
 const CATCH_UP_PAGE_SIZE: i64 = 512;
 
 const COUNT_LANE_OWNERS: &str = "SELECT count(DISTINCT claimed_by) FROM outbox_lanes";
+const COUNT_READERS: &str = "SELECT count(DISTINCT instance_id) FROM outbox_subscribers WHERE heartbeat_until > now()";
+const COUNT_MOVED: &str = "SELECT max(next_position) - 1 FROM outbox_feed";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Case {
@@ -175,8 +179,9 @@ impl Pipeline {
     /// Starts all processes and arms `faults` in those with the given role.
     fn start(&mut self, faults: Option<(Role, &str)>) {
         let is_one_process = self.stack.backends == Backends::SqliteDatabase;
+        let has_broker = self.stack.backends.has_broker();
         let mut spawn = |role, instance| {
-            let faults = faults.filter(|(target, _)| *target == role).map(|(_, faults)| faults);
+            let faults = faults.filter(|(target, _)| is_one_process || *target == role).map(|(_, faults)| faults);
             self.spawn(role, instance, faults, None);
         };
         if is_one_process {
@@ -184,7 +189,9 @@ impl Pipeline {
         }
         spawn(Role::Writer, 0);
         for instance in 0..2 {
-            spawn(Role::Relay, instance);
+            if has_broker {
+                spawn(Role::Relay, instance);
+            }
             spawn(Role::Consumer, instance);
         }
     }
@@ -279,7 +286,7 @@ impl Pipeline {
             }
             Scenario::Point(point) if scenario.catches_up() => {
                 self.spawn(Role::Writer, 0, None, None);
-                self.spawn(Role::Relay, 0, None, None);
+                let _mover = connect(&bus(&self.stack.producer), journal::SUBSCRIPTION).await;
                 // Kill a catch-up on its second page, so that it has progress to resume from.
                 let (history, occurrence) =
                     if point == FaultPoint::DuringCatchUp { (CATCH_UP_PAGE_SIZE + 50, 2) } else { (50, 1) };
@@ -287,9 +294,8 @@ impl Pipeline {
                 // The writer is slow on a busy machine, so each step gets its own timeout.
                 for step in 1..=5 {
                     let rows = history * step / 5;
-                    has_history &= self
-                        .until(async |pipeline| pipeline.stack.producer.rows("outbox_deliveries").await > rows)
-                        .await;
+                    has_history &=
+                        self.until(async |pipeline| pipeline.stack.producer.count(COUNT_MOVED).await > rows).await;
                 }
                 let faults = format!("{point}@{occurrence}");
                 self.spawn(Role::Consumer, 0, Some(&faults), None);
@@ -300,9 +306,9 @@ impl Pipeline {
             }
             Scenario::Point(point) => {
                 let occurrence = 1 + pause(0, 0).await % if is_rare(point) { 1 } else { 20 };
-                let role = Role::for_point(point, self.stack.backends);
+                let role = Role::for_point(point);
                 let faults = format!("{point}@{occurrence}");
-                if point == FaultPoint::DuringHandover && role == Role::Relay {
+                if point == FaultPoint::DuringHandover {
                     // Start one relay first, so that it has to hand half of its lanes to the second.
                     self.spawn(role, 0, Some(&faults), None);
                     self.processes[0].child.wait_for_relay_id().await;
@@ -314,7 +320,7 @@ impl Pipeline {
                     self.start(Some((role, &faults)));
                 }
                 let was_reached = self.until_killed().await;
-                if role == Role::Writer {
+                if role == Role::Writer && self.stack.backends.has_broker() {
                     // A relay always scans newly claimed lanes. Keep writing until after that, to test how it detects
                     // later commits.
                     self.until(async |pipeline| pipeline.stack.producer.count(COUNT_LANE_OWNERS).await == 2).await;
@@ -332,8 +338,8 @@ impl Pipeline {
             }
             Scenario::Frozen => {
                 self.start(None);
-                let were_lanes_shared =
-                    self.until(async |pipeline| pipeline.stack.producer.count(COUNT_LANE_OWNERS).await == 2).await;
+                let owners = if self.stack.backends.has_broker() { COUNT_LANE_OWNERS } else { COUNT_READERS };
+                let was_shared = self.until(async |pipeline| pipeline.stack.producer.count(owners).await == 2).await;
                 pause(1_000, 2_000).await;
                 // Freeze the first relay and the first consumer.
                 let stopped: Vec<usize> = (0..self.processes.len())
@@ -342,14 +348,12 @@ impl Pipeline {
                 for index in &stopped {
                     self.processes[*index].child.signal(Signal::STOP);
                 }
-                let was_replaced =
-                    self.until(async |pipeline| pipeline.stack.producer.count(COUNT_LANE_OWNERS).await == 1).await;
+                let was_replaced = self.until(async |pipeline| pipeline.stack.producer.count(owners).await == 1).await;
                 for index in &stopped {
                     self.processes[*index].child.signal(Signal::CONT);
                 }
                 pause(4_000, 4_000).await;
-                return (!were_lanes_shared || !was_replaced)
-                    .then(|| "no relay took over the frozen relay's lanes".into());
+                return (!was_shared || !was_replaced).then(|| "the frozen process was not replaced".into());
             }
             Scenario::Database => {
                 self.start(None);

@@ -96,15 +96,15 @@ pub async fn effects(db: &TestDb) -> i64 {
     db.count("SELECT count(*) FROM effects").await
 }
 
-/// Counts pending, queued and parked events, holds and unfinished catch-ups.
+/// Counts pending, unread and parked events, holds and unfinished catch-ups.
 pub async fn backlog(stack: &Stack) -> i64 {
     let pending = stack.producer.count("SELECT count(*) FROM outbox_pending").await;
     let held = stack.producer.count("SELECT count(*) FROM outbox_holds").await;
-    let queued = "SELECT count(*) FROM outbox_deliveries
-        WHERE subscription_id IN (SELECT subscription_id FROM outbox_subscriptions WHERE consumer_name = 'orders')";
-    let queued = stack.producer.count(queued).await;
+    let unread = "SELECT COALESCE((SELECT max(next_position) FROM outbox_feed) - min(next_position), 0)
+        FROM outbox_subscriptions WHERE consumer_name = 'orders'";
+    let unread = stack.producer.count(unread).await;
     let catch_ups = i64::try_from(catching_up(&stack.consumer).await.len()).unwrap();
-    pending + held + queued + catch_ups + stack.consumer.count("SELECT count(*) FROM consumer_parked").await
+    pending + held + unread + catch_ups + stack.consumer.count("SELECT count(*) FROM consumer_parked").await
 }
 
 /// Compares the event log, the broker's journal and the consumer's effects with the committed changes.

@@ -12,7 +12,7 @@ pub enum Scenario {
     Point(FaultPoint),
     /// Random processes are killed at random times.
     Kills,
-    /// A relay and a consumer are suspended for longer than a lease, then resumed.
+    /// A consumer, and with a broker also a relay, is suspended for longer than a lease, then resumed.
     Frozen,
     /// The database server is killed and restarted.
     Database,
@@ -50,27 +50,31 @@ impl Scenario {
 
     /// Returns whether the matrix runs this scenario on `backends`.
     ///
-    /// The database transport runs every scenario that needs no server on SQLite, and the servers divide those that
-    /// concern the transport itself. Kafka cannot run with clock skew, because librdkafka waits for wall-clock
+    /// The database transport runs every scenario that needs no server or relay on SQLite, and the servers divide those
+    /// that concern the transport itself. Kafka cannot run with clock skew, because librdkafka waits for wall-clock
     /// deadlines and libfaketime does not change the kernel's clock.
     pub fn supports(self, backends: Backends) -> bool {
-        use FaultPoint::{AfterAcknowledgement, AfterSubscription, BeforeDequeue, DuringCatchUp, DuringReplay};
+        use FaultPoint::{AfterSubscription, BeforeCursor, DuringCatchUp, DuringMove};
         if self == Self::Rebuild {
             return matches!(backends, Backends::PostgresDatabase | Backends::PostgresNats | Backends::MariaRedis);
         }
         match backends {
-            Backends::SqliteDatabase => {
-                matches!(self, Self::Kills | Self::Point(_)) && self != Self::Point(DuringReplay)
-            }
+            Backends::SqliteDatabase => match self {
+                Self::Point(point) => !matches!(Role::for_point(point), Role::Relay | Role::Replayer),
+                _ => self == Self::Kills,
+            },
             Backends::PostgresDatabase => matches!(
                 self,
-                Self::Kills | Self::Frozen | Self::Database | Self::Point(AfterSubscription | BeforeDequeue)
+                Self::Kills
+                    | Self::Frozen
+                    | Self::Database
+                    | Self::Point(AfterSubscription | DuringMove | BeforeCursor)
             ),
             Backends::MariaDatabase => {
-                matches!(self, Self::Kills | Self::Network | Self::Point(AfterAcknowledgement | DuringCatchUp))
+                matches!(self, Self::Kills | Self::Network | Self::Point(DuringCatchUp | DuringMove | BeforeCursor))
             }
             Backends::PostgresKafka if self == Self::Clocks => false,
-            _ => !matches!(self, Self::Point(AfterSubscription | DuringCatchUp | BeforeDequeue)),
+            _ => !matches!(self, Self::Point(AfterSubscription | DuringCatchUp | DuringMove | BeforeCursor)),
         }
     }
 }
@@ -96,7 +100,7 @@ pub enum Role {
     Writer,
     Relay,
     Consumer,
-    /// Runs the writer, relays and consumer in one process.
+    /// Runs the writer and the consumer in one process.
     All,
     /// Runs the migrations.
     Migrator,
@@ -108,13 +112,17 @@ pub enum Role {
 
 impl Role {
     /// Returns the role of the process that reaches `point`.
-    pub fn for_point(point: FaultPoint, backends: Backends) -> Self {
+    pub fn for_point(point: FaultPoint) -> Self {
         match point {
             FaultPoint::DuringMigration => Self::Migrator,
             FaultPoint::DuringReplay => Self::Replayer,
-            _ if backends == Backends::SqliteDatabase => Self::All,
             FaultPoint::BeforeCommit | FaultPoint::AfterCommit => Self::Writer,
-            FaultPoint::AfterInbox | FaultPoint::AfterApply | FaultPoint::BeforeDequeue => Self::Consumer,
+            FaultPoint::AfterInbox
+            | FaultPoint::AfterApply
+            | FaultPoint::AfterSubscription
+            | FaultPoint::DuringCatchUp
+            | FaultPoint::DuringMove
+            | FaultPoint::BeforeCursor => Self::Consumer,
             _ => Self::Relay,
         }
     }

@@ -23,6 +23,7 @@ async fn run(backends: Backends) {
     let settings = stack.settings();
     let roles: &[_] = match backends {
         Backends::SqliteDatabase => &[("all", "0")],
+        Backends::PostgresDatabase | Backends::MariaDatabase => &[("consumer", "0"), ("consumer", "1")],
         _ => &[("relay", "0"), ("relay", "1"), ("consumer", "0"), ("consumer", "1")],
     };
     let start = |(role, instance): &(&str, &str)| {

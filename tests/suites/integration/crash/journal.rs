@@ -16,6 +16,8 @@ use outbox_brokers::{
     },
     redis,
 };
+use sea_orm::{ConnectionTrait as _, Statement};
+use uuid::Uuid;
 
 use crate::{
     brokers::adapters::{Kafka, Nats, Rabbit, Redis},
@@ -27,19 +29,19 @@ pub type Journal = Vec<(String, i64)>;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A subscription to the database transport that has no consumer, so its queue keeps every message.
+/// A subscription to the database transport that has no consumer, so the feed keeps every batch.
 pub const SUBSCRIPTION: &str = "journal";
 
 pub async fn read_database(db: &TestDb) -> Journal {
-    let sql = format!(
-        "SELECT d.envelope FROM outbox_deliveries d JOIN outbox_subscriptions s ON s.subscription_id = d.subscription_id
-         WHERE s.consumer_name = '{SUBSCRIPTION}' ORDER BY d.position"
-    );
-    let read = |text: String| {
-        let message: serde_json::Value = serde_json::from_str(&text).unwrap();
-        (message["aggregate_id"].as_str().unwrap().to_owned(), message["aggregate_sequence"].as_i64().unwrap())
-    };
-    db.texts(&sql).await.into_iter().map(read).collect()
+    let sql = "SELECT event_ids FROM outbox_feed ORDER BY first_position";
+    let batches = db.conn.query_all_raw(Statement::from_string(db.conn.get_database_backend(), sql)).await.unwrap();
+    let ids: Vec<u8> = batches.iter().flat_map(|row| row.try_get_by_index::<Vec<u8>>(0).unwrap()).collect();
+    let events = db.log().await.into_iter();
+    let log: HashMap<Uuid, _> =
+        events.map(|event| (event.event_id.parse().unwrap(), (event.aggregate_id, event.sequence))).collect();
+    // The checker counts an ID that is not in the log as a phantom.
+    let find = |id: Uuid| log.get(&id).cloned().unwrap_or_else(|| (id.to_string(), 1));
+    ids.chunks(16).map(|id| find(Uuid::from_slice(id).unwrap())).collect()
 }
 
 pub async fn read_nats(nats: &Nats) -> Journal {

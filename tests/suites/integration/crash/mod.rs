@@ -22,7 +22,7 @@ use outbox_runtime::testing::fault::FaultPoint;
 use self::{case::Case, fault::Scenario, stack::Backends};
 
 /// The cases of the default tier. They cover each database, each transport and each commit on an event's path.
-const FIXED_CASES: [Case; 9] = [
+const FIXED_CASES: [Case; 10] = [
     Case { backends: Backends::PostgresRabbit, scenario: Scenario::Kills, batching: true },
     Case {
         backends: Backends::PostgresDatabase,
@@ -40,6 +40,7 @@ const FIXED_CASES: [Case; 9] = [
     Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::AfterInbox), batching: true },
     Case { backends: Backends::PostgresKafka, scenario: Scenario::Point(FaultPoint::AfterApply), batching: true },
     Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::DuringMigration), batching: false },
+    Case { backends: Backends::MariaDatabase, scenario: Scenario::Point(FaultPoint::DuringMove), batching: false },
 ];
 
 #[allow(clippy::print_stdout, reason = "the report")]

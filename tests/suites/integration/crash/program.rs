@@ -7,7 +7,6 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, Projection, Relay, RetryPolicy, Tx,
     aggregate::TxPolicy,
     consumer::{ConsumerBuilder, OrderPolicy, ProjectionBuilder},
-    relay::DEFAULT_LANES,
     replay::{Replay, Selection},
     retention::{CleanupConfig, Retention},
     testing::{
@@ -18,9 +17,7 @@ use outbox_runtime::{
     transport::{BoxPublisher, DatabaseBus, PublishError, Publisher, Routes, Source, StartFrom},
 };
 use rand::Rng as _;
-use sea_orm::{
-    ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, Statement, sqlx::sqlite::SqliteJournalMode,
-};
+use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, sqlx::sqlite::SqliteJournalMode};
 use uuid::Uuid;
 
 use crate::{
@@ -96,12 +93,12 @@ async fn run(role: &str) {
     let producer = connect(setting("PRODUCER").unwrap()).await;
     match role {
         "writer" => Box::pin(write(&producer)).await,
-        "relay" => relay(producer.clone(), publisher(&producer).await).await,
+        "relay" => relay(producer, publisher().await).await,
         "migrator" => {
             outbox_runtime::migrate(&producer).await.unwrap();
             notify_parent("done");
         }
-        "replayer" => replay(producer.clone(), publisher(&producer).await).await,
+        "replayer" => replay(producer, publisher().await).await,
         "rebuilder" => {
             let reset = async |tx: &Tx| -> Result<(), HandlerError> {
                 tx.execute_unprepared("DELETE FROM effects").await?;
@@ -129,41 +126,24 @@ async fn run(role: &str) {
             }
         }
         "all" => {
-            let bus = database_bus(&producer);
-            let source = bus.source();
-            // Start the second relay once the first owns every lane, to force a handover.
-            let second = async {
-                while claimed_lanes(&producer).await < i64::from(DEFAULT_LANES) {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
-                relay(producer.clone(), bus.clone().boxed()).await;
-            };
-            let relays = async { tokio::join!(relay(producer.clone(), bus.clone().boxed()), second) };
             let writing = async {
                 if setting("WRITES").is_some() {
                     Box::pin(write(&producer)).await;
                 }
             };
-            tokio::join!(relays, consume(producer.clone(), source), writing);
+            tokio::join!(consume(producer.clone(), database_bus(&producer).source()), writing);
         }
         other => panic!("{other}"),
     }
-}
-
-async fn claimed_lanes(db: &DatabaseConnection) -> i64 {
-    let lanes = "SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NOT NULL";
-    let found = db.query_one_raw(Statement::from_string(db.get_database_backend(), lanes)).await;
-    found.ok().flatten().map_or(0, |row| row.try_get_by_index(0).unwrap())
 }
 
 fn database_bus(db: &DatabaseConnection) -> DatabaseBus {
     DatabaseBus::new(db.clone()).lease(Duration::from_secs(3))
 }
 
-async fn publisher(db: &DatabaseConnection) -> BoxPublisher {
+async fn publisher() -> BoxPublisher {
     let port = numeric_setting("PORT").unwrap().try_into().unwrap();
     match &*setting("BROKER").unwrap() {
-        "database" => database_bus(db).boxed(),
         "nats" => Nats::at(port).publisher().await.unwrap().boxed(),
         "kafka" => Kafka::at(&setting("DESTINATION").unwrap()).publisher().await.unwrap().boxed(),
         "rabbitmq" => Rabbit::at(port, &setting("DESTINATION").unwrap()).publisher().await.unwrap().boxed(),

@@ -181,13 +181,14 @@ def pause_and_resume(url):
 
 
 def remove_killed_consumer(url):
-    """A consumer was killed, and 2,000 events have been queued for it since."""
+    """A consumer was killed, and 2,000 events have been published since."""
     overview = f"{url}/overview?paused=true"
     with db:
         db.execute("INSERT INTO consumer_registry (consumer_name, record) VALUES ('archive', ?)", ['{"stage": "live"}'])
-        db.execute("INSERT INTO outbox_subscriptions (consumer_name, subscription_id) VALUES ('archive', 1)")
-        queue = "INSERT INTO outbox_deliveries (subscription_id, key_hash, size_bytes, envelope) VALUES (1, 0, 2, '{}')"
-        db.executemany(queue, [()] * 2000)
+        db.execute(
+            "INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position) "
+            "SELECT 'archive', 1, max(next_position) - 2000 FROM outbox_feed"
+        )
         add_dead_instance("archive", has_lost_messages=False)
     wait_for(overview, "Problem: consumer archive has been stopped")
     capture("overview-killed")

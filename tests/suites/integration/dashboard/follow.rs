@@ -126,5 +126,5 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     let (site, fields) = (Site::start(&db.conn).await, [("consumer", "billing"), ("id", id.as_str())]);
     Page::fetch(site.form("reader", "redeliver", &fields)).await.assert(403, "");
     Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(200, "Events sent: 1.");
-    assert_eq!(db.count("SELECT count(*) FROM outbox_deliveries").await, 1);
+    assert_eq!(outbox_runtime::admin::subscriptions(&db.conn).await.unwrap()[0].backlog, 1);
 }

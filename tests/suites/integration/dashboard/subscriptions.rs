@@ -15,6 +15,9 @@ async fn stopped_subscription_is_listed_and_removed() {
     page.assert(200, r#"running</span></td><td data-label="Instances">1</td><td data-label="Backlog">0</td>"#);
     assert!(!page.body.contains("<form"), "{page:?}");
     assert_eq!(site.get("operator", "subscriptions").await.input("consumer"), "retired");
+    let overview = site.get("reader", "overview").await;
+    overview.assert(200, "not needed with the database transport");
+    assert!(!overview.body.contains("relay is running"), "{overview:?}");
 
     let remove = |user: &str, consumer: &str, confirm: &str| {
         let fields = [("consumer", consumer), ("reason", "obsolete"), ("confirm", confirm)];

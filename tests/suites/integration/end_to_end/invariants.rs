@@ -16,6 +16,7 @@ use outbox_runtime::{
     aggregate::TxPolicy,
     consumer::{ConsumerStatus, OrderPolicy},
     relay::DEFAULT_LANES,
+    replay::{Gaps, Replay, Selection},
     testing::LocalBus,
     transact,
     transport::{DatabaseBus, PublishError, Publisher, Routes, StartFrom, Transport},
@@ -226,7 +227,7 @@ async fn create_effects_table(db: &TestDb) {
 async fn invariants_hold_under_cancellation_restarts_and_duplicates(db: TestDb) {
     // Relays and consumers use a separate pool.
     let pool = db.connect().await;
-    run_scenario(&db, &pool, &LocalBus::new(CONSUMERS).unwrap()).await;
+    run_scenario(&db, &pool, &LocalBus::new(CONSUMERS).unwrap(), true).await;
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
@@ -236,11 +237,11 @@ async fn invariants_hold_with_the_database_transport(db: TestDb) {
     for consumer in CONSUMERS {
         register(&db, consumer, bus.source()).await;
     }
-    run_scenario(&db, &pool, &bus).await;
+    run_scenario(&db, &pool, &bus, false).await;
 }
 
 /// Runs the scenario. The seed determines the workload, but not the task interleaving.
-async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transport) {
+async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transport, has_relays: bool) {
     let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     report(&format!("OUTBOX_TEST_SEED={seed}"));
     let mut rng = StdRng::seed_from_u64(seed);
@@ -252,15 +253,22 @@ async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transpo
     let writers = progress.writers(&db.connect_with(24).await, &ids, rounds, &mut rng);
 
     let mut consumers = start_consumers(pool, bus);
-    let mut relays = start_relays(pool, bus).await;
+    let mut relays = if has_relays { Some(start_relays(pool, bus).await) } else { None };
     for phase in 1..PHASES {
         // Restart halfway through the writes of the current phase.
         let middle = WRITERS * rounds * (2 * phase - 1) / (2 * PHASES);
         progress.done.subscribe().wait_for(|done| *done >= middle).await.unwrap();
-        let [mut one, mut other] = relays.each_ref().map(Relay::status);
-        tokio::select! {
-            published = one.wait_for(|status| status.published >= 10) => drop(published.unwrap()),
-            published = other.wait_for(|status| status.published >= 10) => drop(published.unwrap()),
+        if let Some(relays) = &relays {
+            let [mut one, mut other] = relays.each_ref().map(Relay::status);
+            tokio::select! {
+                published = one.wait_for(|status| status.published >= 10) => drop(published.unwrap()),
+                published = other.wait_for(|status| status.published >= 10) => drop(published.unwrap()),
+            }
+        } else {
+            consumers[0].status.wait_for(|status| status.applied >= 10).await.unwrap();
+            // Without a relay, a replay provides the duplicates.
+            let replay = Replay::publish(pool.clone(), Selection::all(), bus.publisher().unwrap());
+            Box::pin(replay.gaps(Gaps::Accept).run()).await.unwrap();
         }
         let consumers_first = rng.random();
         if consumers_first {
@@ -271,7 +279,7 @@ async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transpo
             drop_consumers(consumers).await;
         }
         consumers = start_consumers(pool, bus);
-        relays = start_relays(pool, bus).await;
+        relays = if has_relays { Some(start_relays(pool, bus).await) } else { None };
         progress.phase.send_replace(phase);
     }
     let mut all = Ledger::default();
@@ -283,9 +291,11 @@ async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transpo
     }
     assert!(all.committed.len() > WRITERS * rounds / 3 && all.rolled_back.len() > WRITERS * rounds / 10);
     wait_until_applied(db, &mut consumers).await;
-    wait_until_caught_up(&relays).await;
+    if let Some(relays) = &relays {
+        wait_until_caught_up(relays).await;
+    }
     assert_eq!(pending(db).await, 0);
-    for relay in relays {
+    for relay in relays.into_iter().flatten() {
         relay.stop().await.unwrap();
     }
     verify_log(db, &ids, &all).await;

@@ -12,7 +12,7 @@ use std::{
 
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, EventSet, HandlerError, Payload as _, Projection, RetryPolicy, Tx,
+    Consumer, Delivery, Envelope, EventSet, HandlerError, Payload as _, Projection, RetryPolicy, Service, Tx,
     admin::{
         self, Cleanup,
         repair::{self, Audit, Change, Reason, Target},
@@ -285,6 +285,10 @@ impl Snapshot {
 
     /// Removes the differences that do not matter.
     fn normalized(mut self, reference: &Reference) -> Self {
+        if reference.transport == Transport::Database {
+            // Moves bypass the recorder. `pending` and `queued` show them.
+            self.published.clear();
+        }
         // A rebuild may leave parked events to a stopped projection, so tables are only compared while it is active.
         for (role, _) in reference.subscribers.iter().filter(|(_, subscriber)| !subscriber.is_active()) {
             self.parked.retain(|line| !line.starts_with(name(*role)));
@@ -536,6 +540,11 @@ impl Pipeline {
     }
 
     async fn relay(&self, reference: &Reference) {
+        if let Bus::Database(bus) = &self.publisher.bus {
+            let timers = Box::pin(Service::builder(self.db.conn.clone(), bus.clone()).start()).await.unwrap();
+            self.converge(reference).await;
+            return timers.stop().await.unwrap();
+        }
         let relay = Box::pin(long_lease_relay(&self.db.conn, self.publisher.clone()).start()).await.unwrap();
         self.converge(reference).await;
         let mut expected = Vec::new();
@@ -626,23 +635,33 @@ impl Pipeline {
         }
     }
 
+    /// Returns a consumer's name for each event of the feed after its stored position.
+    async fn unread(&self) -> Vec<String> {
+        let sql = "SELECT s.consumer_name || ' ' || CAST(f.head - s.next_position AS text) \
+                   FROM outbox_subscriptions s, (SELECT max(next_position) AS head FROM outbox_feed) f";
+        let repeat = |row: String| {
+            let (name, count) = row.split_once(' ').unwrap();
+            vec![name.to_owned(); count.parse().unwrap()]
+        };
+        self.db.texts(sql).await.into_iter().flat_map(repeat).collect()
+    }
+
     /// Reads the outstanding work first, so that the other fields include the results of any that has finished.
     async fn snapshot(&self) -> Snapshot {
-        let queued = "SELECT s.consumer_name FROM outbox_deliveries d \
-                      JOIN outbox_subscriptions s ON s.subscription_id = d.subscription_id";
         let parked = "SELECT consumer_name || ' ' || aggregate_id || ' ' || CAST(aggregate_sequence AS text) || \
                       CASE WHEN reason = 'quarantined' THEN ' quarantined' ELSE ' waiting' END FROM consumer_parked";
         let rows = "SELECT consumer || ' ' || aggregate_id || ' ' || CAST(sequence AS text) || ' ' || \
                     CAST(cents AS text) FROM read_models ORDER BY nth";
+        let log = self.db.log().await;
         let catching_up = catching_up(&self.db).await;
         let mut queued = match &self.publisher.bus {
             Bus::Broker(broker) => broker.queued(),
-            Bus::Database(_) => self.db.texts(queued).await,
+            Bus::Database(_) => self.unread().await,
         };
         queued.extend(catching_up);
         let (parked, read_models) = (self.db.texts(parked).await, self.db.texts(rows).await);
         let mut all = Snapshot { queued, parked, read_models, ..Snapshot::default() };
-        for event in self.db.log().await {
+        for event in log {
             let line = format!("{} {}", event.aggregate_id, event.sequence);
             all.pending.extend(event.lane.map(|_| line.clone()));
             all.log.push(line);

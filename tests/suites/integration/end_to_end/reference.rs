@@ -22,6 +22,7 @@ pub const REPLACED_CENTS: i64 = 1_000;
 pub enum Transport {
     /// A broker that retains messages for new consumers, and can lose them.
     Broker,
+    /// Events are published whenever a consumer runs, and are never rejected.
     Database,
 }
 
@@ -114,7 +115,7 @@ pub enum Step {
         rejects: bool,
     },
     /// Runs a relay until it has published everything that it can, including the events that handlers emit meanwhile.
-    /// The broker acknowledges them, but loses them for `lost_for`.
+    /// The broker acknowledges them, but loses them for `lost_for`. On the database transport, only fires timers.
     Relay {
         lost_for: Option<Role>,
     },
@@ -213,12 +214,15 @@ impl Stream {
         self.timer == Some(TimerState::Due)
     }
 
-    /// Fires a due timer. Returns the sequence of the event that a relay publishes next, or quarantines that event.
-    fn publish(&mut self, rejects: bool) -> Option<usize> {
+    fn fire_timer(&mut self) {
         if self.is_timer_due() {
             self.timer = None;
             self.events.push(Payload::Cents(1));
         }
+    }
+
+    /// Returns the sequence of the event that is published next, or quarantines that event.
+    fn publish(&mut self, rejects: bool) -> Option<usize> {
         if !self.has_ready_event() {
             return None;
         }
@@ -444,9 +448,10 @@ impl Reference {
 
     pub fn allows(&self, step: Step) -> bool {
         let is = |role: Role, test: fn(&Subscriber) -> bool| self.subscribers.get(&role).is_some_and(test);
-        let can_publish = self.transport == Transport::Broker || !self.subscribers.is_empty();
+        let can_publish = self.transport == Transport::Broker || self.has_mover();
         let is_log_complete = self.streams.values().all(|stream| stream.cleaned == 0);
         match step {
+            Step::SetRejecting { .. } | Step::Outage if self.transport == Transport::Database => false,
             Step::Change { .. } | Step::SetRejecting { .. } => true,
             Step::ChangeTimer { order, .. } => self.order(order).timer.is_some(),
             Step::Relay { lost_for: None } => can_publish && self.needs_relay(),
@@ -462,17 +467,16 @@ impl Reference {
                 self.order(order).is_quarantined && !(repair == Repair::Skip && self.streams.contains_key(&bill))
             }
             Step::Erase { order } | Step::Schedule { order } => !self.order(order).events.is_empty(),
+            // An unread event keeps all that were recorded after it, and the model has no clock.
+            Step::Cleanup if self.transport == Transport::Database => {
+                self.published() > 0 && self.subscribers.values().all(|one| one.queue.is_empty())
+            }
             // Lost events could no longer be restored.
             Step::Cleanup => self.published() > 0 && self.subscribers.values().all(|one| !one.has_lost),
             Step::Replay => self.published() > 0 && !self.needs_relay(),
             Step::Join { role, .. } if self.subscribers.contains_key(&role) => false,
             Step::Join { role, from_now, .. } if role.is_projection() => !from_now && is_log_complete,
-            Step::Join { from_now, .. } => {
-                // If every event is pending, a second subscriber may get them from the log or wait for the relay.
-                let has_events = self.streams.values().any(|stream| !stream.events.is_empty());
-                let is_determined = self.published() > 0 || self.subscribers.is_empty() || !has_events;
-                from_now || self.transport == Transport::Broker || (is_log_complete && is_determined)
-            }
+            Step::Join { from_now, .. } => from_now || self.transport == Transport::Broker || is_log_complete,
             Step::Stop(role) => is(role, |one| one.is_running),
             Step::Start { role, .. } => is(role, |one| !one.is_running),
             Step::SetPaused { role, paused } => self.subscribers.get(&role).is_some_and(|one| one.is_paused != paused),
@@ -504,7 +508,10 @@ impl Reference {
             Step::Schedule { order } => self.order_mut(order).timer = Some(TimerState::Waiting),
             Step::ChangeTimer { order, change } => self.order_mut(order).change_timer(change),
             Step::SetRejecting { order, rejects } => self.rejects[order] = rejects,
-            Step::Relay { lost_for } => self.relay(lost_for),
+            Step::Relay { lost_for } => {
+                self.streams.values_mut().for_each(Stream::fire_timer);
+                self.publish(lost_for);
+            }
             Step::Repair { order, repair } => {
                 let stream = self.order_mut(order);
                 match repair {
@@ -543,6 +550,9 @@ impl Reference {
             }
         }
         self.consume();
+        if self.has_mover() {
+            self.publish(None);
+        }
         self.sent = self.published() - published;
         self.quarantined = self.quarantines().saturating_sub(quarantined);
     }
@@ -618,6 +628,11 @@ impl Reference {
         self.streams.values().any(Stream::needs_relay)
     }
 
+    /// Returns whether events are moved to the feed. A paused consumer also moves them.
+    fn has_mover(&self) -> bool {
+        self.transport == Transport::Database && self.subscribers.values().any(|one| one.is_running)
+    }
+
     /// Returns a message for each published event in the log.
     fn log(&self) -> Vec<Message> {
         let mut log = Vec::new();
@@ -641,8 +656,8 @@ impl Reference {
         self.subscribers.insert(role, subscriber);
     }
 
-    fn relay(&mut self, lost_for: Option<Role>) {
-        while self.needs_relay() {
+    fn publish(&mut self, lost_for: Option<Role>) {
+        while self.streams.values().any(Stream::has_ready_event) {
             let mut messages = Vec::new();
             for (&key, stream) in &mut self.streams {
                 let rejects = matches!(key, Key::Order(order) if self.rejects[order]);

@@ -274,6 +274,17 @@ async fn transport_or_notifier_error_starts_nothing() {
 }
 
 #[tokio::test]
+async fn database_transport_refuses_relay_options_and_a_missing_outbox() {
+    let db = TestDb::empty(Kind::Sqlite).await;
+    let builder = || Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone()));
+    let result = builder().relay(|relay| relay.relay_id("unused")).start().await;
+    assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains("no relay")), "{result:?}");
+    let result = builder().start().await;
+    assert!(matches!(result, Err(ServiceError::Store(_))), "{result:?}");
+    builder().without_relay().start().await.unwrap().stop().await.unwrap();
+}
+
+#[tokio::test]
 async fn consumer_handle_stops_aborts_and_reports_failures() {
     let db = TestDb::new(Kind::Sqlite).await;
     let bus = LocalBus::new(["billing"]).unwrap();

@@ -109,7 +109,7 @@ async fn overlap_with_live_events_is_applied_once(db: TestDb) {
     caught_up(&instance).await;
     assert_eq!(model(&db).await, (3, 6));
     order(&db, 1..=1).await;
-    deliver(&db).await;
+    until_read(&db).await;
     until(&mut instance.status(), |status| status.duplicates == 3).await;
     assert_eq!(model(&db).await, (3, 7));
 }
@@ -118,6 +118,8 @@ async fn overlap_with_live_events_is_applied_once(db: TestDb) {
 async fn aborted_catch_up_reports_progress_and_resumes_at_its_checkpoint(db: TestDb) {
     seed(&db, 600).await;
     order(&db, 1..=1).await;
+    // The feed would deliver a pending event again.
+    db.run("DELETE FROM outbox_pending").await;
     let gate = Gate::new(|delivery| delivery.aggregate_sequence() == 2);
     // The lease must outlast a handler that blocks SQLite's renewals.
     let first = start(&db, gated(&db, &gate)).await;
@@ -138,7 +140,7 @@ async fn aborted_catch_up_reports_progress_and_resumes_at_its_checkpoint(db: Tes
 
 /// The blocked handler would hold SQLite's only write lock.
 #[databases(postgres, mariadb)]
-async fn relay_and_other_consumers_continue_during_a_catch_up(db: TestDb) {
+async fn other_consumers_continue_during_a_catch_up(db: TestDb) {
     seed(&db, 3).await;
     let audit = Projection::builder(db.conn.clone(), "audit").on(async |_: Activity, _: Delivery, _: &Tx| Ok(()));
     let audit = start(&db, audit).await;
@@ -147,10 +149,9 @@ async fn relay_and_other_consumers_continue_during_a_catch_up(db: TestDb) {
     let _instance = start(&db, gated(&db, &gate)).await;
     gate.wait_for_arrivals(1).await;
     order(&db, 1..=3).await;
-    publish(&db).await;
     until(&mut audit.status(), |status| status.applied == 9).await;
     gate.open();
-    deliver(&db).await;
+    until_read(&db).await;
     assert_eq!(model(&db).await, (3, 6));
 }
 
@@ -197,7 +198,6 @@ async fn projection_is_not_caught_up_while_an_event_of_its_log_is_parked(db: Tes
     until(&mut instance.status(), |status| status.failures >= failures + 20).await;
     assert!(!is_caught_up(&db).await);
     join(&db, 2..=2).await;
-    publish(&db).await;
     caught_up(&instance).await;
     assert_eq!(model(&db).await, (2, 2));
 }
@@ -207,7 +207,7 @@ async fn recreated_subscription_reads_the_events_that_it_missed(db: TestDb) {
     seed(&db, 3).await;
     catch_up(&db, totals(&db.conn)).await;
     order(&db, 1..=3).await;
-    publish(&db).await;
+    move_all(&db).await;
     assert_eq!(admin::unsubscribe(&db.conn, "totals", AUDIT).await.unwrap(), 3);
     catch_up(&db, totals(&db.conn)).await;
     assert_eq!(model(&db).await, (3, 6));

@@ -43,13 +43,13 @@ async fn expired_unrelated_event_prevents_no_catch_up_or_rebuild(db: TestDb) {
 }
 
 /// Deletes 4,000 events, which is more than a catch-up reads ahead, while its first handler runs.
-async fn expire_during_catch_up(db: &TestDb) -> Consumer {
+async fn expire_during_catch_up(db: &TestDb) -> (Consumer, Broker) {
     create_model(db).await;
-    // Cleanup keeps this event, because it is pending.
+    // Cleanup keeps this event, because it is pending. In the feed, it would also keep all later ones.
     join(db, 0..=0).await;
     age(db, "outbox_events", "recorded_at", 3, "aggregate_id = '0'").await;
     let gate = Gate::new(|delivery| delivery.aggregate_id() == "0");
-    let instance = start(db, gated(db, &gate).batch_size(64)).await;
+    let instance = start_on_broker(gated(db, &gate).log(db.conn.clone()).batch_size(64)).await;
     gate.wait_for_arrivals(1).await;
     assert_eq!(expire(db).await, 4_000);
     gate.open();
@@ -71,7 +71,8 @@ async fn unrelated_events_that_expire_during_a_catch_up_do_not_stop_it(db: TestD
     visit(&db, 4_000..=4_000).await;
     published_long_ago(&db).await;
     join(&db, 4_000..=4_000).await;
-    caught_up(&expire_during_catch_up(&db).await).await;
+    let (instance, _broker) = expire_during_catch_up(&db).await;
+    caught_up(&instance).await;
     assert_eq!(model(&db).await, (2, 0));
 }
 
@@ -115,7 +116,7 @@ async fn added_handler_with_earlier_events_needs_a_rebuild(db: TestDb) {
     let progress = until_progress(&db, |progress| matches!(progress, ConsumerProgress::NeedsRebuild { .. })).await;
     assert!(progress.to_string().contains("`buy.ordered`"), "{progress}");
     order(&db, 1..=1).await;
-    deliver(&db).await;
+    until_read(&db).await;
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((2, 1), false));
 
     within(totals(&db.conn).rebuild(reset)).await.unwrap();

@@ -10,7 +10,7 @@ use outbox_runtime::{
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
 pub use crate::{
-    bus::fixture::bus,
+    bus::fixture::{bus, move_all, until_read},
     consumer::{
         fixture::{Broker, until, within},
         heartbeat::AUDIT,
@@ -19,7 +19,7 @@ pub use crate::{
     retention::policy::published_long_ago,
     support::TestDb,
 };
-use crate::{bus::fixture::publish_all, retention::policy::HOUR, support::Failed};
+use crate::{retention::policy::HOUR, support::Failed};
 
 pub const LEASE: Duration = Duration::from_secs(1);
 
@@ -169,17 +169,6 @@ pub async fn until_progress(db: &TestDb, reached: impl Fn(&ConsumerProgress) -> 
 pub async fn assert_waits_for(db: &TestDb, expected: &str) {
     let progress = until_progress(db, |progress| matches!(progress, ConsumerProgress::Waiting { .. })).await;
     assert!(progress.to_string().contains(expected), "{progress}");
-}
-
-/// Publishes the pending events to the database transport.
-pub async fn publish(db: &TestDb) {
-    Box::pin(publish_all(db, bus(db))).await;
-}
-
-/// Publishes the pending events, and waits until every subscription has acknowledged them.
-pub async fn deliver(db: &TestDb) {
-    publish(db).await;
-    db.until("SELECT count(*) FROM outbox_deliveries", 0).await;
 }
 
 /// Deletes the events that were published long ago, and returns their number.

@@ -20,13 +20,13 @@ async fn standby_is_ready_and_takes_over_after_a_stop(db: TestDb) {
     let standby = start(&db, totals(&db.conn)).await;
     assert!(until(&mut standby.status(), |status| status.standby).await.health().ready);
     order(&db, 1..=10).await;
-    deliver(&db).await;
+    until_read(&db).await;
     assert_eq!(model(&db).await, (10, 20));
     assert_eq!(standby.status().borrow().applied, 0);
 
     within(active.stop()).await.unwrap();
     order(&db, 1..=10).await;
-    deliver(&db).await;
+    until_read(&db).await;
     assert_eq!(model(&db).await, (10, 30));
 }
 

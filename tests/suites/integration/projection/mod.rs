@@ -1,6 +1,6 @@
 //! Projections, and how both kinds of consumer treat the events that precede them.
 
-mod fixture;
+pub mod fixture;
 
 mod catch_up;
 mod completeness;

@@ -47,7 +47,7 @@ async fn four_replicas_stay_ready_during_a_rebuild(db: TestDb) {
         // The limit gives every replica time to notice the rebuild.
         within(totals(&db.conn).rate_limit(10).rebuild(reset)).await.unwrap();
         order(&db, 1..=10).await;
-        deliver(&db).await;
+        until_read(&db).await;
         until_progress(&db, |progress| *progress == ConsumerProgress::CaughtUp).await;
     });
     tokio::select! {
@@ -176,7 +176,7 @@ async fn failed_reset_changes_nothing_and_the_projection_continues(db: TestDb) {
         assert!(matches!(error, RebuildError::Reset(_)), "{mistake}: {error:?}");
     }
     order(&db, 1..=2).await;
-    deliver(&db).await;
+    until_read(&db).await;
     assert_eq!(model(&db).await, (2, 4));
 }
 

@@ -22,7 +22,7 @@ fn worker(db: &TestDb, name: &str) -> ConsumerBuilder {
 }
 
 async fn assert_billed(db: &TestDb, orders: i64) {
-    deliver(db).await;
+    until_read(db).await;
     assert_eq!((db.count(BILLS).await, db.rows("consumer_effects").await), (orders, orders));
     assert_eq!(db.rows("consumer_parked").await, 0);
 }
@@ -40,9 +40,9 @@ async fn late_consumer_waits_until_it_is_given_a_start(db: TestDb) {
     let instance = start(&db, worker(&db, "billing")).await;
     assert_waits_for(&db, "start_from").await;
     order(&db, 3..=3).await;
-    publish(&db).await;
+    move_all(&db).await;
     assert!(until(&mut instance.status(), |status| status.waiting).await.health().ready);
-    assert_eq!((db.count(BILLS).await, db.rows("outbox_deliveries").await), (0, 1));
+    assert_eq!((db.count(BILLS).await, admin::subscriptions(&db.conn).await.unwrap()[0].backlog), (0, 1));
     admin::start_consumer(&db.conn, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
     assert_billed(&db, 3).await;
 }

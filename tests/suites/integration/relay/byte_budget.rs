@@ -29,6 +29,7 @@ async fn enlarge(db: &TestDb, event_type: &str) {
          WHERE event_type = '{event_type}'"
     ))
     .await;
+    db.update_event_sizes().await;
 }
 
 fn is_large(event: &Envelope) -> bool {
@@ -125,6 +126,7 @@ async fn decoding_stops_at_the_budget(db: TestDb) {
     let ids = save_orders(&db, 3, 2).await;
     let payload = serde_json::Value::Array(vec![serde_json::json!({ "q": 1 }); 400]);
     db.run(&format!("UPDATE outbox_events SET payload = '{payload}'")).await;
+    db.update_event_sizes().await;
     let gated = Gated::new();
     let relay = long_lease_relay(&db.conn, gated.clone()).max_buffer_bytes(BUDGET).start().await.unwrap();
     let in_memory = relay.status().wait_for(|status| status.in_memory > 0).await.unwrap().in_memory;

@@ -31,7 +31,7 @@ async fn idle_relay_runs_fewer_than_two_statements_per_second() {
     relay.stop().await.unwrap();
     let measured = format!("{} statements in {elapsed:?}: {statements:#?}", statements.len());
     assert!(elapsed > Duration::from_secs(10), "leases were renewed too often: {measured}");
-    assert!(u64::try_from(statements.len()).unwrap() < 2 * elapsed.as_secs(), "{measured}");
+    assert!(u128::try_from(statements.len()).unwrap() * 500 < elapsed.as_millis(), "{measured}");
 }
 
 #[stage(extended)]

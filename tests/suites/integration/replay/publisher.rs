@@ -402,6 +402,7 @@ async fn byte_budget_limits_pages_when_large_events_follow_small_ones(db: TestDb
     let ids = save_orders(&db, 1, 230).await;
     let payload = serde_json::json!({ "by_cents": 1, "note": "x".repeat(100_000) });
     db.run(&format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence > 210")).await;
+    db.update_event_sizes().await;
     db.run("DELETE FROM outbox_pending").await;
     for (budget, max_large_events) in [(250_000, 3), (50_000, 1)] {
         let (progress_tx, progress) = std::sync::mpsc::channel();

@@ -5,3 +5,4 @@ pub mod cleanup;
 mod expired;
 pub mod inbox;
 pub mod policy;
+mod service;

@@ -237,7 +237,8 @@ async fn lane_count_is_stored_and_lanes_start_at_zero(kind: Kind) {
     }
 }
 
-/// Transaction IDs lose their meaning when a dump is restored into another cluster.
+/// Transaction IDs lose their meaning when a dump is restored into another cluster. `bus::feed` tests that moves
+/// tolerate a foreign `sweep_xid`.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn schema_stores_no_transaction_ids_or_snapshots() {
@@ -245,12 +246,12 @@ async fn schema_stores_no_transaction_ids_or_snapshots() {
     let types = db
         .texts(
             "SELECT DISTINCT CAST(udt_name AS text) FROM information_schema.columns WHERE table_schema = 'public' \
-             AND (table_name LIKE 'outbox%' OR table_name LIKE 'consumer%' OR table_name = 'consumer_processed') \
+             AND (table_name LIKE 'outbox%' OR table_name LIKE 'consumer%') AND column_name <> 'sweep_xid' \
              ORDER BY 1",
         )
         .await;
     assert!(types.contains(&"uuid".into()));
-    let portable = ["bool", "int2", "int4", "int8", "jsonb", "text", "timestamptz", "uuid"];
+    let portable = ["bool", "bytea", "int2", "int4", "int8", "int8multirange", "jsonb", "text", "timestamptz", "uuid"];
     assert!(types.iter().all(|found| portable.contains(&found.as_str())), "{types:?}");
     let defaults = db
         .count(

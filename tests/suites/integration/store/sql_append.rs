@@ -15,7 +15,7 @@ use crate::{
         self,
         tally::{self, Paid, Tally},
     },
-    relay::long_lease_relay,
+    relay::{long_lease_relay, save_orders},
     support::{Kind, TestDb, publisher::Recorder},
 };
 
@@ -258,4 +258,14 @@ async fn append_accepts_an_id_with_a_case_insensitive_collation() {
     db.run("INSERT INTO outbox_aggregates VALUES ('Tally', 'Tally', true)").await;
     db.run("SELECT outbox_append('tally', 'a' COLLATE caseless, 'e', 1, '{}')").await;
     assert_eq!(db.texts("SELECT sequence_id FROM outbox_events").await, ["a"]);
+}
+
+#[databases(postgres)]
+async fn every_append_stores_the_size(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    append_from_sql(&db, 1).await;
+    append_from_rust(&db, 1).await;
+    save_orders(&db, 1, 2).await;
+    let size = "octet_length(payload::text) + octet_length(headers::text)";
+    assert_eq!(db.count(&format!("SELECT count(*) FROM outbox_events WHERE size_bytes = {size}")).await, 4);
 }

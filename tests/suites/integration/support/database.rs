@@ -203,6 +203,14 @@ impl TestDb {
             .unwrap_or_else(|error| panic!("{sql}: {error}"));
     }
 
+    /// Updates the sizes in the log after a direct change of payloads. The other databases generate them.
+    pub async fn update_event_sizes(&self) {
+        if self.kind == Kind::Postgres {
+            let size = "octet_length(payload::text) + octet_length(headers::text)";
+            self.run(&format!("UPDATE outbox_events SET size_bytes = {size}")).await;
+        }
+    }
+
     /// Runs a query that returns one integer.
     pub async fn count(&self, sql: &str) -> i64 {
         let backend = self.conn.get_database_backend();

@@ -10,10 +10,9 @@ use outbox_runtime::{
 
 use super::{grants, on_both_databases};
 use crate::{
-    bus::fixture::subscribe,
+    bus::fixture::{move_all, subscribe},
     consumer::fixture::{Broker, until, within},
     fixtures::order::{Order, OrderEvent},
-    relay::fast_relay,
     support::RETRY,
 };
 
@@ -33,15 +32,13 @@ async fn database_transport_privileges_are_sufficient() {
         for statement in [grants::statements(READING_A_LOG, false), transport].concat() {
             db.run(&fixture.prefix_roles(&statement)).await;
         }
-        let relay = fixture.login_as(&["outbox_relay"]).await.db;
         let consumer = fixture.login_as(&["outbox_consumer"]).await.db;
         let operator = fixture.login_as(&["outbox_operator"]).await.db;
         let bus = DatabaseBus::new(consumer.clone());
         subscribe(db, "obsolete").await.unwrap();
         // The consumer must read this event from the log.
         Order::place(1).save(&db.conn).await.unwrap();
-        let relay = fast_relay(&relay, DatabaseBus::new(relay.clone())).start().await.unwrap();
-        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        move_all(db).await;
 
         let billing = Consumer::builder(consumer, "billing").start_from(StartFrom::Beginning).on(handle);
         let billing = billing.start(bus.source()).await.unwrap();
@@ -49,10 +46,14 @@ async fn database_transport_privileges_are_sufficient() {
         let event_id = Order::place(1).save(&db.conn).await.unwrap().events[0].event_id;
         let consumption = admin::wait_for_consumer(&operator, "billing", event_id, TIMEOUT).await.unwrap();
         assert_eq!(consumption, Consumption::Applied);
-        relay.stop().await.unwrap();
+        let unread = "SELECT count(*) FROM outbox_subscriptions
+                      WHERE next_position < (SELECT max(next_position) FROM outbox_feed)";
+        db.until(unread, 1).await;
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
         billing.stop().await.unwrap();
-        db.until("SELECT count(*) FROM outbox_subscribers", 0).await;
 
+        admin::close_feed(&operator, RETRY).await.unwrap();
+        admin::reopen_feed(&operator, RETRY).await.unwrap();
         assert_eq!(admin::subscriptions(&operator).await.unwrap().len(), 2);
         assert!(admin::unsubscribe(&operator, "obsolete", RETRY).await.unwrap() >= 2);
     })

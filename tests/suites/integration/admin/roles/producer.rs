@@ -8,15 +8,12 @@ use outbox_runtime::{
     aggregate::{Append as _, IdempotencyKey, SaveError, TxPolicy, save_all},
     notify::Notifier,
     transact, transact_once,
-    transport::{DatabaseBus, Publisher as _},
 };
 use sea_orm::ConnectionTrait as _;
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     admin::erasure::{admit, erase},
-    bus::fixture::subscribe,
-    consumer::fixture::event,
     fixtures::{
         account::Account,
         order::{Order, OrderRaised},
@@ -154,11 +151,6 @@ async fn erasing_needs_its_own_privileges() {
         for row in rows {
             db.run(&format!("INSERT INTO {row} FROM outbox_events")).await;
         }
-        let (bus, mut queued) = (DatabaseBus::new(db.conn.clone()), event("1", 1));
-        queued.context.aggregate_type = "patient".into();
-        queued.context.producer_id = admin::producer_id(&db.conn).await.unwrap();
-        subscribe(db, "stopped").await.unwrap();
-        bus.publish(&queued).await.unwrap();
 
         assert!(erase(&fixture.login_as(&["outbox_writer"]).await.db, 1).await.is_err());
         let combined = fixture.login_as(&["outbox_writer", "outbox_eraser"]).await;

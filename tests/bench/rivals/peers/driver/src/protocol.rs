@@ -22,6 +22,9 @@ pub struct Settings {
     pub handler_millis: u64,
     /// Whether `outbox-runtime` saves with `skip_hooks`. The other libraries ignore this.
     pub skip_hooks: bool,
+    /// Whether `outbox-runtime` runs projections instead of consumers. The other libraries ignore this.
+    #[serde(default)]
+    pub projections: bool,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! `outbox-runtime` with the database transport. Consumers set only `batch_size`.
+//! `outbox-runtime` with the database transport. Consumers and projections set only `batch_size`.
 #![recursion_limit = "256"]
 
 mod order;
@@ -42,7 +42,11 @@ impl Contender for Ours {
         let ours = Self::open(settings).await?;
         let mut builder = Service::builder(ours.db.clone(), DatabaseBus::new(ours.db.clone()));
         for handler in Handler::all(settings) {
-            builder = builder.consumer(&handler.name(), |consumer| configure(consumer, handler, settings));
+            builder = if settings.projections {
+                builder.projection(&handler.name(), |projection| configure(projection, handler, settings))
+            } else {
+                builder.consumer(&handler.name(), |consumer| configure(consumer, handler, settings))
+            };
         }
         let service = builder.start().await?;
         for handler in Handler::all(settings) {
@@ -81,7 +85,7 @@ impl Contender for Ours {
     }
 }
 
-fn configure(consumer: ConsumerBuilder, handler: Handler, settings: &Settings) -> ConsumerBuilder {
+fn configure<K: 'static>(consumer: ConsumerBuilder<K>, handler: Handler, settings: &Settings) -> ConsumerBuilder<K> {
     let consumer = consumer.batch_size(settings.batch_size as usize);
     if settings.multi_row {
         consumer.on_batch(async move |events: Vec<(Changed, Delivery)>, tx: &Tx| insert_rows(handler, events, tx).await)

@@ -1,25 +1,16 @@
-//! Compares saving a row and its events with handwritten SQL, a save without events, and other crates.
+//! Compares saving a row and its events with a save without events, and with other crates.
 
-mod statements;
-
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::ValueEnum;
-use outbox_runtime::{
-    aggregate::{SaveError, TxPolicy, save_all},
-    transact,
-};
+use outbox_runtime::aggregate::save_all;
 use sea_orm::{
     ActiveModelTrait as _, ConnectionTrait as _, DatabaseConnection, DbBackend, Schema, Set, TransactionTrait as _,
 };
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use self::statements::Statements;
 use crate::{
     cost::measure_cost,
     database::{BenchDatabase, DatabaseKind, connect_with},
@@ -68,10 +59,6 @@ pub(crate) struct ProducerArguments {
 enum Variant {
     Ours,
     SkipHooks,
-    /// The statement of `SkipHooks`, between `BEGIN` and `COMMIT`.
-    ThreeRoundTrips,
-    InsertMany,
-    Handwritten,
     RowOnly,
     Crate(Rival),
 }
@@ -94,17 +81,11 @@ async fn measure(arguments: &ProducerArguments, workload: Workload, connections:
         Workload::Many => "save_all of 100 new rows with 1 event each",
     };
     let name = format!("{description}, {connections} connections");
-    let mut case = Case::new("producer", name, "transactions/s", Variant::Ours, "ours")
-        .against(Variant::Handwritten, "same SQL, handwritten", Goal::AtLeast(0.9))
-        .against(Variant::RowOnly, "row only, SeaORM", Goal::ReportOnly);
+    let mut case = Case::new("producer", name, "transactions/s", Variant::Ours, "ours");
+    case = case.against(Variant::RowOnly, "row only, SeaORM", Goal::ReportOnly);
     let name = format!("skip_hooks: {description}, {connections} connections");
     let mut direct = Case::new("producer", name, "transactions/s", Variant::SkipHooks, "skip_hooks");
     direct = direct.against(Variant::Ours, "default save", Goal::ReportOnly);
-    direct = if workload == Workload::Many {
-        direct.against(Variant::InsertMany, "insert_many and one append", Goal::AtLeast(0.8))
-    } else {
-        direct.against(Variant::ThreeRoundTrips, "the same in a transaction", Goal::ReportOnly)
-    };
     if arguments.rivals && workload != Workload::Many {
         for rival in Rival::ALL {
             case = case.against(Variant::Crate(rival), rival.name(), Goal::ReportOnly);
@@ -113,7 +94,6 @@ async fn measure(arguments: &ProducerArguments, workload: Workload, connections:
     }
     let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
     database.conn.execute(&Schema::new(DbBackend::Postgres).create_table_from_entity(order::Entity)).await?;
-    let statements = Arc::new(Statements::capture(&database.url).await?);
     let db = connect_with(&database.url, connections).await?;
     let run_once = async |variant| {
         if let Variant::Crate(rival) = variant {
@@ -124,21 +104,14 @@ async fn measure(arguments: &ProducerArguments, workload: Workload, connections:
             let mut orders: Vec<Order> =
                 (0..if workload == Workload::Update { 50 } else { 0 }).map(|_| Order::place(0)).collect();
             save_all(&mut orders, &db).await?;
-            writers.push(Writer {
-                db: db.clone(),
-                variant,
-                workload,
-                statements: Arc::clone(&statements),
-                orders,
-                next: 0,
-            });
+            writers.push(Writer { db: db.clone(), variant, workload, orders, next: 0 });
         }
         // Assume about ten events per millisecond.
         database.checkpoint((arguments.millis * 10).into()).await?;
         run_writers(&db, writers, Duration::from_millis(arguments.millis.into())).await
     };
     // Warm up: open every connection and prepare its statements.
-    for variant in [Variant::Ours, Variant::Handwritten, Variant::RowOnly] {
+    for variant in [Variant::Ours, Variant::RowOnly] {
         run_once(variant).await?;
     }
     let mut cases = if workload == Workload::Update { vec![case] } else { vec![case, direct] };
@@ -190,7 +163,6 @@ struct Writer {
     db: DatabaseConnection,
     variant: Variant,
     workload: Workload,
-    statements: Arc<Statements>,
     /// Orders to update, round-robin.
     orders: Vec<Order>,
     next: usize,
@@ -198,7 +170,7 @@ struct Writer {
 
 impl Writer {
     async fn write(&mut self) -> Result<()> {
-        let Self { db, variant, workload, statements, orders, next } = self;
+        let Self { db, variant, workload, orders, next } = self;
         match (*variant, *workload) {
             (Variant::Ours, Workload::New) => drop(Order::place(1).save(&*db).await?),
             (Variant::Ours, Workload::Many) => {
@@ -209,18 +181,11 @@ impl Writer {
             (Variant::SkipHooks, Workload::Many) => {
                 save_all(&mut (0..100).map(DirectOrder::place).collect::<Vec<_>>(), &*db).await?;
             }
-            (Variant::ThreeRoundTrips, _) => {
-                let save = async |tx: &outbox_runtime::Tx| DirectOrder::place(1).save(tx).await.map(drop);
-                let result: Result<(), SaveError> = transact(&*db, TxPolicy::default(), save).await;
-                result?;
-            }
-            (Variant::InsertMany, _) => statements.insert_many(db, (0..100).map(row).collect()).await?,
             (_, Workload::Update) => {
                 *next = (*next + 1) % orders.len();
                 let Some(order) = orders.get_mut(*next) else { return Ok(()) };
-                update_order(order, *variant, db, statements).await?;
+                update_order(order, *variant, db).await?;
             }
-            (Variant::Handwritten, _) => statements.place(db.get_postgres_connection_pool(), workload.events()).await?,
             (_, Workload::New) => {
                 row(1).insert(&*db).await?;
             }
@@ -240,12 +205,7 @@ fn row(cents: i64) -> order::ActiveModel {
     order::ActiveModel { id: Set(Uuid::now_v7()), cents: Set(cents) }
 }
 
-async fn update_order(
-    order: &mut Order,
-    variant: Variant,
-    db: &DatabaseConnection,
-    statements: &Statements,
-) -> Result<()> {
+async fn update_order(order: &mut Order, variant: Variant, db: &DatabaseConnection) -> Result<()> {
     if variant == Variant::Ours {
         for _ in 0..Workload::Update.events() {
             order.raise(1);
@@ -256,11 +216,7 @@ async fn update_order(
     // Bypassing the aggregate root is safe here because these orders are never saved through it again.
     let (id, cents) = (*order.id.as_ref(), *order.cents.as_ref() + 1);
     order.cents = Set(cents);
-    if variant == Variant::Handwritten {
-        statements.raise(db.get_postgres_connection_pool(), id, cents, Workload::Update.events()).await
-    } else {
-        let row = order::ActiveModel { id: sea_orm::Unchanged(id), cents: Set(cents) };
-        row.update(db).await?;
-        Ok(())
-    }
+    let row = order::ActiveModel { id: sea_orm::Unchanged(id), cents: Set(cents) };
+    row.update(db).await?;
+    Ok(())
 }

@@ -1,0 +1,156 @@
+//! The events that the reader task has passed to one source, until they are acknowledged.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use tokio::sync::Notify;
+
+use crate::{
+    event::Envelope,
+    transport::{AckFuture, Acknowledge, Incoming, SourceError},
+};
+
+/// The reader refills a buffer that has fewer events and bytes than this. One read adds about as many bytes at most.
+const LOW_EVENTS: usize = 256;
+pub(super) const LOW_BYTES: usize = 4 << 20;
+
+/// An event at a position of the feed. All sources share the envelope.
+#[derive(Clone, Debug)]
+pub(super) struct Entry {
+    pub(super) position: i64,
+    pub(super) slot: usize,
+    pub(super) event: Arc<Envelope>,
+    pub(super) bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Events that the source has not returned yet, or must return again.
+    queued: BTreeMap<i64, Entry>,
+    bytes: usize,
+    /// The positions that the consumer is processing.
+    delivered: BTreeSet<i64>,
+    /// Counts the calls of [`Buffer::reset`]. Positions of an earlier epoch may refer to other events.
+    epoch: u64,
+    error: Option<SourceError>,
+    is_closed: bool,
+}
+
+impl State {
+    fn has_room(&self) -> bool {
+        self.queued.len() < LOW_EVENTS && self.bytes < LOW_BYTES
+    }
+
+    fn insert(&mut self, entry: Entry) {
+        if !self.delivered.contains(&entry.position) {
+            self.bytes += entry.bytes;
+            self.bytes -= self.queued.insert(entry.position, entry).map_or(0, |replaced| replaced.bytes);
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Buffer {
+    state: Mutex<State>,
+    /// Wakes the source.
+    pub(super) changed: Notify,
+    reader: Arc<Notify>,
+}
+
+impl Buffer {
+    pub(super) fn new(reader: Arc<Notify>) -> Self {
+        Self { state: Mutex::default(), changed: Notify::new(), reader }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the reader's last error, or else the next delivery.
+    pub(super) fn pop(self: &Arc<Self>) -> Result<Option<Incoming>, SourceError> {
+        let mut state = self.state();
+        if let Some(error) = state.error.take() {
+            return Err(error);
+        }
+        let had_room = state.has_room();
+        let Some((position, entry)) = state.queued.pop_first() else { return Ok(None) };
+        state.bytes -= entry.bytes;
+        state.delivered.insert(position);
+        if !had_room && state.has_room() {
+            self.reader.notify_one();
+        }
+        let envelope = Arc::clone(&entry.event);
+        let receipt = Receipt { buffer: Arc::clone(self), entry, epoch: state.epoch, is_acknowledged: false };
+        Ok(Some(Incoming { envelope, acknowledger: Box::new(receipt) }))
+    }
+
+    pub(super) fn extend(&self, entries: impl Iterator<Item = Entry>) {
+        let mut state = self.state();
+        entries.for_each(|entry| state.insert(entry));
+        self.changed.notify_one();
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.state().has_room()
+    }
+
+    pub(super) fn first_unacknowledged(&self) -> Option<i64> {
+        let state = self.state();
+        state.queued.keys().next().into_iter().chain(state.delivered.first()).min().copied()
+    }
+
+    /// Drops the queued events of other slots.
+    pub(super) fn retain_slots(&self, is_own: impl Fn(usize) -> bool) {
+        let mut state = self.state();
+        state.queued.retain(|_, entry| is_own(entry.slot));
+        state.bytes = state.queued.values().map(|entry| entry.bytes).sum();
+    }
+
+    /// Drops all events, and ignores the acknowledgements of those that the consumer has.
+    pub(super) fn reset(&self) {
+        let mut state = self.state();
+        *state = State { epoch: state.epoch + 1, is_closed: state.is_closed, ..State::default() };
+    }
+
+    /// Sets the error that the source returns next, or withdraws one that it has not returned.
+    pub(super) fn set_error(&self, error: Option<SourceError>) {
+        self.state().error = error;
+        self.changed.notify_one();
+    }
+
+    pub(super) fn close(&self) {
+        self.state().is_closed = true;
+        self.reader.notify_one();
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.state().is_closed
+    }
+}
+
+/// Queues its event again if it is dropped without an acknowledgement.
+struct Receipt {
+    buffer: Arc<Buffer>,
+    entry: Entry,
+    epoch: u64,
+    is_acknowledged: bool,
+}
+
+impl Acknowledge for Receipt {
+    fn acknowledge(mut self: Box<Self>) -> AckFuture {
+        self.is_acknowledged = true;
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
+
+impl Drop for Receipt {
+    fn drop(&mut self) {
+        let mut state = self.buffer.state();
+        if state.epoch == self.epoch && state.delivered.remove(&self.entry.position) && !self.is_acknowledged {
+            state.insert(self.entry.clone());
+            self.buffer.changed.notify_one();
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! The retention settings of the event log, and the task that applies them in a service without a relay.
+
+use std::time::Duration;
+
+use sea_orm::DatabaseConnection;
+use tokio::time::{sleep, timeout};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use super::{
+    archive::SharedSink,
+    config::CleanupConfig,
+    policy::{Retention, is_forever},
+    runner::{CleanupRunner, DEFAULT_LEASE},
+};
+use crate::{
+    db::{StoreError, with_timeout},
+    store::{cleanup::lease::advertise_retention, stats::database},
+    telemetry::{chain, quiet},
+};
+
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The settings that relays and services share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LogRetention {
+    pub(crate) policy: Option<Retention>,
+    pub(crate) archive: Option<SharedSink>,
+    pub(crate) cleanup: CleanupConfig,
+}
+
+impl LogRetention {
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        if self.policy == Some(Retention::For(Duration::ZERO)) {
+            Err("the retention must be greater than zero; use `Retention::None` to delete acknowledged events".into())
+        } else if self.archive.is_some() && !matches!(self.policy, Some(Retention::For(_))) {
+            Err("an archive requires `Retention::For`; `Retention::None` and unlimited retention archive nothing"
+                .into())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the runner that deletes expired events, if the retention is finite, and records that they are archived.
+    pub(crate) async fn runner<E: From<StoreError>>(
+        &self,
+        db: &DatabaseConnection,
+        owner: String,
+        lease: Duration,
+        invalid_config: fn(String) -> E,
+    ) -> Result<Option<CleanupRunner>, E> {
+        let Some(retention_ms) = self.policy.map(Retention::retention_ms).filter(|ms| !is_forever(*ms)) else {
+            return Ok(None);
+        };
+        let runner = CleanupRunner::log(db, owner, lease, retention_ms, self.archive.clone(), self.cleanup)?;
+        if self.archive.is_some() {
+            runner.require_archive(true).await?;
+        } else if self.policy == Some(Retention::None) && runner.lacks_archive().await? {
+            let problem = "`Retention::None` would bypass the archive that a service or relay was started with; use \
+                           `Retention::For` and the archive, or run `outbox cleanup --stop-archiving`";
+            return Err(invalid_config(problem.into()));
+        }
+        Ok(Some(runner.database_label(quiet(database::label(db)).await?)))
+    }
+}
+
+/// Advertises a retention to other processes, and runs cleanup. Dropping the handle aborts the task.
+pub(crate) struct RetentionTask {
+    shutdown: CancellationToken,
+    task: AbortOnDropHandle<()>,
+}
+
+impl RetentionTask {
+    /// Returns once `policy` applies to other processes.
+    pub(crate) async fn start(
+        db: DatabaseConnection,
+        policy: Retention,
+        runner: Option<CleanupRunner>,
+    ) -> Result<Self, StoreError> {
+        advertise(&db, policy).await?;
+        let shutdown = CancellationToken::new();
+        let token = shutdown.clone();
+        let task = tokio::spawn(async move {
+            let renew = async {
+                while token.run_until_cancelled(sleep(RENEWAL_INTERVAL)).await.is_some() {
+                    if let Err(error) = advertise(&db, policy).await {
+                        tracing::warn!(error = chain(&error), "failed to renew the retention; retrying");
+                    }
+                }
+            };
+            let clean = async {
+                if let Some(runner) = runner {
+                    Box::pin(runner.run(token.clone(), |_| {})).await;
+                }
+            };
+            tokio::join!(renew, clean);
+        });
+        Ok(Self { shutdown, task: AbortOnDropHandle::new(task) })
+    }
+
+    /// Waits briefly for a running pass to release its lease, and then aborts the task.
+    pub(crate) async fn stop(self) {
+        self.shutdown.cancel();
+        let _ = timeout(STOP_TIMEOUT, self.task).await;
+    }
+}
+
+async fn advertise(db: &DatabaseConnection, policy: Retention) -> Result<(), StoreError> {
+    let statement = Box::pin(advertise_retention(db, policy.retention_ms(), DEFAULT_LEASE));
+    with_timeout(DEFAULT_LEASE / 2, quiet(statement)).await
+}

@@ -1,0 +1,149 @@
+//! How far each subscription has read the feed, and which instances read it.
+//!
+//! Ordering keys are hashed to 64 slots. A row of `outbox_subscribers` states that the events of some slots are
+//! acknowledged up to a position. That stays true whoever reads the slots later, so instances need no leases.
+
+use std::{collections::HashMap, time::Duration};
+
+use sea_orm::{DatabaseConnection, FromQueryResult};
+use serde_json::json;
+
+use super::feed::BatchId;
+use crate::db::{
+    Dialect, StoreError, autocommit,
+    dialect::{json_list, millis},
+};
+
+pub(crate) const SLOTS: usize = 64;
+
+/// An instance's progress with a set of slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, FromQueryResult)]
+pub(crate) struct Cursor {
+    pub(crate) subscription_id: i64,
+    pub(crate) instance_id: i64,
+    /// One bit per slot.
+    pub(crate) slots: i64,
+    pub(crate) next_position: i64,
+}
+
+/// The stored state of a subscription.
+#[derive(Debug)]
+pub(crate) struct Progress {
+    /// The position that every slot is known to have reached. Cleanup and reports use only this one.
+    pub(crate) floor: i64,
+    pub(crate) slots: [i64; SLOTS],
+    /// The instances with a current heartbeat. May contain duplicates.
+    pub(crate) instances: Vec<i64>,
+}
+
+/// Returns a table `j` with these integer columns, from a JSON array of arrays in `$1`.
+fn integer_table(dialect: Dialect, columns: &[&str]) -> String {
+    let column = |(index, name)| match dialect {
+        Dialect::MySql => format!("{name} bigint PATH '$[{index}]'"),
+        _ => format!("CAST(value ->> {index} AS bigint) AS {name}"),
+    };
+    let columns = columns.iter().enumerate().map(column).collect::<Vec<_>>().join(", ");
+    match dialect {
+        Dialect::Postgres => format!("(SELECT {columns} FROM jsonb_array_elements($1::jsonb)) j"),
+        Dialect::MySql => format!("JSON_TABLE($1, '$[*]' COLUMNS ({columns})) j"),
+        Dialect::Sqlite => format!("(SELECT {columns} FROM json_each($1)) j"),
+    }
+}
+
+/// Returns the condition of a cursor's write. Losing the write only causes duplicates, so it need not wait for the disk.
+fn write_condition(dialect: Dialect) -> String {
+    let is_asynchronous = " AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL";
+    BatchId::exists(dialect) + if dialect == Dialect::Postgres { is_asynchronous } else { "" }
+}
+
+/// Stores cursors with a heartbeat. Does nothing if the database has lost `last`, up to which they refer to the feed.
+pub(crate) async fn store(
+    db: &DatabaseConnection,
+    last: BatchId,
+    cursors: &[Cursor],
+    ttl: Duration,
+) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "INSERT INTO outbox_subscribers (subscription_id, instance_id, slots, next_position, heartbeat_until)
+         SELECT j.id, j.member_id, j.mask, j.reached, {} + {} FROM {} WHERE {} {}",
+        dialect.now(),
+        dialect.interval("$5"),
+        integer_table(dialect, &["id", "member_id", "mask", "reached"]),
+        write_condition(dialect),
+        dialect.upsert("instance_id, slots", &["next_position", "heartbeat_until"])
+    );
+    let rows = cursors.iter().map(|row| json!([row.subscription_id, row.instance_id, row.slots, row.next_position]));
+    let statement = dialect.statement(sql, last.values(json_list(rows)).into_iter().chain([millis(ttl).into()]));
+    // Unlike `execute`, this retries after a lost connection.
+    autocommit::query_one(db, &statement).await.map(drop)
+}
+
+/// Returns the progress of every subscription by its ID.
+pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, Progress>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let now = dialect.now();
+    let sql = format!(
+        "SELECT s.subscription_id, s.next_position AS reached, m.instance_id, m.slots, m.next_position,
+           m.heartbeat_until > {now} AS is_live
+         FROM outbox_subscriptions s LEFT JOIN outbox_subscribers m ON m.subscription_id = s.subscription_id"
+    );
+    let mut all = HashMap::new();
+    for row in autocommit::query_all(db, || dialect.statement(&sql, [])).await? {
+        let (id, floor) = (row.try_get("", "subscription_id")?, row.try_get("", "reached")?);
+        let progress = all.entry(id).or_insert(Progress { floor, slots: [floor; SLOTS], instances: Vec::new() });
+        let Some(is_live) = row.try_get::<Option<bool>>("", "is_live")? else { continue };
+        let cursor = Cursor::from_query_result(&row, "")?;
+        progress.instances.extend(is_live.then_some(cursor.instance_id));
+        for (_, position) in progress.slots.iter_mut().enumerate().filter(|(slot, _)| cursor.slots >> slot & 1 == 1) {
+            *position = cursor.next_position.max(*position);
+        }
+    }
+    Ok(all)
+}
+
+/// Raises [`Progress::floor`] for each pair of a subscription's ID and a position, under the condition of [`store`].
+pub(crate) async fn raise_floors(
+    db: &DatabaseConnection,
+    last: BatchId,
+    floors: &[(i64, i64)],
+) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (table, condition) = (integer_table(dialect, &["id", "reached"]), write_condition(dialect));
+    let filter = format!("WHERE s.subscription_id = j.id AND s.next_position < j.reached AND {condition}");
+    let sql = match dialect {
+        // Locking in order prevents deadlocks between instances.
+        Dialect::Postgres => format!(
+            "UPDATE outbox_subscriptions u SET next_position = j.reached
+             FROM (SELECT j.* FROM outbox_subscriptions s, {table} {filter} ORDER BY j.id FOR NO KEY UPDATE OF s) j
+             WHERE u.subscription_id = j.id"
+        ),
+        Dialect::MySql => {
+            format!("UPDATE outbox_subscriptions s STRAIGHT_JOIN {table} SET s.next_position = j.reached {filter}")
+        }
+        Dialect::Sqlite => {
+            format!("UPDATE outbox_subscriptions AS s SET next_position = j.reached FROM {table} {filter}")
+        }
+    };
+    let rows = json_list(floors.iter().map(|floor| json!(floor)));
+    autocommit::query_one(db, &dialect.statement(sql, last.values(rows))).await.map(drop)
+}
+
+/// Ends an instance's heartbeat, so that others take over its slots.
+pub(crate) async fn leave(db: &DatabaseConnection, instance_id: i64) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!("UPDATE outbox_subscribers SET heartbeat_until = {} WHERE instance_id = $1", dialect.now());
+    autocommit::execute(db, &dialect.statement(sql, [instance_id.into()])).await.map(drop)
+}
+
+/// Deletes the cursors that have no heartbeat and add nothing to their subscription's floor.
+pub(crate) async fn delete_obsolete(db: &DatabaseConnection) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "DELETE FROM outbox_subscribers WHERE heartbeat_until < {} AND NOT EXISTS (
+           SELECT 1 FROM outbox_subscriptions s WHERE s.subscription_id = outbox_subscribers.subscription_id
+             AND s.next_position < outbox_subscribers.next_position)",
+        dialect.now()
+    );
+    autocommit::execute(db, &dialect.statement(sql, [])).await.map(drop)
+}

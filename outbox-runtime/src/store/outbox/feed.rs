@@ -1,0 +1,174 @@
+//! The feed of the database transport: the IDs of published events, in one order that all subscriptions share.
+//!
+//! Positions count events. A batch starts where the last one ends, and that position is its primary key. Of two
+//! concurrent appends only one succeeds, so positions are dense and in commit order without a lock.
+
+use sea_orm::{DatabaseConnection, DbErr, QueryResult, SqlErr, Value};
+use serde_json::json;
+use uuid::Uuid;
+
+use crate::{
+    db::{Dialect, StoreError, autocommit},
+    event::Headers,
+};
+
+/// The maximum number of events in a move, and in a read.
+pub(crate) const MAX_EVENTS: usize = 512;
+
+/// The position after the last event, or null before the first subscription.
+pub(crate) const END: &str = "(SELECT next_position FROM outbox_feed ORDER BY first_position DESC LIMIT 1)";
+
+/// A condition that is true if the feed is closed.
+pub(crate) const IS_CLOSED: &str =
+    "(SELECT first_position = next_position FROM outbox_feed ORDER BY first_position DESC LIMIT 1)";
+
+pub(super) const COLUMNS: &str = "f.first_position, f.next_position, f.stamp, f.event_ids, f.headers";
+
+/// Identifies a batch as one server has stored it. A database that loses transactions assigns positions again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BatchId {
+    pub(crate) position: i64,
+    stamp: i64,
+    server: i64,
+}
+
+impl BatchId {
+    /// Returns the condition that the batch still exists. It takes [`values`](Self::values) as `$2` to `$4`.
+    pub(super) fn exists(dialect: Dialect) -> String {
+        let server = dialect.server();
+        format!("EXISTS (SELECT 1 FROM outbox_feed b WHERE b.first_position = $2 AND b.stamp = $3 AND {server} = $4)")
+    }
+
+    pub(super) fn values(self, first: impl Into<Value>) -> Vec<Value> {
+        vec![first.into(), self.position.into(), self.stamp.into(), self.server.into()]
+    }
+}
+
+/// A row of the feed. One without events closes the feed, because it has the key of its own successor.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Batch {
+    pub(crate) id: BatchId,
+    pub(crate) end: i64,
+    pub(crate) event_ids: Vec<Uuid>,
+    /// The headers that a redelivery adds to its events.
+    pub(crate) headers: Headers,
+}
+
+impl Batch {
+    pub(super) fn decode(row: &QueryResult) -> Result<Self, DbErr> {
+        let number = |column| row.try_get::<i64>("", column);
+        let headers = row.try_get::<Option<String>>("", "headers")?.map(|text| serde_json::from_str(&text));
+        let event_ids: Vec<u8> = row.try_get("", "event_ids")?;
+        Ok(Self {
+            id: BatchId { position: number("first_position")?, stamp: number("stamp")?, server: number("server")? },
+            end: number("next_position")?,
+            event_ids: event_ids.as_chunks().0.iter().copied().map(Uuid::from_bytes).collect(),
+            headers: headers.transpose().map_err(|error| DbErr::Json(error.to_string()))?.unwrap_or_default(),
+        })
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.id.position == self.end
+    }
+}
+
+/// Returns a positive number that is unique in practice.
+pub(crate) fn random_id() -> i64 {
+    (xxhash_rust::xxh3::xxh3_64(Uuid::now_v7().as_bytes()) >> 1).cast_signed()
+}
+
+/// Inserts the batch that all others follow, unless the feed has one. No subscription reads it.
+pub(super) async fn initialize(db: &DatabaseConnection) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = "INSERT INTO outbox_feed (first_position, next_position, stamp, event_ids)
+               SELECT 0, 1, $1, $2 FROM outbox_meta WHERE NOT EXISTS (SELECT 1 FROM outbox_feed)";
+    insert(db, dialect, sql, vec![random_id().into(), Vec::<u8>::new().into()]).await.map(drop)
+}
+
+/// Returns whether the row was inserted. `ON DUPLICATE KEY` could not report that.
+async fn insert(db: &DatabaseConnection, dialect: Dialect, sql: &str, values: Vec<Value>) -> Result<bool, StoreError> {
+    let on_conflict = if dialect == Dialect::MySql { "" } else { "ON CONFLICT DO NOTHING" };
+    let result = autocommit::execute(db, &dialect.statement(format!("{sql} {on_conflict}"), values)).await;
+    match result.as_ref().err().and_then(StoreError::database_error).and_then(DbErr::sql_err) {
+        Some(SqlErr::UniqueConstraintViolation(_)) => Ok(false),
+        _ => Ok(result? > 0),
+    }
+}
+
+async fn select(db: &DatabaseConnection, filter: &str, values: &[i64]) -> Result<Vec<Batch>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!("SELECT {COLUMNS}, {} AS server FROM outbox_feed f {filter}", dialect.server());
+    let statement = || dialect.statement(&sql, values.iter().copied().map(Value::from));
+    autocommit::query_map(db, statement, |row| Ok(Batch::decode(row)?)).await
+}
+
+/// Returns the last batch, or `None` before the first subscription.
+pub(crate) async fn last(db: &DatabaseConnection) -> Result<Option<Batch>, StoreError> {
+    Ok(select(db, "ORDER BY f.first_position DESC LIMIT 1", &[]).await?.pop())
+}
+
+/// Returns the batches that contain the positions from `start` until before `end`, or none if `start` was deleted.
+pub(crate) async fn read(db: &DatabaseConnection, start: i64, end: i64) -> Result<Vec<Batch>, StoreError> {
+    let filter = format!("WHERE f.first_position >= {} AND f.first_position < $2 ORDER BY 1", batch_at("$1"));
+    select(db, &filter, &[start, end]).await
+}
+
+/// Returns SQL for the key of the batch that contains `position`, or else of the last one.
+pub(crate) fn batch_at(position: &str) -> String {
+    format!("(SELECT max(b.first_position) FROM outbox_feed b WHERE b.first_position <= {position})")
+}
+
+/// Appends a batch after `last`. Returns `None` if that is no longer the last one.
+pub(crate) async fn append(
+    db: &DatabaseConnection,
+    last: &Batch,
+    event_ids: Vec<Uuid>,
+    headers: Headers,
+) -> Result<Option<Batch>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let id = BatchId { position: last.end, stamp: random_id(), ..last.id };
+    let end = last.end + i64::try_from(event_ids.len()).unwrap_or(0);
+    // A redelivery passes on the state of the moves.
+    let state = if dialect == Dialect::Postgres { ", unseen, sweep_xid, sweep_until" } else { "" };
+    // An `INSERT` on MySQL would lock the events, and wait for an open erasure.
+    let (ids, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
+    let oldest = format!(
+        "SELECT COALESCE(min(e.recorded_at), {}) FROM {ids} j {join} outbox_events e ON e.event_id = j.event_id",
+        dialect.now()
+    );
+    let oldest = autocommit::query_one(db, &dialect.statement(oldest, [dialect.uuids(&event_ids)])).await?;
+    let oldest = dialect.get_timestamp(&oldest.ok_or(StoreError::NotMigrated)?, 0)?;
+    let sql = format!(
+        "INSERT INTO outbox_feed (first_position, oldest_at, next_position, stamp, event_ids, headers{state})
+         SELECT next_position, $1, $5, $6, $7, $8{state} FROM outbox_feed
+         WHERE first_position = $2 AND stamp = $3 AND {} = $4",
+        dialect.server()
+    );
+    let bytes: Vec<u8> = event_ids.iter().flat_map(|id| id.into_bytes()).collect();
+    let text = (!headers.is_empty()).then(|| json!(headers).to_string());
+    let mut values = last.id.values(dialect.timestamp(oldest));
+    values.extend([end.into(), id.stamp.into(), bytes.into(), text.into()]);
+    Ok(insert(db, dialect, &sql, values).await?.then_some(Batch { id, end, event_ids, headers }))
+}
+
+/// Deletes some of the batches before `position`, which every subscription has reached. Returns whether more remain.
+///
+/// Recent batches stay, for a subscription or an append that has not committed yet.
+pub(crate) async fn trim(db: &DatabaseConnection, position: i64) -> Result<bool, StoreError> {
+    const MAX_BATCHES: usize = 2_000;
+    let dialect = Dialect::of(db)?;
+    let (now, minute) = (dialect.now(), dialect.interval("60000"));
+    // A reader may still know a batch as the last one, so its successor must be old too.
+    let sql = format!(
+        "SELECT max(first_position), count(*) FROM (
+           SELECT first_position, moved_at FROM outbox_feed WHERE first_position < $1 ORDER BY 1 LIMIT {MAX_BATCHES}) f
+         WHERE moved_at < {now} - {minute} AND first_position <= (SELECT min(next_position) FROM outbox_subscriptions)"
+    );
+    let row = autocommit::query_one(db, &dialect.statement(sql, [position.into()])).await?;
+    let (kept, count): (Option<i64>, i64) = row.ok_or(StoreError::NotMigrated)?.try_get_many_by_index()?;
+    if count > 1 {
+        let delete = dialect.statement("DELETE FROM outbox_feed WHERE first_position < $1", [kept.into()]);
+        autocommit::execute(db, &delete).await?;
+    }
+    Ok(usize::try_from(count) == Ok(MAX_BATCHES))
+}

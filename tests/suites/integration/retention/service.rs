@@ -1,0 +1,132 @@
+//! The retention of a service, with and without a relay.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    Service, ServiceBuilder, ServiceError,
+    admin::{self, Cleanup, CleanupError, Severity},
+    retention::Retention,
+    testing::LocalBus,
+    transport::{DatabaseBus, Source as _},
+};
+
+use super::{
+    archive::{RecordingSink, SinkMode},
+    policy::{HOUR, age, fast_cleanup, published_long_ago},
+};
+use crate::{
+    admin::sampler::sampled_gauges,
+    bus::fixture::{bus, connect, create_tables, open, receive},
+    support::TestDb,
+};
+
+const EVENTS: &str = "SELECT count(*) FROM outbox_events";
+
+fn service(db: &TestDb, retention: Retention) -> ServiceBuilder<DatabaseBus> {
+    Service::builder(db.conn.clone(), bus(db)).retention(retention).cleanup_config(fast_cleanup())
+}
+
+/// Waits until this number of subscriptions have stored that they have read the whole feed.
+async fn until_read(db: &TestDb, subscriptions: i64) {
+    let end = "(SELECT max(f.next_position) FROM outbox_feed f)";
+    db.until(&format!("SELECT count(*) FROM outbox_subscriptions WHERE next_position = {end}"), subscriptions).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn events_are_kept_for_a_subscription_that_is_far_behind(db: TestDb) {
+    create_tables(&db).await;
+    let bus = bus(&db);
+    let (mut fast, mut slow) = (connect(&bus, "fast").await, connect(&bus, "slow").await);
+    let _ = open(&db, 1, 2).await;
+    receive(&mut fast, 2).await;
+    receive(&mut slow, 2).await;
+    until_read(&db, 2).await;
+    slow.disconnect().await;
+    age(&db, "outbox_events", "recorded_at", 1, "1 = 1").await;
+    let _ = open(&db, 2, 3).await;
+    receive(&mut fast, 3).await;
+    until_read(&db, 1).await;
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
+    age(&db, "outbox_feed", "oldest_at", 48, "1 = 1").await;
+
+    assert_eq!(Cleanup::older_than(HOUR).count(&db.conn).await.unwrap(), 2);
+    let sink = RecordingSink::new(SinkMode::Succeed);
+    assert_eq!(Cleanup::older_than(HOUR).archive(sink.clone()).run(&db.conn).await.unwrap().deleted, 2);
+    assert_eq!(sink.batches().concat().len(), 2);
+    let findings = admin::examine(&db.conn).await.unwrap();
+    let finding = findings.iter().find(|finding| finding.found.contains("`slow`")).unwrap();
+    assert!(matches!(finding.severity, Severity::Warning | Severity::Problem), "{finding:?}");
+    let gauges = sampled_gauges(&db).await;
+    assert!(gauges["outbox_unclaimed_lanes{}"] < 1.0, "the feed needs no relay");
+
+    let running = service(&db, Retention::None).start().await.unwrap();
+    // The manual pass was the first, so an automatic one has ended when the third begins.
+    db.until("SELECT count(*) FROM outbox_cleanup_leases WHERE fence >= 3", 1).await;
+    assert_eq!(db.count(EVENTS).await, 3);
+    let mut slow = connect(&bus, "slow").await;
+    assert_eq!(receive(&mut slow, 3).await, [1, 2, 3]);
+    db.until(EVENTS, 0).await;
+    running.stop().await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn longest_retention_of_running_services_applies(db: TestDb) {
+    create_tables(&db).await;
+    let _ = open(&db, 1, 2).await;
+    age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
+    let _ = open(&db, 2, 3).await;
+    published_long_ago(&db).await;
+    let forever = service(&db, Retention::Forever).start().await.unwrap();
+    let result = Cleanup::older_than(HOUR).run(&db.conn).await;
+    assert!(matches!(result, Err(CleanupError::RetainedForever)), "{result:?}");
+    let day = service(&db, Retention::For(24 * HOUR)).start().await.unwrap();
+    let hour = service(&db, Retention::For(HOUR)).without_relay().start().await.unwrap();
+    assert_eq!(db.count(EVENTS).await, 5);
+
+    // A retention outlasts its service. Every pass is then one of `hour`.
+    forever.stop().await.unwrap();
+    day.stop().await.unwrap();
+    age(&db, "outbox_cleanup_leases", "lease_until", 1, "retention_ms > 86400000").await;
+    db.until(EVENTS, 3).await;
+    age(&db, "outbox_cleanup_leases", "lease_until", 1, "retention_ms = 86400000").await;
+    db.until(EVENTS, 0).await;
+    hour.stop().await.unwrap();
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn running_service_renews_its_retention(db: TestDb) {
+    let forever = service(&db, Retention::Forever).start().await.unwrap();
+    db.run("UPDATE outbox_cleanup_leases SET lease_until = NULL").await;
+    db.until("SELECT count(lease_until) FROM outbox_cleanup_leases", 1).await;
+    forever.stop().await.unwrap();
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn service_archives_with_either_transport(db: TestDb) {
+    create_tables(&db).await;
+    let (sink, retention) = (RecordingSink::new(SinkMode::Succeed), Retention::For(HOUR));
+    for has_relay in [false, true] {
+        let _ = open(&db, i64::from(has_relay) + 1, 2).await;
+        published_long_ago(&db).await;
+        let started = if has_relay {
+            let builder = Service::builder(db.conn.clone(), LocalBus::default());
+            builder.retention(retention).cleanup_config(fast_cleanup()).archive(sink.clone()).start().await
+        } else {
+            service(&db, retention).archive(sink.clone()).start().await
+        };
+        let running = started.unwrap();
+        db.until(EVENTS, 0).await;
+        running.stop().await.unwrap();
+    }
+    assert_eq!(sink.batches().concat().len(), 4);
+
+    for (builder, expected) in [
+        (service(&db, Retention::None), "bypass the archive"),
+        (service(&db, Retention::For(Duration::ZERO)), "greater than zero"),
+        (service(&db, Retention::Forever).archive(sink), "requires `Retention::For`"),
+    ] {
+        let result = builder.start().await;
+        assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains(expected)), "{result:?}");
+    }
+}
