@@ -193,6 +193,16 @@ tests:
       - { expr: *firing, eval_time: 4m, exp_samples: [{ labels: '{alertname="OutboxConsumerStopped"}', value: 1 }] }
       - { expr: *firing, eval_time: 7m, exp_samples: [] }
 
+  - name: an instance that stays unready fires, but a short outage does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_consumer_instances{job="depot",consumer="billing"}', values: 2+0x12 }
+      - { series: 'outbox_consumer_ready_instances{job="depot",consumer="billing"}', values: 2 0 0 2 1+0x8 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 7m, exp_samples: [] }
+      - { expr: *firing, eval_time: 10m, exp_samples: [{ labels: '{alertname="OutboxConsumerNotReady"}', value: 1 }] }
+
   - name: a lasting lag, a stall and dropped messages fire, but a burst does not
     interval: 1m
     input_series:

@@ -132,7 +132,7 @@ groups:
 
   - name: outbox-consumers
     rules:
-      # A heartbeat expires after 30 seconds. The sampler must run in another process than the stopped consumer.
+      # A heartbeat expires after 30 seconds. The sampler's process must outlive the stopped consumer.
       - alert: OutboxConsumerStopped
         expr: max without (instance, pod) (outbox_consumer_stopped_seconds) > 30
         for: 15s
@@ -140,6 +140,14 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has been stopped for {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerstopped
+
+      - alert: OutboxConsumerNotReady
+        expr: max without (instance, pod) (outbox_consumer_instances - outbox_consumer_ready_instances) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has {{ $value }} instances that cannot process events
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumernotready
 
       # Fifteen minutes allows for catching up after a deployment.
       - alert: OutboxConsumerBehind

@@ -32,6 +32,11 @@ impl RateLimiter {
         self.next_slot = slot + self.interval;
         slot
     }
+
+    /// Frees a reserved slot that was not used.
+    pub(crate) fn refund(&mut self) {
+        self.next_slot = self.next_slot.checked_sub(self.interval).unwrap_or(self.next_slot);
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,10 @@ use std::{collections::HashSet, sync::Arc};
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use sea_orm::DatabaseConnection;
 use tokio::{sync::watch, task::JoinError};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::AbortOnDropHandle,
+};
 use uuid::Uuid;
 
 #[cfg(feature = "postgres")]
@@ -28,7 +31,7 @@ use crate::{
     transport::{BoxPublisher, Publisher, Source, Transport},
 };
 
-/// The failure that ended a [`Service`] or prevented it from starting.
+/// A failure of a [`Service`] or of one of its components.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServiceError {
@@ -67,8 +70,12 @@ pub enum ServiceError {
 
 /// A handle to a relay and consumers that start and stop together, each in its own task.
 ///
-/// If a component fails or panics, the service stops the others gracefully and [`run_until`](Self::run_until) returns
-/// the error. Outages and handler errors are retried and do not end the service.
+/// Outages and handler errors are retried. A consumer that fails permanently or panics stops alone and is not
+/// restarted: the service logs the error and returns it on shutdown. Its [health](ServiceStatus::health) names the
+/// consumer.
+///
+/// The service ends if a relay fails, a pool is closed, or a consumer fails before its source has first connected. It
+/// then stops the other components gracefully, and [`run_until`](Self::run_until) returns the error.
 ///
 /// Dropping the handle aborts all components, which has the same effect as a crash.
 ///
@@ -96,7 +103,6 @@ pub enum ServiceError {
 #[doc(alias("supervisor", "lifecycle"))]
 pub struct Service {
     status: ServiceStatus,
-    shutdown: CancellationToken,
     supervisor: AbortOnDropHandle<Result<(), ServiceError>>,
 }
 
@@ -131,8 +137,7 @@ impl Service {
     ///
     /// # Errors
     ///
-    /// Returns the first failure of a component, once the others have stopped. If `shutdown` has not completed by then,
-    /// it is dropped.
+    /// Fails like [`stop`](Self::stop). If a failure ends the service before `shutdown` completes, drops `shutdown`.
     #[doc(alias("graceful shutdown", "with_graceful_shutdown"))]
     pub async fn run_until<F: IntoFuture>(mut self, shutdown: F) -> Result<F::Output, ServiceError> {
         let output = tokio::select! {
@@ -149,13 +154,13 @@ impl Service {
     ///
     /// # Errors
     ///
-    /// Returns the first failure of a component, before or during the shutdown.
+    /// Returns the failure of a relay, or else the first failure of any component, before or during the shutdown.
     pub async fn stop(self) -> Result<(), ServiceError> {
-        self.shutdown.cancel();
+        self.status.shutdown.cancel();
         self.supervisor.await.map_err(ServiceError::Ended)?
     }
 
-    /// Waits until a component has failed and the others have stopped. Cancel safe.
+    /// Waits until a failure has ended the service. Cancel safe.
     async fn failure(&mut self) -> ServiceError {
         match (&mut self.supervisor).await {
             Ok(Err(error)) => error,
@@ -306,8 +311,8 @@ impl<T> ServiceBuilder<T> {
 
     /// Spawns the components on the current Tokio runtime and waits until all have passed their startup checks.
     ///
-    /// It does not wait for brokers. Until every source has [connected](crate::transport::Source::connect), the service
-    /// is not ready and its relays do not publish, because a new subscription could miss those events.
+    /// It does not wait for brokers. Until every source has [connected](crate::transport::Source::connect), the relays
+    /// do not publish, because a new subscription could miss those events.
     ///
     /// A consumer retries those checks while its database is unavailable. Dropping the future aborts all components.
     ///
@@ -439,7 +444,7 @@ impl Components {
                     supervisor.add_relay(relay);
                 }
                 Err(error) => {
-                    supervisor.stop(None).await;
+                    supervisor.stop(Vec::new()).await;
                     return Err(error.into());
                 }
             }
@@ -448,13 +453,14 @@ impl Components {
             supervisor.add_consumer(control, task);
         }
         let (shutdown, consumers) = (supervisor.shutdown.clone(), supervisor.controls.clone());
-        let status =
-            ServiceStatus { relays: relays.into(), consumers: consumers.clone().into(), shutdown: shutdown.clone() };
-        let mut service = Service { status, shutdown, supervisor: spawn(supervisor.run(self.connected)) };
+        let ended = CancellationToken::new();
+        let supervisor = spawn(supervisor.run(self.connected, ended.clone().drop_guard()));
+        let status = ServiceStatus { relays: relays.into(), consumers: consumers.clone().into(), shutdown, ended };
+        let mut service = Service { status, supervisor };
         for mut consumer in consumers {
-            // Any failure ends every consumer.
             let is_running = consumer.wait_for_startup().await;
-            if !is_running {
+            // A consumer that has already connected and failed does not end the service.
+            if !is_running && !consumer.has_subscribed() {
                 return Err(service.failure().await);
             }
         }
@@ -468,6 +474,7 @@ pub struct ServiceStatus {
     relays: Arc<[watch::Receiver<RelayStatus>]>,
     consumers: Arc<[ConsumerControl]>,
     shutdown: CancellationToken,
+    ended: CancellationToken,
 }
 
 impl ServiceStatus {
@@ -483,22 +490,23 @@ impl ServiceStatus {
 
     /// Returns the current health, without I/O.
     ///
-    /// The service is live while all components are live, and ready while all are ready and shutdown has not started.
-    /// The reason names each component that is not ready.
+    /// The service is live until it has ended, and ready for traffic until its shutdown starts. The reason names each
+    /// component that cannot process events, even while the service is ready: such a problem usually affects every
+    /// replica, so it needs an alert instead of a failed probe.
     pub fn health(&self) -> Health {
         let relays = self.relays.iter().map(|status| ("relay".to_owned(), status.borrow().health()));
         let consumers =
             self.consumers.iter().map(|control| (format!("consumer `{}`", control.name()), control.health()));
-        let (mut live, mut reasons) = (true, Vec::new());
+        let mut reasons = Vec::new();
         for (component, health) in relays.chain(consumers) {
-            live &= health.live;
             reasons.extend(health.reason.map(|reason| format!("{component}: {reason}")));
         }
-        if reasons.is_empty() && self.shutdown.is_cancelled() {
+        let live = !self.ended.is_cancelled();
+        let ready = live && !self.shutdown.is_cancelled();
+        if reasons.is_empty() && !ready {
             reasons.push("the service is shutting down".to_owned());
         }
-        let ready = reasons.is_empty();
-        Health { live, ready, reason: (!ready).then(|| reasons.join("; ")) }
+        Health { live, ready, reason: (!reasons.is_empty()).then(|| reasons.join("; ")) }
     }
 }
 
@@ -529,7 +537,7 @@ impl Supervisor {
 
     fn add_consumer(&mut self, control: ConsumerControl, task: ConsumerTask) {
         let (name, shutdown, task) = (control.name().to_owned(), self.shutdown.clone(), spawn(task));
-        self.controls.push(control);
+        self.controls.push(control.clone());
         self.consumers.push(Box::pin(async move {
             let source = match task.await {
                 Ok(Ok(())) if shutdown.is_cancelled() => return Ok(()),
@@ -537,31 +545,41 @@ impl Supervisor {
                 Ok(Err(error)) => error,
                 Err(error) => ConsumerError::Ended(error),
             };
+            // Without the subscription, the relays could only wait forever or publish events that the consumer misses.
+            if !control.has_subscribed() || matches!(source, ConsumerError::Closed(_)) {
+                shutdown.cancel();
+            } else if !shutdown.is_cancelled() {
+                let (consumer, error) = (name.as_str(), chain(&source));
+                tracing::error!(consumer, error, "service continues without a failed consumer until it is restarted");
+            }
             Err(ServiceError::Consumer { name, source })
         }));
     }
 
-    async fn run(mut self, connected: CancellationToken) -> Result<(), ServiceError> {
+    async fn run(mut self, connected: CancellationToken, _ended: DropGuard) -> Result<(), ServiceError> {
         let controls = self.controls.clone();
-        let release_relays = async move {
+        let mut release_relays = Box::pin(async move {
             for mut control in controls {
                 control.wait_for_source().await;
             }
             connected.cancel();
             std::future::pending::<()>().await;
-        };
-        let failure = tokio::select! {
-            () = release_relays => None,
-            Some(result) = self.relays.next() => result.err(),
-            Some(result) = self.consumers.next() => result.err(),
-            () = self.shutdown.cancelled() => None,
-        };
-        self.stop(failure).await.map_or(Ok(()), Err)
+        });
+        let mut failures = Vec::new();
+        while !self.shutdown.is_cancelled() {
+            let failure = tokio::select! {
+                () = &mut release_relays => None,
+                Some(result) = self.relays.next() => result.err(),
+                Some(result) = self.consumers.next() => result.err(),
+                () = self.shutdown.cancelled() => None,
+            };
+            failures.extend(failure);
+        }
+        self.stop(failures).await.map_or(Ok(()), Err)
     }
 
-    /// Stops the remaining components and returns the first failure.
-    async fn stop(mut self, failure: Option<ServiceError>) -> Option<ServiceError> {
-        let mut failures: Vec<_> = failure.into_iter().collect();
+    /// Stops the remaining components. Returns the failure of a relay, or else the first one.
+    async fn stop(mut self, mut failures: Vec<ServiceError>) -> Option<ServiceError> {
         self.shutdown.cancel();
         // A publish to a `LocalBus` completes only while its consumers are running.
         while let Some(result) = self.relays.next().await {
@@ -579,9 +597,7 @@ impl Supervisor {
             tracing::error!(error, "service stopped with an error");
         }
         // A failed relay drops its `LocalBus`, so a closed source may only be a consequence.
-        failures
-            .into_iter()
-            .min_by_key(|failure| matches!(failure, ServiceError::Consumer { source: ConsumerError::SourceClosed, .. }))
+        failures.into_iter().min_by_key(|failure| !matches!(failure, ServiceError::Relay(_)))
     }
 }
 

@@ -68,7 +68,7 @@ async fn live(State(state): State<AppState>) -> (StatusCode, Json<[Health; 2]>) 
     (status_code(health.iter().all(|component| component.live)), Json(health))
 }
 
-/// Handles the readiness probe. It also fails during database and broker outages, which a restart would not fix.
+/// Reports whether this worker can process events. Behind a load balancer, use `ServiceStatus::health` instead.
 async fn ready(State(state): State<AppState>) -> (StatusCode, Json<[Health; 2]>) {
     let health = state.health();
     (status_code(health.iter().all(|component| component.ready)), Json(health))

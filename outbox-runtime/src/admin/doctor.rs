@@ -523,10 +523,6 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     }
     let lag = consumer.lag.unwrap_or(0);
     match consumer.state {
-        ConsumerState::BackingOff => {
-            let remedy = format!("find the dependency with `outbox quarantine list --consumer {name}`, and restore it");
-            report(Severity::Warning, "is backing off, because a dependency is unavailable".to_owned(), &remedy);
-        }
         ConsumerState::Stalled => {
             report(Severity::Warning, format!("is {lag} events behind and is making no progress"), check_logs);
         }

@@ -8,6 +8,7 @@ use std::{
 use tokio::sync::Notify;
 
 use crate::{
+    db::StoreError,
     event::Envelope,
     transport::{AckFuture, Acknowledge, Incoming, SourceError},
 };
@@ -35,6 +36,8 @@ struct State {
     /// Counts the calls of [`Buffer::reset`]. Positions of an earlier epoch may refer to other events.
     epoch: u64,
     error: Option<SourceError>,
+    /// Why the reader currently cannot add events.
+    outage: Option<Arc<StoreError>>,
     is_closed: bool,
 }
 
@@ -68,14 +71,16 @@ impl Buffer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the reader's last error, or else the next delivery.
+    /// Returns the reader's permanent error, or else the next delivery, or else the current outage.
     pub(super) fn pop(self: &Arc<Self>) -> Result<Option<Incoming>, SourceError> {
         let mut state = self.state();
         if let Some(error) = state.error.take() {
             return Err(error);
         }
         let had_room = state.has_room();
-        let Some((position, entry)) = state.queued.pop_first() else { return Ok(None) };
+        let Some((position, entry)) = state.queued.pop_first() else {
+            return state.outage.clone().map(SourceError::unavailable).map_or(Ok(None), Err);
+        };
         state.bytes -= entry.bytes;
         state.delivered.insert(position);
         if !had_room && state.has_room() {
@@ -111,12 +116,21 @@ impl Buffer {
     /// Drops all events, and ignores the acknowledgements of those that the consumer has.
     pub(super) fn reset(&self) {
         let mut state = self.state();
-        *state = State { epoch: state.epoch + 1, is_closed: state.is_closed, ..State::default() };
+        let outage = state.outage.take();
+        *state = State { epoch: state.epoch + 1, outage, is_closed: state.is_closed, ..State::default() };
     }
 
-    /// Sets the error that the source returns next, or withdraws one that it has not returned.
-    pub(super) fn set_error(&self, error: Option<SourceError>) {
-        self.state().error = error;
+    /// Starts or ends an outage.
+    pub(super) fn set_outage(&self, outage: Option<&Arc<StoreError>>) {
+        self.state().outage = outage.cloned();
+        if outage.is_some() {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Sets the permanent error that the source returns next.
+    pub(super) fn set_error(&self, error: SourceError) {
+        self.state().error = Some(error);
         self.changed.notify_one();
     }
 

@@ -89,6 +89,8 @@ struct Reader {
     mover: Mover,
     /// The known end of the feed. Every position in memory is valid as long as this batch exists.
     last: Batch,
+    /// The time and error of the last failed read at each position where a source waits.
+    failed_reads: HashMap<i64, (Instant, Arc<StoreError>)>,
     local: watch::Receiver<SignalCounters>,
     /// Closed unless the bus listens.
     remote: watch::Receiver<ListenerState>,
@@ -111,6 +113,7 @@ impl Reader {
             subscribers: Vec::new(),
             mover: Mover::default(),
             last: Batch::default(),
+            failed_reads: HashMap::new(),
             local: signal::subscribe(),
             remote: watch::channel(ListenerState::default()).1,
             seen_hints: (0, 0),
@@ -189,27 +192,32 @@ impl Reader {
         // Sources at similar positions share a page, and each gets one per turn.
         let mut after = 0;
         while let Some(start) = self.demand(after) {
-            after = step(Box::pin(self.read(start))).await? + 1;
+            after = Box::pin(self.read(start)).await? + 1;
         }
         if self.store_at <= Instant::now() {
             step(Box::pin(self.synchronize())).await?;
         }
+        self.failed_reads.retain(|at, _| self.subscribers.iter().any(|one| one.position() == Some(*at)));
+        for subscriber in &self.subscribers {
+            let failure = subscriber.position().and_then(|at| self.failed_reads.get(&at));
+            subscriber.buffer.set_outage(failure.map(|(_, error)| error));
+        }
         Ok(())
     }
 
+    /// Reports an error that affects every source.
     async fn fail(&mut self, error: StoreError) {
-        let (is_fatal, error) = (is_permanent(&error), Arc::new(error));
-        let convert = if is_fatal { SourceError::fatal } else { SourceError::unavailable };
-        for subscriber in &self.subscribers {
-            subscriber.buffer.set_error(Some(convert(Arc::clone(&error))));
+        let error = Arc::new(error);
+        if is_permanent(&error) {
+            for subscriber in self.subscribers.drain(..) {
+                subscriber.buffer.set_error(SourceError::fatal(Arc::clone(&error)));
+            }
+            return;
         }
-        if is_fatal {
-            return self.subscribers.clear();
+        for subscriber in &self.subscribers {
+            subscriber.buffer.set_outage(Some(&error));
         }
         sleep(RETRY_DELAY).await;
-        for subscriber in &self.subscribers {
-            subscriber.buffer.set_error(None);
-        }
     }
 
     async fn poll(&mut self) -> Result<(), StoreError> {
@@ -249,22 +257,35 @@ impl Reader {
 
     /// Returns the lowest position from `after` onwards at which a source needs events.
     fn demand(&self, after: i64) -> Option<i64> {
-        self.subscribers.iter().filter_map(Subscriber::demand).filter(|at| (after..self.last.end).contains(at)).min()
+        let is_due = |at: &i64| {
+            (after..self.last.end).contains(at)
+                && self.failed_reads.get(at).is_none_or(|(failed_at, _)| failed_at.elapsed() >= RETRY_DELAY)
+        };
+        self.subscribers.iter().filter_map(Subscriber::demand).filter(is_due).min()
     }
 
-    /// Passes one page to the sources that need it, and returns its end.
+    /// Passes a page to the sources that need it, and returns the position reached. Returns only permanent errors.
     async fn read(&mut self, start: i64) -> Result<i64, StoreError> {
-        let Some((entries, end)) = page::read(&self.db, &self.last, start).await? else {
-            // Other instances have usually read the position while this one was frozen.
-            self.reset();
-            return Err(StoreError::RowMissing { table: "outbox_feed" });
-        };
-        for subscriber in &mut self.subscribers {
-            if subscriber.demand().is_some_and(|position| (start..end).contains(&position)) {
-                subscriber.receive(&entries, end);
+        let error = match step(Box::pin(page::read(&self.db, &self.last, start))).await {
+            Ok(Some((entries, end))) => {
+                for subscriber in &mut self.subscribers {
+                    if subscriber.demand().is_some_and(|position| (start..end).contains(&position)) {
+                        subscriber.receive(&entries, end);
+                    }
+                }
+                return Ok(end);
             }
-        }
-        Ok(end)
+            Ok(None) => {
+                // Other instances have usually read the position while this one was frozen.
+                self.subscribers.iter_mut().filter(|one| one.position() == Some(start)).for_each(Subscriber::reset);
+                self.store_at = Instant::now();
+                StoreError::RowMissing { table: "outbox_feed" }
+            }
+            Err(error) if is_permanent(&error) => return Err(error),
+            Err(error) => error,
+        };
+        self.failed_reads.insert(start, (Instant::now(), Arc::new(error)));
+        Ok(start)
     }
 
     /// Stores the changed cursors, or all of them for a heartbeat, and divides the slots.
@@ -276,7 +297,7 @@ impl Reader {
             self.subscribers.retain_mut(|subscriber| {
                 let Some(progress) = all.get(&subscriber.subscription_id) else {
                     let error = DatabaseBusError::Unsubscribed(subscriber.consumer.name.clone());
-                    subscriber.buffer.set_error(Some(error.into()));
+                    subscriber.buffer.set_error(error.into());
                     return false;
                 };
                 subscriber.rebalance(progress, self.last.end);

@@ -11,6 +11,7 @@ use super::{
     subscriber::Subscriber,
 };
 use crate::{
+    db::with_deadlines,
     store::outbox::subscriptions,
     telemetry::quiet,
     transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, Subscription},
@@ -19,7 +20,8 @@ use crate::{
 /// Reads a consumer's subscription. Created by [`DatabaseBus::source`](crate::transport::DatabaseBus::source).
 ///
 /// It buffers a few thousand events or about 8 MiB at most. Acknowledgements are stored in the background, so a crash
-/// repeats the latest deliveries, which the inbox discards.
+/// repeats the latest deliveries, which the inbox discards. During an outage, `next` fails immediately once the buffer
+/// is empty, so wait between calls.
 #[derive(derive_more::Debug)]
 pub struct DatabaseSource {
     db: DatabaseConnection,
@@ -49,7 +51,7 @@ impl Source for DatabaseSource {
         }
         let subscribing = self.subscribing.get_or_insert_with(|| {
             let (db, consumer) = (self.db.clone(), consumer.clone());
-            AbortOnDropHandle::new(tokio::spawn(async move { subscribe(&db, &consumer).boxed().await }))
+            AbortOnDropHandle::new(tokio::spawn(with_deadlines(async move { subscribe(&db, &consumer).boxed().await })))
         });
         let result = subscribing.await;
         self.subscribing = None;

@@ -1,10 +1,12 @@
 //! Creates a subscription, or resumes one.
 
+use std::time::Duration;
+
 use sea_orm::DatabaseConnection;
 
 use super::error::DatabaseBusError;
 use crate::{
-    db::StoreError,
+    db::{StoreError, with_timeout, without_deadlines},
     fault::{FaultPoint, reach},
     store::{
         migrations::check_outbox,
@@ -30,7 +32,9 @@ pub(super) async fn subscribe(
         result => result?,
     }
     // Read first, because events move once a subscription exists.
-    let oldest_published = Box::pin(history::oldest_published(db)).await?;
+    // This scans past all pending events.
+    let scan = without_deadlines(Box::pin(history::oldest_published(db)));
+    let oldest_published = with_timeout(Duration::from_mins(10), scan).await?;
     let is_new = subscriptions::find(db, name).await?.is_none();
     if is_new {
         Box::pin(create(db, consumer)).await?;

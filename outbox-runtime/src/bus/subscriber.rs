@@ -49,7 +49,7 @@ impl Subscriber {
         self.consumer.peers_connected.as_ref().is_none_or(CancellationToken::is_cancelled)
     }
 
-    fn position(&self) -> Option<i64> {
+    pub(super) fn position(&self) -> Option<i64> {
         self.positions.iter().flatten().min().copied()
     }
 

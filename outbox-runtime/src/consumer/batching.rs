@@ -46,10 +46,6 @@ pub(super) struct BatchLimits {
     pub(super) max: usize,
 }
 
-impl BatchLimits {
-    pub(super) const SINGLE: Self = Self { min: 1, max: 1 };
-}
-
 /// Adapts the size of batches to the speed of the handlers, up to the configured size.
 #[derive(Debug)]
 pub(super) struct BatchSize {

@@ -550,11 +550,11 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Limits how many deliveries and retries **each instance** starts per second. Unlimited by default; 0 is treated
-    /// as 1.
+    /// Limits how many events **each instance** passes to its handlers and effects per second, including retries.
+    /// Unlimited by default; 0 is treated as 1.
     ///
-    /// The starts are spaced evenly, and include events that turn out to be duplicates or need no handler. A limit
-    /// disables batching. It also applies to a catch-up.
+    /// The attempts are spaced evenly. Duplicates, events without a handler and events that are parked without an
+    /// attempt do not count. A limit disables batching. It also applies to a catch-up.
     #[doc(alias = "throttle")]
     pub fn rate_limit(mut self, events_per_second: u32) -> Self {
         self.config.rate_limit = Some(events_per_second.max(1));
@@ -571,7 +571,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     ///
     /// The transaction cannot roll back until its running statement ends. On PostgreSQL, the consumer therefore sets
     /// `statement_timeout` to twice this limit and at least 3 seconds, unless the connection already has one. Other
-    /// databases apply only their own limits.
+    /// databases apply only their own limits. Except on SQLite, the consumer waits 20 seconds for that statement and
+    /// then discards the connection.
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.config.handler_timeout = timeout.min(Duration::from_hours(24));
         self
@@ -929,8 +930,22 @@ impl<K: 'static> ConsumerBuilder<K> {
             (false, _) => RetryOrder::DueTime,
         };
         let store = Inbox::new(&db, &name, retry_order, config.handler_timeout).map_err(ConsumerError::Tables)?;
-        let (schemas, turn, shutdown) = Default::default();
-        let instance = Instance { name, config, db, quota, memory, schemas, store, turn, sagas, status, shutdown };
+        let (schemas, turn, suspects, is_withdrawn, shutdown) = Default::default();
+        let instance = Instance {
+            name,
+            config,
+            db,
+            quota,
+            memory,
+            schemas,
+            store,
+            turn,
+            suspects,
+            is_withdrawn,
+            sagas,
+            status,
+            shutdown,
+        };
         Ok(Processor::new(instance, handlers))
     }
 }

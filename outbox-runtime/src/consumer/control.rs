@@ -42,9 +42,14 @@ impl ConsumerControl {
         self.status.wait_for(|status| status.running || status.ended).await.is_ok_and(|status| status.running)
     }
 
+    /// Returns whether [`wait_for_source`](Self::wait_for_source) would complete, even if the consumer has ended.
+    pub(crate) fn has_subscribed(&self) -> bool {
+        has_subscribed(&self.status.borrow())
+    }
+
     /// Waits until the source has connected, or the instance stands by. Never completes if the consumer ends first.
     pub(crate) async fn wait_for_source(&mut self) {
-        let is_connected = self.status.wait_for(|status| status.source_connected || status.standby).await.is_ok();
+        let is_connected = self.status.wait_for(has_subscribed).await.is_ok();
         if !is_connected {
             std::future::pending::<()>().await;
         }
@@ -54,4 +59,8 @@ impl ConsumerControl {
     pub(crate) fn stop(&self) {
         self.shutdown.cancel();
     }
+}
+
+fn has_subscribed(status: &ConsumerStatus) -> bool {
+    status.source_connected || status.standby
 }

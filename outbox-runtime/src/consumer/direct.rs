@@ -48,6 +48,7 @@ impl DirectConsumer {
                     Failure::Decode(error) => error.into(),
                     failure => failure.describe().into(),
                 },
+                Err(ProcessError::Suspect(_)) => "the event may have crashed an instance".into(),
                 Err(ProcessError::Rejected(error)) => error.into(),
                 Err(ProcessError::Halt(Halt::Fatal(error))) => error.into(),
                 Err(ProcessError::Halt(_)) => "the consumer was stopped or rebuilt".into(),

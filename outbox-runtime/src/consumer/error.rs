@@ -105,11 +105,11 @@ pub(super) fn is_permanent(error: &(dyn Error + 'static)) -> bool {
 /// Marks an error or message as the outage of a dependency, such as an external API.
 ///
 /// The consumer parks the event and retries it without counting attempts, so an outage of any length quarantines
-/// nothing. The delay grows with the time that the event has been parked, within the bounds of the
+/// nothing. The delay grows with the time that the event has been parked, up to 30 seconds and within the bounds of the
 /// [`RetryPolicy`](crate::RetryPolicy). Later events of its aggregate wait.
 ///
-/// If three new events fail like this and none succeeds in between, the instance backs off. It then attempts one event
-/// at a time, up to 30 seconds apart, until one is applied. It stays ready meanwhile.
+/// Other aggregates continue, and each gets its first attempt. In each instance, about 20 retries may fail per second,
+/// or per minimum backoff if that is shorter, so the delays are longer while many events wait.
 ///
 /// This works wherever [`permanent`] does, which takes precedence.
 ///
@@ -133,7 +133,7 @@ pub fn unavailable(error: impl Into<BoxError>) -> HandlerError {
 
 /// Like [`unavailable`], but retries the event no sooner than after `delay`, such as that of a `Retry-After` header.
 ///
-/// The delay is capped at one day. An instance that backs off also waits for it, but for at most five minutes.
+/// The delay is capped at one day. It applies only to this event.
 #[must_use]
 pub fn unavailable_for(delay: Duration, error: impl Into<BoxError>) -> HandlerError {
     let delay = delay.min(Duration::from_hours(24));

@@ -65,6 +65,7 @@ impl<'a> Heartbeat<'a> {
 
     async fn repeat(&mut self, stop: &CancellationToken) {
         let (instance, mut written, mut due_at) = (self.instance, None, Instant::now());
+        let started_at = due_at;
         while timeout(CHECK_INTERVAL, stop.cancelled()).await.is_err() {
             let report = self.report(Instant::now());
             let summary = Some((report.state, report.problem, report.lag, instance.status.incidents()));
@@ -73,7 +74,8 @@ impl<'a> Heartbeat<'a> {
             }
             let acquiring = timeout(MAX_QUOTA_WAIT, instance.quota.acquire());
             let Some(_connection) = stop.run_until_cancelled(acquiring).await else { return };
-            (written, due_at) = (summary, Instant::now() + INTERVAL);
+            // The interval grows with the instance's age, so that `Peer::has_crashed` detects a crash loop early.
+            (written, due_at) = (summary, Instant::now() + INTERVAL.min(3 * started_at.elapsed()));
             let report = self.report(Instant::now());
             self.write(&report).await;
         }
@@ -99,8 +101,6 @@ impl<'a> Heartbeat<'a> {
             ConsumerState::Waiting
         } else if status.standby {
             ConsumerState::Standby
-        } else if status.backing_off {
-            ConsumerState::BackingOff
         } else if status.catching_up {
             ConsumerState::CatchingUp
         } else if is_stalled {

@@ -24,7 +24,7 @@ use super::{
     },
 };
 use crate::{
-    db::{StoreError, Tx, default_options, is_outage},
+    db::{StoreError, Tx, default_options, is_outage, without_deadlines},
     event::{Envelope, EventContext, SKIPPED_EVENT, SPLIT_HEADER, is_erasure},
     fault::{Mutation, is_mutated},
     store::inbox::{FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock, batch::EventRange},
@@ -135,7 +135,8 @@ impl<'a> InboxTx<'a> {
         Box::pin(async move {
             self.check_generation().await?;
             let plan = match item {
-                WorkItem::Delivery(event) => Box::pin(self.plan_delivery(event, prior.failed())).await?,
+                WorkItem::Delivery(event) => Box::pin(self.plan_delivery(event, prior.failed(), false)).await?,
+                WorkItem::Postponed(event) => Box::pin(self.plan_delivery(event, prior.failed(), true)).await?,
                 WorkItem::Parked(key) => Box::pin(self.plan_parked(key, prior.failed())).await?,
             };
             // No lock was held since the attempt was planned, so another instance may have applied an erasure.
@@ -269,10 +270,16 @@ impl<'a> InboxTx<'a> {
         })
     }
 
-    async fn plan_delivery(self, event: &Arc<Envelope>, failed: Option<&FailedAttempt>) -> Result<Plan, AttemptError> {
+    async fn plan_delivery(
+        self,
+        event: &Arc<Envelope>,
+        failed: Option<&FailedAttempt>,
+        is_postponed: bool,
+    ) -> Result<Plan, AttemptError> {
         let is_ordered = self.instance.config.is_ordered() && !event.context.is_foreign();
         if is_ordered
             && failed.is_none()
+            && !is_postponed
             && !self.turn.precedes_start(event)
             && event.event_type != SKIPPED_EVENT
             && !is_mutated(Mutation::SeparateInboxCommit)
@@ -291,6 +298,11 @@ impl<'a> InboxTx<'a> {
         let copy = erased.map_or_else(|| Arc::clone(event), Arc::new);
         let ready = ReadyEvent { event: copy, attempt: 1, position, via };
         let reason = match decision {
+            DeliveryDecision::Apply if is_postponed && failed.is_none() => {
+                let (reason, retry_after) = (ParkReason::BehindParked, Some(Duration::ZERO));
+                let state = ParkState { reason, attempts: 0, retry_after, error: None };
+                return Ok(Plan::Commit(self.park(event, state).await?));
+            }
             DeliveryDecision::Apply => return self.first_attempt(ready, failed).await,
             DeliveryDecision::Duplicate | DeliveryDecision::AlreadyParked => {
                 return Ok(Plan::Commit(Outcome::DUPLICATE));
@@ -601,7 +613,7 @@ impl<'a> InboxTx<'a> {
         };
         let call = AssertUnwindSafe(call).catch_unwind();
         let _handler = self.instance.quota.handler_guard();
-        let Ok(result) = timeout(self.instance.config.handler_timeout, call).await else {
+        let Ok(result) = timeout(self.instance.config.handler_timeout, without_deadlines(call)).await else {
             let failure = timed_out(self.instance, &info, Some(&savepoint)).await;
             return Err(AttemptError::failed(info, failure));
         };

@@ -1,7 +1,7 @@
 //! The settings and handles shared by all parts of a running consumer.
 
 use std::{
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -9,7 +9,9 @@ use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
-use super::{config::Config, memory::MemoryBudget, saga::SagaRunner, status::StatusReporter, types::Halt};
+use super::{
+    config::Config, memory::MemoryBudget, saga::SagaRunner, status::StatusReporter, suspects::Suspects, types::Halt,
+};
 use crate::{
     db::{PoolShare, Schemas, StoreError, Tx, default_options},
     event::{Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
@@ -61,6 +63,9 @@ pub(super) struct Instance {
     pub(super) schemas: OnceLock<Option<Arc<Schemas>>>,
     pub(super) store: Inbox,
     pub(super) turn: Mutex<(Turn, Record)>,
+    pub(super) suspects: Mutex<Suspects>,
+    /// Whether the loop has given up its share of the events, so that the lease must not be renewed.
+    pub(super) is_withdrawn: AtomicBool,
     pub(super) sagas: Vec<SagaRunner>,
     pub(super) status: StatusReporter,
     /// Interrupts the delays between attempts, but never a statement or a handler.
@@ -68,6 +73,10 @@ pub(super) struct Instance {
 }
 
 impl Instance {
+    pub(super) fn suspects(&self) -> MutexGuard<'_, Suspects> {
+        self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn turn(&self) -> Turn {
         self.turn.lock().unwrap_or_else(PoisonError::into_inner).0
     }

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     catch_up,
     config::OrderPolicy,
+    crashes,
     error::ConsumerError,
     heartbeat::{self, Heartbeat},
     instance::Instance,
@@ -35,7 +36,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    db::{StoreError, failover::reconnect_if_read_only, is_outage},
+    db::{StoreError, failover::reconnect_if_read_only, is_outage, with_deadlines},
     store::{
         inbox::{
             instances::ConsumerState,
@@ -85,7 +86,8 @@ pub(super) async fn run<S: Source>(
 ) -> Result<(), ConsumerError> {
     let processor = Arc::new(processor);
     let instance = processor.instance();
-    let mut running = Box::pin(run_until_shutdown(&processor, Reader::new(source, instance.status.clone())));
+    let reader = Reader::new(source, instance.status.clone());
+    let mut running = pin!(with_deadlines(Box::pin(run_until_shutdown(&processor, reader))));
     tokio::select! {
         result = &mut running => return result,
         _ = shutdown => instance.shutdown.cancel(),
@@ -151,6 +153,7 @@ impl<'a> Lifecycle<'a> {
             let (instance, has_effects) = (self.instance, self.processor.has_effects());
             self.inbox_id = startup::check(instance, has_effects).await?;
             let entry = startup::register(instance).await?;
+            crashes::detect(instance).await?;
             heartbeat::register(instance).await?;
             warn_if_pool_is_small(instance, has_effects);
             if instance.config.is_in_service && entry.record.is_undecided() {
@@ -170,6 +173,7 @@ impl<'a> Lifecycle<'a> {
             loop {
                 sleep(config.lease / 3).await;
                 if self.is_reader.load(Ordering::Relaxed)
+                    && !self.instance.is_withdrawn.load(Ordering::Relaxed)
                     && let Err(error) = quiet(store.registry.renew(db, config.lease)).await
                 {
                     tracing::warn!(consumer = &**name, error = chain(&error), "failed to renew the lease; retrying");

@@ -12,13 +12,15 @@
 // | Modules | Responsibility |
 // | --- | --- |
 // | `error`, `types`, `status`, `retention`, `config`, `memory` | Data, counters and settings |
+// | `suspects`, `gate` | Which events may have caused a crash, and the lock that runs them alone |
 // | `saga`, `instance` | The I/O of sagas, and the handles that the other modules share |
-// | `retry`, `timeout` | Error classification, backoff and timeouts |
+// | `retry`, `timeout`, `watchdog` | Error classification, backoff and timeouts |
 // | `ordering`, `batching` | Whether to apply or park an event, and the limits of a batch, without I/O |
 // | `effects`, `key`, `delivery`, `handler` | The interface to application code |
 // | `inbox` | The statements before and after a handler call |
 // | `processor` | A delivery from top to bottom |
-// | `scheduler`, `permits`, `throttle`, `poller`, `reader` | Which work runs next |
+// | `crashes` | Isolating and quarantining an event that kills its process |
+// | `scheduler`, `permits`, `throttle`, `poller`, `reader`, `share` | Which work runs next |
 // | `lag`, `heartbeat` | What an instance reports about itself |
 // | `runner` | The loop that processes one source |
 // | `startup`, `logs`, `catch_up`, `lifecycle` | Registering, and whether to wait, read the logs or run live |
@@ -29,11 +31,13 @@ mod builder;
 mod catch_up;
 mod config;
 mod control;
+mod crashes;
 mod delivery;
 #[cfg(feature = "testing")]
 mod direct;
 pub mod effects;
 mod error;
+mod gate;
 mod handler;
 mod heartbeat;
 mod idle;
@@ -56,12 +60,15 @@ mod runner;
 mod saga;
 mod scheduler;
 mod settings;
+mod share;
 mod startup;
 mod status;
+mod suspects;
 mod throttle;
 mod timeout;
 mod types;
 mod unhandled;
+mod watchdog;
 
 pub use builder::{Consumer, ConsumerBuilder, Projection, ProjectionBuilder};
 pub use config::{Gap, GapAction, OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};

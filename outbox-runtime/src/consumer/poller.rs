@@ -49,7 +49,7 @@ impl<'a> Poller<'a> {
     }
 
     /// Waits for due aggregates, or returns an empty list once stopped, paused or resumed. Set `throttle` if the
-    /// previous call found no new work.
+    /// previous result is still being processed.
     pub(super) fn next_due(&self, throttle: bool, running_jobs: usize) -> BoxFuture<'_, Vec<AggregateKey>> {
         let limit = POLL_LIMIT.saturating_add(u32::try_from(running_jobs).unwrap_or(u32::MAX));
         Box::pin(self.poll_until_due(if throttle { POLL_INTERVAL } else { Duration::ZERO }, limit))

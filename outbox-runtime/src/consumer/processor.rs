@@ -19,6 +19,7 @@ use super::{
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
+    gate::GATE,
     handler::{BatchCall, Decoder, Handlers},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     instance::Instance,
@@ -27,9 +28,10 @@ use super::{
     types::{
         AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Handling, Outcome, PriorAttempt, WorkItem,
     },
+    watchdog::Watchdog,
 };
 use crate::{
-    db::{PROBE, Session, StoreError, Tx, TxError, default_options, is_outage},
+    db::{PROBE, Session, StoreError, Tx, TxError, default_options, is_outage, without_deadlines},
     event::{DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
     fault::{FaultPoint, reach},
     telemetry::{chain, propagation::without_cause, span},
@@ -85,13 +87,15 @@ pub(super) struct Processor {
     handlers: Handlers,
     decoder: Decoder,
     batch_size: BatchSize,
+    watchdog: Arc<Watchdog>,
 }
 
 impl Processor {
     pub(super) fn new(instance: Instance, handlers: Handlers) -> Self {
         let config = &instance.config;
         let batch_size = BatchSize::new(config.max_batch_size());
-        Self { decoder: Decoder::new(config), batch_size, instance: Arc::new(instance), handlers }
+        let watchdog = Watchdog::start(instance.status.clone(), config.handler_timeout);
+        Self { decoder: Decoder::new(config), batch_size, watchdog, instance: Arc::new(instance), handlers }
     }
 
     /// Returns the current limits of a batch.
@@ -155,9 +159,12 @@ impl Processor {
     ) -> Result<(), AttemptError> {
         let (instance, event) = (Arc::clone(&self.instance), Arc::clone(delivery.event()));
         let context = Arc::new(EffectContext::new(instance, event, can_be_overtaken));
+        // Releasing the connection may have woken a task that only this thread can run, and the closure may block it.
+        tokio::task::yield_now().await;
+        let effects = without_deadlines(self.handlers.run_effects(&self.decoder, delivery, &context));
         let finished = tokio::select! {
             biased;
-            result = self.handlers.run_effects(&self.decoder, delivery, &context) => Some(result),
+            result = self.watchdog.watch(Some(info.event_id), effects) => Some(result),
             () = context.expired() => None,
         };
         let result = match finished {
@@ -262,6 +269,9 @@ impl Processor {
             ));
             return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
         }
+        if self.is_suspect(event) && !GATE.is_isolating(event.context.event_id) {
+            return Err(AttemptError::Suspect(AttemptInfo::new(event, attempt)).into());
+        }
         let has_effects = match self.handlers.has_effects_for(&self.decoder, event) {
             Ok(has_effects) => has_effects,
             Err(failure) => return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into()),
@@ -305,6 +315,11 @@ impl Processor {
             && self.handlers.is_unknown(&self.decoder, event)
     }
 
+    fn is_suspect(&self, event: &Envelope) -> bool {
+        let is_listed = self.instance.suspects().contains(&event.context);
+        is_listed && event.event_type != SKIPPED_EVENT && !self.ignores(event)
+    }
+
     pub(super) fn has_handler(&self, event: &Envelope) -> bool {
         let types = &self.instance.config.event_types;
         types.contains(event.event_type.as_str()) || !self.handlers.is_unknown(&self.decoder, event)
@@ -328,8 +343,9 @@ impl Processor {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
         let _handler = self.instance.quota.handler_guard();
-        let finished = timeout(limit, self.handlers.dispatch(&self.instance, &self.decoder, delivery, tx)).await;
+        let handlers = without_deadlines(self.handlers.dispatch(&self.instance, &self.decoder, delivery, tx));
         let event = delivery.event();
+        let finished = timeout(limit, self.watchdog.watch(Some(event.context.event_id), handlers)).await;
         let info = AttemptInfo::new(event, delivery.attempt());
         let Ok(result) = finished else {
             let failure = timed_out(&self.instance, &info, Some(tx)).await;
@@ -468,7 +484,8 @@ impl Processor {
         }
         reach(FaultPoint::AfterInbox).await?;
         let _handler = self.instance.quota.handler_guard();
-        let running = timeout(self.instance.config.handler_timeout, call.run(tx));
+        let watched = self.watchdog.watch(None, without_deadlines(call.run(tx)));
+        let running = timeout(self.instance.config.handler_timeout, watched);
         let (finished, has_emitted) = without_cause(running).instrument(span::handle_batch(consumer, size)).await;
         let Ok(result) = finished else {
             // Wait for a running statement here, where the batch's time limit still applies.
@@ -495,6 +512,7 @@ impl Processor {
                 && self.instance.config.accepts_producer(&event.context.producer_id)
                 && event.event_type != SKIPPED_EVENT
                 && !is_erasure(event)
+                && !self.is_suspect(event)
                 && matches!(self.handlers.has_effects_for(&self.decoder, event), Ok(false))
         };
         events.iter().take_while(is_batchable).cloned().collect()

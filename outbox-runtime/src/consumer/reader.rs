@@ -7,7 +7,7 @@ use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{
-    retry::{UNRESPONSIVE_AFTER, outage_backoff},
+    retry::{SOURCE_TIMEOUT, UNRESPONSIVE_AFTER, outage_backoff},
     status::StatusReporter,
 };
 use crate::{
@@ -16,9 +16,12 @@ use crate::{
     transport::{ConsumerInfo, Incoming, LagFuture, Source, SourceError, Subscription},
 };
 
-/// An idle source does not signal its recovery, so it counts as available after this long without an error. Must exceed
+/// An idle broker does not signal its recovery, so it counts as available after this long without an error. Must exceed
 /// the 30 seconds after which librdkafka repeats an error.
 const RECOVERED_AFTER: Duration = Duration::from_secs(35);
+
+/// The database transport fails every read during an outage, without I/O, so one read shows whether it has recovered.
+const MAX_FEED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Reader<S> {
     source: S,
@@ -89,7 +92,7 @@ impl<S: Source> Reader<S> {
 
     async fn try_connect(&mut self) -> Result<(), SourceError> {
         self.has_joined = true;
-        self.source.connect(&self.consumer).await?;
+        timeout(SOURCE_TIMEOUT, self.source.connect(&self.consumer)).await.map_err(SourceError::unavailable)??;
         if self.had_backlog.is_none()
             && self.subscription().is_none()
             && let Some(request) = self.source.lag()
@@ -146,11 +149,15 @@ impl<S: Source> Reader<S> {
     /// Returns the next delivery, `None` if the source is closed, or a permanent error. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         self.connect().await?;
+        let (recovered_after, max_delay) = match self.consumer.subscription.get() {
+            Some(_) => (Duration::ZERO, MAX_FEED_RETRY_DELAY),
+            None => (RECOVERED_AFTER, Duration::MAX),
+        };
         loop {
             if let Some(retry_at) = self.retry_at {
                 sleep_until(retry_at).await;
                 self.retry_at = None;
-                self.recovered_at = Some(Instant::now() + RECOVERED_AFTER);
+                self.recovered_at = Some(Instant::now() + recovered_after);
             }
             let mut next = pin!(self.source.next());
             let early = match self.recovered_at {
@@ -170,7 +177,7 @@ impl<S: Source> Reader<S> {
                     let error = chain(&*source);
                     tracing::warn!(consumer = self.status.consumer(), error, "source is unavailable; retrying");
                     self.status.record_error(&error);
-                    self.retry_at = Some(Instant::now() + self.delays.next());
+                    self.retry_at = Some(Instant::now() + self.delays.next().min(max_delay));
                     self.status.set_source_unavailable(true);
                 }
                 result => {

@@ -21,7 +21,7 @@ use super::{
     error::ConsumerError,
     instance::Instance,
     status::OutageGuard,
-    types::{AttemptError, FailedAttempt, Failure, Halt, PriorAttempt},
+    types::{AttemptError, AttemptInfo, FailedAttempt, Failure, Halt, PriorAttempt},
 };
 use crate::{
     backoff::Backoff,
@@ -33,6 +33,9 @@ use crate::{
 /// How long a query may take before the database counts as unresponsive.
 pub(super) const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
+/// How long a source may take to connect or to acknowledge. Leaves time for its client's more specific errors.
+pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(45);
+
 /// An operation that loses its connection this many times is assumed to be the cause.
 pub(super) const MAX_DISCONNECTS: u32 = 3;
 
@@ -40,6 +43,9 @@ const MAX_CONFLICT_RETRIES: usize = 5;
 
 /// Prevents a busy loop of unlimited retries if the policy has no backoff.
 const MIN_OUTAGE_DELAY: Duration = Duration::from_millis(10);
+
+/// Limits how long an event waits after its dependency has recovered.
+const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(30);
 
 /// Returns the delays for retrying an unavailable database or source.
 pub(super) fn outage_backoff() -> Backoff {
@@ -58,6 +64,8 @@ pub(super) enum ProcessError {
     Failed(FailedAttempt),
     /// Another instance is processing the aggregate. Try again after this delay.
     Contended(Duration),
+    /// The event may have crashed an instance, so it must run alone.
+    Suspect(AttemptInfo),
     /// The database is available but rejected a statement.
     Rejected(StoreError),
     Halt(Halt),
@@ -167,7 +175,8 @@ impl<'a> Retry<'a> {
             AttemptError::Store(error) => error,
             AttemptError::Disconnected(failed, error) => {
                 self.handler_disconnects += 1;
-                if self.handler_disconnects >= MAX_DISCONNECTS {
+                // A timeout causes the disconnect itself if the handler's statement does not finish.
+                if self.handler_disconnects >= MAX_DISCONNECTS || failed.failure.is_timeout() {
                     self.connection = connection;
                     return Err(ProcessError::Failed(failed));
                 }
@@ -183,11 +192,18 @@ impl<'a> Retry<'a> {
                 let delay = remaining.clamp(Duration::from_millis(10), Duration::from_millis(250));
                 return Err(ProcessError::Contended(delay));
             }
+            AttemptError::Suspect(info) => {
+                self.outage = None;
+                return Err(ProcessError::Suspect(info));
+            }
             AttemptError::Halt(halt) => return Err(halt.into()),
         };
         drop(connection);
         // The same problem may have caused a failure that is still unrecorded, so that attempt must not count.
-        *prior = PriorAttempt::None;
+        // A timeout does count, because its own statement may still hold the lock that recording needs.
+        if !prior.failed().is_some_and(|failed| failed.failure.is_timeout()) {
+            *prior = PriorAttempt::None;
+        }
         self.back_off(error, is_transient).await?.map_err(ProcessError::Rejected)
     }
 
@@ -224,22 +240,25 @@ pub(super) async fn try_with_retry<T, F>(
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    let mut retry = Retry::new(instance);
-    loop {
-        let connection = instance.quota.acquire().await;
-        let error = match operation().await {
-            Ok(value) => return Ok(Ok(value)),
-            Err(error) => error,
-        };
-        drop(connection);
-        let backend = instance.db.get_database_backend();
-        let is_transient = error.database_error().is_some_and(|error| db::is_transient(backend, error));
-        if is_transient && let Some(delay) = retry.next_conflict_delay() {
-            instance.sleep(delay).await?;
-        } else if let Err(rejection) = retry.back_off(error, is_transient).await? {
-            return Ok(Err(rejection));
+    db::with_deadlines(async move {
+        let mut retry = Retry::new(instance);
+        loop {
+            let connection = instance.quota.acquire().await;
+            let error = match operation().await {
+                Ok(value) => return Ok(Ok(value)),
+                Err(error) => error,
+            };
+            drop(connection);
+            let backend = instance.db.get_database_backend();
+            let is_transient = error.database_error().is_some_and(|error| db::is_transient(backend, error));
+            if is_transient && let Some(delay) = retry.next_conflict_delay() {
+                instance.sleep(delay).await?;
+            } else if let Err(rejection) = retry.back_off(error, is_transient).await? {
+                return Ok(Err(rejection));
+            }
         }
-    }
+    })
+    .await
 }
 
 /// Runs `operation`, retrying conflicts and outages. A rejection is fatal.
@@ -259,7 +278,7 @@ pub(super) fn park_state_after(failure: &Failure, attempt: u32, config: &Config)
 pub(super) fn park_state_after_waiting(failure: &Failure, attempt: u32, age: Duration, config: &Config) -> ParkState {
     if let Some(requested) = failure.outage_delay() {
         // Waiting as long again doubles the delay without a count of retries.
-        let retry_after = Some(config.retries.bounded(age).max(requested).max(MIN_OUTAGE_DELAY));
+        let retry_after = Some(config.retries.bounded(age.min(MAX_OUTAGE_DELAY)).max(requested).max(MIN_OUTAGE_DELAY));
         let (reason, attempts) = (ParkReason::Unavailable, attempt.saturating_sub(1));
         return ParkState { reason, attempts, retry_after, error: Some(failure.describe()) };
     }
@@ -322,7 +341,7 @@ mod tests {
             assert_eq!((state.reason, state.attempts), (ParkReason::Unavailable, 7));
             state.retry_after.map(|delay| delay.as_secs())
         };
-        assert_eq!([delay(0, 0), delay(0, 40), delay(0, 3_600), delay(900, 0)], [1, 40, 300, 900].map(Some));
+        assert_eq!([delay(0, 0), delay(0, 20), delay(0, 3_600), delay(900, 0)], [1, 20, 30, 900].map(Some));
     }
 
     #[test]

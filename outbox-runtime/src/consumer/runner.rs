@@ -1,6 +1,15 @@
 //! The main loop of a consumer that reads from a source.
 
-use std::{mem, panic::resume_unwind, pin::pin, sync::Arc, time::Duration};
+use std::{
+    mem,
+    panic::resume_unwind,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::{
     FutureExt as _,
@@ -16,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::{
-    batching::BatchLimits,
+    crashes,
     error::ConsumerError,
     instance::Instance,
     lag::LagMonitor,
@@ -26,11 +35,13 @@ use super::{
     reader::Reader,
     retry::{ProcessError, Retry, rejection_backoff},
     scheduler::{AggregateBatch, Job, Scheduler, Task, UnackedDelivery},
+    share::Share,
     throttle::Throttle,
     types::{AggregateKey, Halt, Outcome, PriorAttempt, WorkItem},
     unhandled::Unhandled,
 };
 use crate::{
+    db::with_deadlines,
     fault::{FaultPoint, reach},
     store::inbox::{ParkReason, record::Record},
     transport::{Incoming, Source, SourceError},
@@ -39,11 +50,15 @@ use crate::{
 /// How long aborted jobs get to release their connections. A handler that blocks its thread cannot be aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the jobs of a turn share. Each runs in its own task, so that handlers use all threads of the runtime.
+/// How long a job continues with parked events before its aggregate's deliveries and other aggregates get a turn.
+const TIME_SLICE: Duration = Duration::from_millis(100);
+
+/// The state that the jobs of a turn share. Each job runs in its own task, so that handlers use all threads.
 struct JobContext {
     processor: Arc<Processor>,
     throttle: Throttle,
-    retry_scheduled: Notify,
+    /// Whether a job has scheduled or made a retry since the poller was last woken.
+    needs_poll: AtomicBool,
 }
 
 /// The deliveries that have not started, and the state of their source.
@@ -52,6 +67,8 @@ struct Intake<'a> {
     unhandled: Unhandled<'a>,
     scheduler: Scheduler,
     is_open: bool,
+    /// Whether the source is the database transport. A broker may withhold events before the buffer is full.
+    is_feed: bool,
     fatal: Option<ConsumerError>,
 }
 
@@ -81,14 +98,20 @@ impl Intake<'_> {
         self.instance.shutdown.cancel();
     }
 
-    fn finish_job(&mut self, result: JobResult, stop: &CancellationToken) {
+    fn finish_job(&mut self, result: JobResult, stop: &CancellationToken, was_full: bool) {
         match result.deferred_retry {
             Ok(None) | Err(Halt::Shutdown) => {}
             Err(Halt::Superseded) => stop.cancel(),
             Ok(Some(key)) => self.scheduler.defer_retry(key),
             Err(Halt::Fatal(error)) => self.fail(error),
         }
+        let may_delay_others = !self.is_feed || was_full;
+        // A catch-up postpones nothing, because it ends once its events are acknowledged.
+        let may_postpone = may_delay_others && !self.instance.turn().is_catch_up;
         for batch in result.unprocessed {
+            if may_postpone {
+                self.scheduler.record_duration(&batch.key, result.time_per_event);
+            }
             self.scheduler.finish(batch);
         }
     }
@@ -97,8 +120,9 @@ impl Intake<'_> {
 struct JobResult {
     /// Each aggregate of the job, with the deliveries that it did not process.
     unprocessed: Vec<AggregateBatch>,
-    /// The aggregate, if it reached the limit of consecutive retries or the throttle.
+    /// The aggregate, if it has more parked events that are due.
     deferred_retry: Result<Option<AggregateKey>, Halt>,
+    time_per_event: Duration,
 }
 
 /// Reads, schedules and runs jobs until the source closes or `stop` is cancelled, and then waits for running jobs.
@@ -111,27 +135,29 @@ pub(super) async fn work<S: Source>(
 ) -> Result<(), ConsumerError> {
     let instance = processor.instance();
     let Instance { config, status, .. } = instance;
-    let parallelism = parallelism(instance);
     // Stops the poller. Unlike shutdown, it lets buffered deliveries finish after the source closes.
     let draining = CancellationToken::new();
     let permits = Arc::new(Permits::new(config.max_concurrency()));
-    let throttle = Throttle::new(config);
-    let context = Arc::new(JobContext { processor: Arc::clone(processor), throttle, retry_scheduled: Notify::new() });
-    let (throttle, poller) = (&context.throttle, Poller::new(instance, &context.retry_scheduled, draining.clone()));
+    // External calls use no connection.
+    let slots = if processor.has_effects() { config.max_concurrency() } else { parallelism(instance) };
+    let (throttle, poll_wakeup) = (Throttle::new(config, slots), Notify::new());
+    let context = Arc::new(JobContext { processor: Arc::clone(processor), throttle, needs_poll: false.into() });
+    let poller = Poller::new(instance, &poll_wakeup, draining.clone());
     let mut monitor = LagMonitor::new(status.clone(), config.is_projection);
     let scheduler = Scheduler::new(config.batch_key.clone(), config.is_serial());
-    let unhandled = Unhandled::new(processor, record.clone(), reader.subscription().is_some());
-    let mut intake = Intake { instance, unhandled, scheduler, is_open: true, fatal: None };
+    let is_feed = reader.subscription().is_some();
+    let unhandled = Unhandled::new(processor, record.clone(), is_feed);
+    let mut intake = Intake { instance, unhandled, scheduler, is_open: true, is_feed, fatal: None };
     let (mut jobs, mut due) = (JoinSet::new(), Some(poller.next_due(false, 0)));
-    let mut is_paused = status.is_paused();
+    let (mut is_paused, mut share) = (status.is_paused(), Share::new(instance));
     let mut deadline = pin!(shutdown_deadline(instance));
     loop {
         if mem::replace(&mut is_paused, status.is_paused()) && !is_paused {
             monitor.restart();
         }
-        let limits = if throttle.is_probing() { BatchLimits::SINGLE } else { processor.batch_limits() };
         // Collect the deliveries that have already arrived, so that they can share a transaction.
         while intake.is_open
+            && share.is_held()
             && !is_paused
             && !stop.is_cancelled()
             && intake.has_capacity(&permits)
@@ -145,48 +171,48 @@ pub(super) async fn work<S: Source>(
         if is_stopping {
             scheduler.discard_queued();
         }
-        if throttle.is_probing() {
-            scheduler.promote_delivery();
-        }
-        let now = Instant::now();
         // A pause keeps the queued deliveries unacknowledged, like an outage of the database.
-        while !is_paused
-            && scheduler.has_ready()
-            && scheduler.held_until(limits, now).is_none()
-            && let Some(permit) = permits.try_acquire()
-            && throttle.try_start(now, jobs.len() > permits.suspended())
-            && let Some(job) = scheduler.next_job(limits, parallelism, now)
-        {
-            jobs.spawn(run_job(Arc::clone(&context), permit, job).in_current_span());
+        let next_start = if is_paused { None } else { start_jobs(&context, scheduler, &permits, &mut jobs) };
+        let is_throttled = next_start.is_some();
+        if !scheduler.has_due() && context.needs_poll.swap(false, Ordering::AcqRel) {
+            poll_wakeup.notify_one();
         }
-        let next_start = throttle.next_start().max(scheduler.held_until(limits, now).unwrap_or(now));
-        let has_ready = !is_paused && scheduler.has_ready();
-        let is_throttled = has_ready && next_start > now;
-        status.set_backing_off(has_ready && throttle.is_probing());
         if !is_reading {
             draining.cancel();
             if jobs.is_empty() && !is_throttled && due.is_none() && intake.unhandled.is_idle() {
                 break;
             }
         }
-        let can_read = is_reading && !is_paused && intake.has_capacity(&permits);
+        let is_full = !intake.has_capacity(&permits);
+        let can_read = is_reading && !is_paused && !is_full;
+        share.set_saturated(!jobs.is_empty() && (is_full || permits.try_acquire().is_none()));
+        let has_share = is_reading && share.is_held();
         tokio::select! {
             Some(result) = jobs.join_next() => match result.map_err(tokio::task::JoinError::try_into_panic) {
-                Ok(result) => intake.finish_job(result, stop),
+                Ok(result) => {
+                    share.set_saturated(false);
+                    intake.finish_job(result, stop, is_full);
+                }
                 Err(Ok(panic)) => resume_unwind(panic),
                 Err(Err(cancelled)) => intake.fail(ConsumerError::Ended(cancelled)),
             },
             Some(keys) = async { OptionFuture::from(due.as_mut()).await }, if due.is_some() => {
-                let all_active = keys.iter().all(|key| intake.scheduler.is_active(key));
-                due = is_reading.then(|| poller.next_due(all_active, jobs.len()));
-                keys.into_iter().filter(|_| is_reading).for_each(|key| intake.scheduler.push_retry(key));
+                due = is_reading.then(|| poller.next_due(true, jobs.len()));
+                if is_reading {
+                    intake.scheduler.push_due(keys);
+                }
             }
-            received = monitor.receive(reader, can_read), if is_reading => intake.receive(received),
+            received = monitor.receive(reader, can_read), if has_share => intake.receive(received),
+            () = share.expired(), if has_share => {
+                // A measurement that is no longer polled could keep a connection.
+                monitor.restart();
+                Box::pin(share.withdraw(reader)).await;
+            }
             finished = intake.unhandled.next() => if let Some(finished) = finished {
                 intake.unhandled.finish(finished, &mut intake.scheduler, is_reading);
             },
             () = permits.released() => {}
-            () = async { sleep_until(next_start).await }, if is_throttled => {}
+            _ = async { OptionFuture::from(next_start.map(sleep_until)).await }, if is_throttled => {}
             () = instance.memory.freed(), if !can_read => {}
             () = stop.cancelled(), if !is_stopping => {}
             () = &mut deadline, if is_stopping => break,
@@ -194,6 +220,34 @@ pub(super) async fn work<S: Source>(
     }
     let _ = timeout(ABORT_TIMEOUT, jobs.shutdown()).await;
     intake.fatal.map_or(Ok(()), Err)
+}
+
+/// Starts as many jobs as the limits allow. Returns when the next one can start, if it only waits for that time.
+fn start_jobs(
+    context: &Arc<JobContext>,
+    scheduler: &mut Scheduler,
+    permits: &Arc<Permits>,
+    jobs: &mut JoinSet<JobResult>,
+) -> Option<Instant> {
+    let JobContext { processor, throttle, .. } = &**context;
+    let (limits, parallelism) = (processor.batch_limits(), parallelism(processor.instance()));
+    loop {
+        let (permit, now) = (permits.try_acquire()?, Instant::now());
+        // A suspended retry has no slot, and may wait indefinitely.
+        let retries = scheduler.running_retries().saturating_sub(permits.suspended());
+        let retry_at = throttle.next_retry(retries, scheduler.has_ready()).filter(|_| scheduler.is_retry_next());
+        let ready_at = scheduler.has_ready().then(|| scheduler.held_until(limits, now).unwrap_or(now));
+        let start_at = retry_at.into_iter().chain(ready_at).min()?.max(throttle.next_start());
+        if start_at > now {
+            return Some(start_at);
+        }
+        if retry_at.is_some_and(|at| at <= now) {
+            scheduler.admit_retry();
+        } else if throttle.try_start(now) {
+            let job = scheduler.next_job(limits, parallelism, now)?;
+            jobs.spawn(with_deadlines(run_job(Arc::clone(context), permit, job)).in_current_span());
+        }
+    }
 }
 
 /// Completes when the shutdown timeout has elapsed since the first poll.
@@ -212,14 +266,22 @@ fn parallelism(instance: &Instance) -> usize {
 }
 
 pub(super) fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
-    let (consumer, max_connections) = (&*instance.name, instance.quota.pool_size());
+    /// The default concurrency exceeds the default pool, so it only causes a warning below this many transactions.
+    const MIN_SHARE: usize = 4;
+
+    let Instance { name, db, config, quota, .. } = instance;
+    let (consumer, max_connections, concurrency) = (&**name, quota.pool_size(), config.max_concurrency());
+    let (consumers, limit) = (quota.consumers(), quota.limit());
+    let is_crowded = consumers > 1 && limit < MIN_SHARE && db.get_database_backend() != DbBackend::Sqlite;
     // External calls use no connection, so they can benefit from a higher concurrency.
-    let concurrency = instance.config.concurrency.filter(|_| !has_effects).unwrap_or(1);
-    if concurrency > instance.quota.limit() {
+    if concurrency > limit && !has_effects && (config.concurrency.is_some() || is_crowded) {
         tracing::warn!(
             consumer,
             concurrency,
+            limit,
+            consumers,
             max_connections,
+            needed_connections = quota.pool_size_for(concurrency),
             "`concurrency` would exhaust the connection pool; running fewer handlers until `max_connections` is raised"
         );
     } else if max_connections == 1 && instance.db.get_database_backend() != DbBackend::Sqlite {
@@ -229,14 +291,19 @@ pub(super) fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
 }
 
 fn run_job(context: Arc<JobContext>, mut permit: Permit, job: Job) -> BoxFuture<'static, JobResult> {
+    let started_at = Instant::now();
     match job {
         Job::Single(key, task) => Box::pin(async move {
             let deferred_retry = run_task(&context, &mut permit, key.clone(), task).await;
-            JobResult { unprocessed: vec![AggregateBatch { key, deliveries: Vec::new() }], deferred_retry }
+            let unprocessed = vec![AggregateBatch { key, deliveries: Vec::new() }];
+            JobResult { unprocessed, deferred_retry, time_per_event: started_at.elapsed() }
         }),
         Job::Batch(batches) => Box::pin(async move {
             let _permit = permit;
-            JobResult { unprocessed: run_batch(&context, batches).await, deferred_retry: Ok(None) }
+            let size: usize = batches.iter().map(|batch| batch.deliveries.len()).sum();
+            let unprocessed = run_batch(&context, batches).await;
+            let time_per_event = started_at.elapsed() / u32::try_from(size.max(1)).unwrap_or(u32::MAX);
+            JobResult { unprocessed, deferred_retry: Ok(None), time_per_event }
         }),
     }
 }
@@ -251,26 +318,30 @@ async fn run_task(
     let instance = context.processor.instance();
     // The throttle has admitted the job's first attempt.
     let mut is_admitted = matches!(task, Task::RetryParked);
-    if let Task::Deliver(delivery) = task {
-        if instance.is_for_another(&delivery.event()) {
+    let is_postponed = matches!(task, Task::Postpone(_));
+    if let Task::Deliver(delivery) | Task::Postpone(delivery) = task {
+        let event = delivery.event();
+        if instance.is_for_another(&event) {
+            context.throttle.refund();
             delivery.acknowledge(&instance.status).await;
             return Ok(None);
         }
-        let item = WorkItem::Delivery(delivery.event());
+        let item = if is_postponed { WorkItem::Postponed(event) } else { WorkItem::Delivery(event) };
         let outcome = process_until_committed(context, permit, &item).await?;
         if reach(FaultPoint::AfterApply).await.is_ok() {
             delivery.acknowledge(&instance.status).await;
         }
         if !outcome.has_more_due() {
-            return Ok(None);
+            return Ok(is_postponed.then_some(key));
         }
         key = item.key();
     }
-    let item = WorkItem::Parked(key.clone());
-    // The aggregate's queued deliveries would fill the buffer if they waited for all parked events. They are parked in
-    // turn, so the limit must exceed their number for the backlog to shrink.
+    let (item, started_at) = (WorkItem::Parked(key.clone()), Instant::now());
+    // The aggregate's queued deliveries would fill the buffer if they waited for all parked events. A catch-up has no
+    // time slice, because its end would drop the deferred retry.
     for _ in 0..2 * instance.config.read_ahead() {
-        if !mem::take(&mut is_admitted) && !context.throttle.try_start(Instant::now(), false) {
+        let must_yield = started_at.elapsed() >= TIME_SLICE && !instance.turn().is_catch_up;
+        if !mem::take(&mut is_admitted) && (must_yield || !context.throttle.try_start(Instant::now())) {
             break;
         }
         // The remaining events stay due in the database, for another instance or for the end of the pause.
@@ -286,24 +357,37 @@ async fn run_task(
 
 /// Retries `item` indefinitely. Releases the permit while waiting on a problem that affects only this aggregate.
 async fn process_until_committed(context: &JobContext, permit: &mut Permit, item: &WorkItem) -> Result<Outcome, Halt> {
-    let JobContext { processor, throttle, retry_scheduled } = context;
+    let JobContext { processor, throttle, needs_poll } = context;
     let instance = processor.instance();
     let mut retry = Retry::new(instance).with_disconnect_probe();
     let mut rejection_delays = rejection_backoff();
     let mut prior = PriorAttempt::None;
+    let (is_retry, started_at) = (matches!(item, WorkItem::Parked(_)), Instant::now());
     loop {
-        let result = processor.process(item, &mut prior, &mut retry).await;
+        let result = crashes::process(processor, item, &mut prior, &mut retry).await;
         match result {
             Ok(outcome) => {
                 instance.status.record(&outcome);
-                let requested = prior.failed().and_then(|failed| failed.failure.outage_delay());
-                throttle.record(&outcome, requested.unwrap_or_default(), Instant::now());
-                if matches!(outcome, Outcome::Parked { reason: ParkReason::Failing | ParkReason::Unavailable, .. }) {
-                    retry_scheduled.notify_one();
+                let has_failed = matches!(
+                    outcome,
+                    Outcome::Parked { is_failure: true, .. } | Outcome::Parked { reason: ParkReason::Unavailable, .. }
+                );
+                let has_run_effects = matches!(prior, PriorAttempt::EffectsCompleted(_));
+                if has_failed && is_retry {
+                    // The time may include an outage of the database.
+                    let duration = started_at.elapsed().min(instance.config.handler_timeout);
+                    throttle.record_failed_retry(duration, Instant::now());
+                } else if !has_failed && !has_run_effects && !matches!(outcome, Outcome::Applied { .. }) {
+                    throttle.refund();
+                }
+                if has_failed || (is_retry && !outcome.has_more_due()) {
+                    needs_poll.store(true, Ordering::Release);
                 }
                 return Ok(outcome);
             }
             Err(ProcessError::Failed(failed)) => prior = PriorAttempt::Failed(failed),
+            // Another parked event became the next one while a suspect was waiting.
+            Err(ProcessError::Suspect(_)) => {}
             Err(ProcessError::Contended(delay)) => permit.suspend(instance, delay).await?,
             Err(ProcessError::Rejected(error)) => {
                 instance.status.record_write_error(&item.key(), &error);
@@ -318,15 +402,18 @@ async fn process_until_committed(context: &JobContext, permit: &mut Permit, item
 async fn run_batch(context: &JobContext, mut batches: Vec<AggregateBatch>) -> Vec<AggregateBatch> {
     let JobContext { processor, throttle, .. } = context;
     let status = &processor.instance().status;
+    // With a rate limit, only events without a handler are batched.
+    throttle.refund();
+    let Ok(guard) = crashes::admit(processor.instance(), None).await else { return batches };
     batches.sort_by(|left, right| left.key.cmp(&right.key));
     let groups = batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
     let mut outcomes = processor.process_batch(groups).await.into_iter();
+    drop(guard);
     let mut applied = Vec::new();
     for batch in &mut batches {
         let committed = outcomes.next().unwrap_or_default();
         for outcome in &committed {
             status.record(outcome);
-            throttle.record(outcome, Duration::ZERO, Instant::now());
         }
         applied.extend(batch.deliveries.drain(..committed.len().min(batch.deliveries.len())));
     }

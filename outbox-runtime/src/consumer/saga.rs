@@ -502,7 +502,7 @@ impl CatchUp {
     }
 
     fn is_complete(&mut self, status: &ConsumerStatus, now: Instant) -> bool {
-        if !status.health().ready || !status.caught_up || status.backing_off || status.paused {
+        if !status.health().ready || !status.caught_up || status.paused {
             *self = Self::new(now);
         }
         let received = status.applied + status.ignored + status.duplicates + status.parked;

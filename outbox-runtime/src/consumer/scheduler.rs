@@ -1,31 +1,44 @@
 //! Queues work per aggregate, so that each aggregate is in at most one running job.
 
 use std::{
-    collections::{HashMap, VecDeque},
-    mem,
+    collections::{HashMap, HashSet, VecDeque},
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
+    time::Duration,
 };
 
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{
     batching::{BatchLimits, MAX_DURATION, MAX_HOLD},
     config::{BatchKeyFn, MAX_BATCH_SIZE},
     memory::Reservation,
+    retry::SOURCE_TIMEOUT,
     status::StatusReporter,
     types::{AggregateKey, Outcome},
 };
 use crate::{
     event::{Envelope, RECIPIENT_HEADER},
     telemetry::chain,
-    transport::{Acknowledge, Incoming},
+    transport::{Acknowledge, Incoming, SourceError},
 };
 
 /// The number of deliveries in running batches at which no further job starts. On a saturated database, batches share
 /// its throughput, so their total size determines whether each meets its time limit.
 const MAX_BATCHED: usize = 512;
+
+/// While first attempts wait, at most one in this many jobs is a retry.
+const JOBS_PER_RETRY: usize = 5;
+/// The number of waiting retries at which the result of a poll is dropped. Its events stay due in the database.
+const ENOUGH_RETRIES: usize = 16;
+
+/// An aggregate is slow once its jobs have exceeded this time per event by a total of [`SLOW_AFTER`]. For faster
+/// events, parking would cost about as much as it saves.
+const SLOW_EVENT: Duration = Duration::from_millis(25);
+const SLOW_AFTER: Duration = Duration::from_secs(1);
+/// The number of queued tasks from which the deliveries of a slow aggregate are postponed.
+const MIN_BURST: usize = 32;
 
 /// A delivery and the duplicates that arrived while it was queued. Dropping it leaves them all to be redelivered.
 pub(super) struct UnackedDelivery {
@@ -65,7 +78,8 @@ impl UnackedDelivery {
 }
 
 async fn acknowledge(acknowledger: Box<dyn Acknowledge>, status: &StatusReporter) {
-    if let Err(error) = acknowledger.acknowledge().await {
+    let result = timeout(SOURCE_TIMEOUT, acknowledger.acknowledge()).await;
+    if let Err(error) = result.map_err(SourceError::unavailable).flatten() {
         // The broker will redeliver the event, and the inbox will detect the duplicate.
         let error = chain(&error);
         tracing::warn!(consumer = status.consumer(), error, "failed to acknowledge a processed delivery");
@@ -80,6 +94,8 @@ pub(super) struct AggregateBatch {
 
 pub(super) enum Task {
     Deliver(UnackedDelivery),
+    /// Parks the delivery without an attempt.
+    Postpone(UnackedDelivery),
     RetryParked,
 }
 
@@ -121,6 +137,13 @@ pub(super) struct Scheduler {
     /// An aggregate of the running job that took the last ready task, and until when new deliveries wait for that job.
     latest: Option<(AggregateKey, Instant)>,
     running_batches: Vec<RunningBatch>,
+    /// Aggregates with a due event that have not been admitted. They block no delivery and use no read-ahead.
+    due: VecDeque<AggregateKey>,
+    /// The aggregates whose current job is an admitted retry.
+    retrying: HashSet<AggregateKey>,
+    jobs_until_retry: usize,
+    /// By how much the jobs of an aggregate in `queues` have exceeded [`SLOW_EVENT`].
+    overruns: HashMap<AggregateKey, Duration>,
 }
 
 struct RunningBatch {
@@ -135,9 +158,17 @@ impl Scheduler {
         Self { batch_key, is_serial, ..Self::default() }
     }
 
-    /// Returns whether the aggregate is ready or running.
-    pub(super) fn is_active(&self, key: &AggregateKey) -> bool {
-        self.queues.contains_key(key)
+    pub(super) fn has_due(&self) -> bool {
+        !self.due.is_empty()
+    }
+
+    /// Returns whether a retry is waiting, and first attempts have had their share of the jobs.
+    pub(super) fn is_retry_next(&self) -> bool {
+        self.has_due() && (self.ready.is_empty() || self.jobs_until_retry == 0)
+    }
+
+    pub(super) fn running_retries(&self) -> usize {
+        self.retrying.len()
     }
 
     pub(super) fn has_ready(&self) -> bool {
@@ -175,44 +206,62 @@ impl Scheduler {
         self.push(key, Task::Deliver(delivery));
     }
 
-    /// Queues a retry ahead of the aggregate's deliveries, so that they cannot starve it.
-    pub(super) fn push_retry(&mut self, key: AggregateKey) {
-        match self.queues.get_mut(&key) {
-            Some(queue) if queue.iter().any(Task::is_retry) => {}
-            Some(queue) => {
-                self.queued += 1;
-                queue.push_front(Task::RetryParked);
+    /// Adds the result of a poll to the retries that wait for [`admit_retry`](Self::admit_retry).
+    pub(super) fn push_due(&mut self, keys: Vec<AggregateKey>) {
+        if self.due.len() < ENOUGH_RETRIES {
+            for key in keys {
+                if !self.retrying.contains(&key) && !self.due.contains(&key) {
+                    self.due.push_back(key);
+                }
             }
-            None => self.push(key, Task::RetryParked),
         }
     }
 
-    /// Queues a retry after the aggregate's deliveries, replacing any retry that is ahead of them.
+    /// Makes the first waiting retry the next job, or queues it after the other tasks of its aggregate.
+    pub(super) fn admit_retry(&mut self) {
+        let Some(key) = self.due.pop_front() else { return };
+        self.jobs_until_retry = JOBS_PER_RETRY;
+        if self.queues.contains_key(&key) {
+            return self.push_retry(key);
+        }
+        self.retrying.insert(key.clone());
+        self.push_retry(key);
+        self.ready.rotate_right(1);
+    }
+
+    /// Continues with an aggregate's parked events after its deliveries. If other aggregates are ready, this needs
+    /// another admission, so that the backlogs of an outage cannot fill the read-ahead.
     pub(super) fn defer_retry(&mut self, key: AggregateKey) {
-        if let Some(queue) = self.queues.get_mut(&key) {
-            let before = queue.len();
-            queue.retain(|task| !task.is_retry());
-            self.queued = self.queued.saturating_sub(before - queue.len());
+        if self.ready.is_empty() {
+            self.push_retry(key);
+        } else if !self.due.contains(&key) {
+            self.due.push_back(key);
         }
-        self.push(key, Task::RetryParked);
     }
 
-    /// Makes a delivery the next task if one can run, even if retries were queued before it.
-    ///
-    /// During an outage, each retry takes a whole probe interval. Deliveries that waited for them would delay healthy
-    /// aggregates, and fill the buffer.
-    pub(super) fn promote_delivery(&mut self) {
-        let index = self.ready.iter_mut().position(|(key, task)| {
-            if task.is_retry()
-                && let Some(delivery) = self.queues.get_mut(key).into_iter().flatten().find(|task| !task.is_retry())
-            {
-                mem::swap(task, delivery);
-            }
-            !task.is_retry()
-        });
-        if let Some(entry) = index.and_then(|index| self.ready.remove(index)) {
-            self.ready.push_front(entry);
+    fn push_retry(&mut self, key: AggregateKey) {
+        if !self.queues.get(&key).is_some_and(|queue| queue.iter().any(Task::is_retry)) {
+            self.push(key, Task::RetryParked);
         }
+    }
+
+    /// Records the time per event of an aggregate's job. A slow aggregate stays slow until its queue is empty.
+    pub(super) fn record_duration(&mut self, key: &str, duration: Duration) {
+        // A single long wait, as for a lock or during an outage, must not be enough.
+        let duration = duration.min(SLOW_AFTER / 4);
+        match self.overruns.get_mut(key) {
+            Some(overrun) if *overrun < SLOW_AFTER => *overrun = (*overrun + duration).saturating_sub(SLOW_EVENT),
+            None if duration > SLOW_EVENT && !self.is_serial => {
+                self.overruns.insert(key.to_owned(), duration.saturating_sub(SLOW_EVENT));
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns whether the aggregate is slow and has at least a fifth of the queued tasks.
+    fn is_slow_burst(&self, key: &str) -> bool {
+        self.overruns.get(key).is_some_and(|overrun| *overrun >= SLOW_AFTER)
+            && self.queues.get(key).is_some_and(|queue| queue.len() >= MIN_BURST.max(self.queued / 5))
     }
 
     fn push(&mut self, key: AggregateKey, task: Task) {
@@ -251,6 +300,7 @@ impl Scheduler {
     /// [`MAX_BATCHED`] for `parallelism` concurrent jobs.
     pub(super) fn next_job(&mut self, limits: BatchLimits, parallelism: usize, now: Instant) -> Option<Job> {
         let key = self.ready.front()?.0.clone();
+        self.jobs_until_retry = self.jobs_until_retry.saturating_sub(1);
         let share = limits.min.max(MAX_BATCHED / parallelism.max(1));
         let job = self.take_job(BatchLimits { max: limits.max.min(share), ..limits }, parallelism);
         if let Some(Job::Batch(batches)) = &job {
@@ -269,6 +319,7 @@ impl Scheduler {
         let only_ignored = limits.max == 1 && task.is_ignored();
         let limits = if only_ignored { BatchLimits { min: MAX_BATCH_SIZE, max: MAX_BATCH_SIZE } } else { limits };
         let (batch_key, first) = match task {
+            Task::Deliver(first) if self.is_slow_burst(&key) => return Some(Job::Single(key, Task::Postpone(first))),
             Task::Deliver(first) if limits.max > 1 && first.batch_key.is_some() => {
                 (first.batch_key.clone().unwrap_or_default(), first)
             }
@@ -305,6 +356,7 @@ impl Scheduler {
     /// Ends an aggregate's job. Unprocessed deliveries return to the front of its queue, to be processed individually.
     pub(super) fn finish(&mut self, unprocessed: AggregateBatch) {
         let AggregateBatch { key, deliveries } = unprocessed;
+        self.retrying.remove(&key);
         self.latest.take_if(|(latest, _)| *latest == key);
         self.running_batches.retain(|batch| batch.first_aggregate != key);
         let Some(queue) = self.queues.get_mut(&key) else { return };
@@ -316,12 +368,14 @@ impl Scheduler {
             self.ready.push_back((key, task));
         } else {
             self.queues.remove(&key);
+            self.overruns.remove(&key);
         }
     }
 
     /// Drops all tasks that have not started, without acknowledging them. Only for use during shutdown.
     pub(super) fn discard_queued(&mut self) {
         self.ready.clear();
+        self.due.clear();
         self.queues.values_mut().for_each(VecDeque::clear);
         self.queued = 0;
     }
@@ -337,6 +391,7 @@ mod tests {
     /// The limits that handlers reach if they take microseconds, or many milliseconds.
     const FAST: BatchLimits = BatchLimits { min: 256, max: 256 };
     const SLOW: BatchLimits = BatchLimits { min: 4, max: 32 };
+    const SINGLE: BatchLimits = BatchLimits { min: 1, max: 1 };
     const PARALLELISM: usize = 16;
 
     /// Queues one event for each aggregate.
@@ -456,7 +511,7 @@ mod tests {
 
     #[test]
     fn enough_deliveries_for_a_batch_are_not_held() {
-        for (limits, events) in [(FAST, 256), (SLOW, 4), (BatchLimits::SINGLE, 1)] {
+        for (limits, events) in [(FAST, 256), (SLOW, 4), (SINGLE, 1)] {
             let now = Instant::now();
             let (mut scheduler, _) = busy(now);
             deliver(&mut scheduler, 1..=events);
@@ -471,6 +526,40 @@ mod tests {
         deliver(&mut scheduler, 1..3);
         scheduler.push_retry("parked".into());
         assert_eq!(sizes(&start(&mut scheduler, FAST, now)), [2, 1]);
+    }
+
+    #[test]
+    fn retries_use_no_read_ahead_and_a_fifth_of_the_jobs() {
+        let (mut scheduler, mut retries) = (Scheduler::default(), 0);
+        deliver(&mut scheduler, 0..100);
+        for poll in 0..10 {
+            scheduler.push_due((0..64).map(|id| format!("{poll}/{id}")).collect());
+        }
+        assert_eq!((scheduler.queued(), scheduler.due.len()), (100, 64));
+        for _ in 0..100 {
+            if scheduler.is_retry_next() {
+                scheduler.admit_retry();
+            }
+            let job = scheduler.next_job(SINGLE, 1, Instant::now());
+            retries += u32::from(matches!(job, Some(Job::Single(_, Task::RetryParked))));
+        }
+        assert_eq!(retries, 20);
+    }
+
+    #[test]
+    fn burst_is_postponed_only_if_it_stays_slow_and_is_not_serial() {
+        for (millis, is_serial, expected) in [(100, false, true), (5, false, false), (100, true, false)] {
+            let (mut scheduler, mut is_postponed) = (Scheduler::new(None, is_serial), false);
+            deliver(&mut scheduler, [1; 100]);
+            let mut duration = Duration::from_mins(1);
+            while let Some(Job::Single(key, task)) = scheduler.next_job(SINGLE, 1, Instant::now()) {
+                is_postponed |= matches!(task, Task::Postpone(_));
+                scheduler.record_duration(&key, duration);
+                finish(&mut scheduler, vec![key]);
+                duration = Duration::from_millis(millis);
+            }
+            assert_eq!((is_postponed, scheduler.overruns.len()), (expected, 0));
+        }
     }
 
     #[test]

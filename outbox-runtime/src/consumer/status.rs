@@ -45,14 +45,13 @@ pub struct ConsumerStatus {
     pub database_unavailable: bool,
     /// The source has [connected](crate::transport::Source::connect). Stays `true` during later outages.
     pub source_connected: bool,
-    /// The statement of a timed-out handler is still running, or slow handlers leave this consumer no connection.
+    /// A handler has blocked its thread for longer than its timeout, the statement of a timed-out handler is still
+    /// running, or slow handlers leave this consumer no connection.
     pub blocked_by_handler: bool,
     /// The source cannot reach its broker.
     pub source_unavailable: bool,
     /// An operator has [paused](crate::admin::pause_consumer) the consumer. The instance stays ready.
     pub paused: bool,
-    /// Events wait because a dependency is [unavailable](crate::consumer::unavailable). Readiness is unaffected.
-    pub backing_off: bool,
     /// The instance is reading earlier events from its logs. It stays ready.
     pub catching_up: bool,
     /// Another instance, or a rebuild, holds the [lease](crate::consumer::ConsumerBuilder::lease). This one stays ready.
@@ -116,7 +115,7 @@ impl ConsumerStatus {
         } else if self.database_unavailable {
             Health::not_ready("the database is unreachable, read-only or full", None)
         } else if self.blocked_by_handler {
-            Health::not_ready("a handler or its statement is blocking a database connection", None)
+            Health::not_ready("a handler or its statement is blocking a database connection or a thread", None)
         } else if self.source_unavailable && !(self.paused && self.source_connected) {
             // A paused instance does not read, so it would not notice a recovery.
             Health::not_ready("the source is unavailable", None)
@@ -279,10 +278,6 @@ impl StatusReporter {
             tracing::info!(consumer = &*self.consumer, paused, "consumer was paused or resumed");
         }
         is_changed
-    }
-
-    pub(super) fn set_backing_off(&self, backing_off: bool) {
-        self.status.send_if_modified(|status| mem::replace(&mut status.backing_off, backing_off) != backing_off);
     }
 
     fn observed(&self) -> MutexGuard<'_, Observed> {

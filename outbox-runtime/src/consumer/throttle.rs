@@ -1,4 +1,4 @@
-//! Delays jobs to keep to the rate limit, and while a dependency of the handlers is unavailable.
+//! Delays jobs to keep to the rate limit, and retries so that first attempts come first.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -7,87 +7,71 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::{config::Config, types::Outcome};
-use crate::{backoff::RetryPolicy, rate_limiter::RateLimiter, store::inbox::ParkReason};
+use super::config::Config;
+use crate::rate_limiter::RateLimiter;
 
-/// The number of new events that must find a dependency unavailable, without a success in between, to start probing.
-/// Retries do not count, so an event that always fails delays no other aggregate.
-const FAILURE_THRESHOLD: u32 = 3;
-const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(30);
-/// The limit of a probe interval that a handler has requested, which may concern only its own event.
-const MAX_REQUESTED_INTERVAL: Duration = Duration::from_mins(5);
+/// The number of retries that may fail per second, or per minimum backoff if that is shorter. Successful retries do not
+/// count, so a recovery is not slowed.
+const FAILED_RETRIES: u32 = 20;
 
-/// A rate limiter and a circuit breaker, shared by the jobs of one instance.
+/// The limits that the jobs of one instance share.
 pub(super) struct Throttle {
-    retries: RetryPolicy,
+    max_retries: usize,
+    /// The time in which [`FAILED_RETRIES`] may fail.
+    period: Duration,
     state: Mutex<State>,
 }
 
 struct State {
     limiter: RateLimiter,
-    failures: u32,
-    probes: u32,
-    /// `None` while the breaker is closed.
-    probe_at: Option<Instant>,
-}
-
-impl State {
-    fn next_start(&self) -> Instant {
-        let slot = self.limiter.next_slot();
-        self.probe_at.map_or(slot, |probe_at| probe_at.max(slot))
-    }
+    retry_at: Instant,
+    /// Until when waiting first attempts get every slot, to make up for the time that a failed retry took.
+    yields_until: Instant,
 }
 
 impl Throttle {
-    pub(super) fn new(config: &Config) -> Self {
-        let state = State { limiter: RateLimiter::new(config.rate_limit), failures: 0, probes: 0, probe_at: None };
-        Self { retries: config.retries, state: Mutex::new(state) }
-    }
-
-    pub(super) fn is_probing(&self) -> bool {
-        self.state().probe_at.is_some()
+    /// Creates the limits for an instance in which `slots` jobs can make progress at once.
+    pub(super) fn new(config: &Config, slots: usize) -> Self {
+        let now = Instant::now();
+        let state = State { limiter: RateLimiter::new(config.rate_limit), retry_at: now, yields_until: now };
+        let period = config.retries.bounded(Duration::ZERO).min(Duration::from_secs(1));
+        Self { max_retries: (slots / 2).max(1), period, state: Mutex::new(state) }
     }
 
     /// Returns the time before which no attempt may start.
     pub(super) fn next_start(&self) -> Instant {
-        self.state().next_start()
+        self.state().limiter.next_slot()
     }
 
-    /// Returns whether an attempt may start, and counts it if so. `is_busy` means that another one is running.
-    pub(super) fn try_start(&self, now: Instant, is_busy: bool) -> bool {
-        let mut state = self.state();
-        if state.next_start() > now || (is_busy && state.probe_at.is_some()) {
-            return false;
+    /// Returns whether an attempt may start, and counts it if so.
+    pub(super) fn try_start(&self, now: Instant) -> bool {
+        let limiter = &mut self.state().limiter;
+        let is_free = limiter.next_slot() <= now;
+        if is_free {
+            limiter.reserve(now);
         }
-        state.limiter.reserve(now);
-        true
+        is_free
     }
 
-    /// Updates the breaker. An outcome that says nothing about the dependency lets the next probe start immediately.
-    pub(super) fn record(&self, outcome: &Outcome, requested: Duration, now: Instant) {
-        match outcome {
-            Outcome::Applied { .. } => self.record_success(),
-            Outcome::Parked { reason: ParkReason::Unavailable, is_new, .. } => {
-                self.record_outage(*is_new, requested, now);
-            }
-            _ => {}
+    /// Stops counting an attempt that called no application code.
+    pub(super) fn refund(&self) {
+        self.state().limiter.refund();
+    }
+
+    /// Returns when another retry may start, or `None` if one of those that are `running` must end first.
+    pub(super) fn next_retry(&self, running: usize, has_first_attempts: bool) -> Option<Instant> {
+        let state = self.state();
+        if has_first_attempts {
+            (running == 0).then_some(state.retry_at.max(state.yields_until))
+        } else {
+            (running < self.max_retries).then_some(state.retry_at)
         }
     }
 
-    fn record_success(&self) {
+    pub(super) fn record_failed_retry(&self, duration: Duration, now: Instant) {
         let mut state = self.state();
-        (state.failures, state.probes, state.probe_at) = (0, 0, None);
-    }
-
-    fn record_outage(&self, is_new: bool, requested: Duration, now: Instant) {
-        let mut state = self.state();
-        state.failures = state.failures.saturating_add(u32::from(is_new));
-        // Attempts that started before the breaker opened are not probes.
-        if state.failures >= FAILURE_THRESHOLD && state.probe_at.is_none_or(|at| at <= now) {
-            state.probes = state.probes.saturating_add(1);
-            let backoff = self.retries.delay_forever(state.probes).min(MAX_PROBE_INTERVAL);
-            state.probe_at = Some(now + backoff.max(requested.min(MAX_REQUESTED_INTERVAL)));
-        }
+        state.retry_at = state.retry_at.max(now.checked_sub(self.period).unwrap_or(now)) + self.period / FAILED_RETRIES;
+        state.yields_until = now + duration;
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -100,39 +84,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hour_long_outage_is_probed_one_event_at_a_time() {
-        let throttle = Throttle::new(&Config::default());
-        let (start, mut probes) = (Instant::now(), 0);
-        for _ in 0..16 {
-            throttle.record_outage(true, Duration::ZERO, start);
+    fn failed_retries_keep_to_their_rate_and_delay_no_first_attempt() {
+        let throttle = Throttle::new(&Config::default(), 16);
+        let start = Instant::now() + Duration::from_hours(1);
+        let mut now = start;
+        for _ in 0..61 * FAILED_RETRIES {
+            throttle.record_failed_retry(Duration::ZERO, now);
+            assert!(throttle.try_start(now));
+            now = now.max(throttle.next_retry(0, false).unwrap_or(now));
         }
-        assert!(!throttle.try_start(start, false) && throttle.next_start() <= start + Duration::from_secs(2));
-        while throttle.next_start() < start + Duration::from_hours(1) {
-            let now = throttle.next_start();
-            assert!(!throttle.try_start(now, true) && throttle.try_start(now, false));
-            throttle.record_outage(false, Duration::ZERO, now);
-            probes += 1;
-        }
-        assert!((119..130).contains(&probes), "{probes}");
-        throttle.record_success();
-        assert!(throttle.try_start(start + Duration::from_hours(1), true));
+        assert_eq!(now - start, Duration::from_mins(1));
     }
 
     #[test]
-    fn retries_of_one_event_delay_no_other() {
-        let (throttle, now) = (Throttle::new(&Config::default()), Instant::now());
-        for retry in 0..100 {
-            throttle.record_outage(retry == 0, Duration::from_hours(1), now);
-        }
-        assert!(throttle.try_start(now, true));
-    }
-
-    #[test]
-    fn requested_delay_postpones_probes_up_to_a_limit() {
-        let (throttle, now) = (Throttle::new(&Config::default()), Instant::now());
-        for _ in 0..FAILURE_THRESHOLD {
-            throttle.record_outage(true, Duration::from_hours(1), now);
-        }
-        assert_eq!(throttle.next_start(), now + MAX_REQUESTED_INTERVAL);
+    fn retries_leave_slots_and_time_to_first_attempts() {
+        let (throttle, now) = (Throttle::new(&Config::default(), 16), Instant::now());
+        assert!(throttle.next_retry(7, false).is_some() && throttle.next_retry(8, false).is_none());
+        assert_eq!(throttle.next_retry(1, true), None);
+        throttle.record_failed_retry(Duration::from_secs(30), now);
+        assert_eq!(throttle.next_retry(0, true), Some(now + Duration::from_secs(30)));
     }
 }

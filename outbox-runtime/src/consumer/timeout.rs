@@ -24,7 +24,7 @@ struct PoolExhausted(#[source] BoxError);
 
 /// Returns the failure of a callback that was cancelled by the handler timeout.
 ///
-/// If the callback had a transaction, waits for its last statement, which keeps the aggregate locked until it ends.
+/// If the callback had a transaction, waits until its last statement ends or the connection is discarded.
 pub(super) fn timed_out<'a>(
     instance: &'a Instance,
     info: &'a AttemptInfo,

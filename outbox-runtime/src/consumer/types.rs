@@ -27,6 +27,8 @@ pub(super) fn key_of(event: &Envelope) -> AggregateKey {
 #[derive(Debug)]
 pub(super) enum WorkItem {
     Delivery(Arc<Envelope>),
+    /// A delivery to park as due, without an attempt, so that it leaves the read-ahead.
+    Postponed(Arc<Envelope>),
     /// The next parked event of an aggregate.
     Parked(AggregateKey),
 }
@@ -34,14 +36,14 @@ pub(super) enum WorkItem {
 impl WorkItem {
     pub(super) fn sequence_name(&self) -> &str {
         match self {
-            Self::Delivery(event) => event.context.ordering_key().name,
+            Self::Delivery(event) | Self::Postponed(event) => event.context.ordering_key().name,
             Self::Parked(key) => key.split('/').nth(1).unwrap_or_default(),
         }
     }
 
     pub(super) fn key(&self) -> AggregateKey {
         match self {
-            Self::Delivery(event) => key_of(event),
+            Self::Delivery(event) | Self::Postponed(event) => key_of(event),
             Self::Parked(key) => key.clone(),
         }
     }
@@ -187,7 +189,7 @@ pub(super) struct HandlerTimeout {
 pub(super) enum Failure {
     /// The payload could not be decoded.
     Decode(DecodeError),
-    /// The broker's message is malformed, or the consumer does not accept its origin.
+    /// The broker's message is malformed, the consumer does not accept its origin, or it crashes the process.
     Unreadable(String),
     /// A saga instance has a state version or a step that this deployment does not know.
     NeedsUpgrade { reason: String },
@@ -290,6 +292,8 @@ pub(super) enum AttemptError {
     Store(StoreError),
     /// Another instance is processing the aggregate and may need this much more time.
     Contended(Duration),
+    /// The event may have crashed an instance, so it must run alone.
+    Suspect(AttemptInfo),
     Halt(Halt),
 }
 

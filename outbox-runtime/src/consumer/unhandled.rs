@@ -1,6 +1,6 @@
 //! Keeps the events for which a consumer has no handler from costing a transaction each.
 //!
-//! Those of an aggregate that it reads must advance their position, so they are collected into batches. Those of other
+//! Events of an aggregate that it reads must advance the position, so they are collected into batches. Events of other
 //! aggregates are only acknowledged. A newer release may have begun to read them, so they wait until the consumer's
 //! record has been read again.
 

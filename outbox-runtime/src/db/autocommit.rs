@@ -10,9 +10,9 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, QueryResult, 
 
 use super::{
     classify::{is_connection_lost, is_immediately_retryable},
+    deadline,
     error::{StoreError, TxError},
     failover::reconnect_if_read_only,
-    pool::must_finish_statements,
     pooler::is_behind_pooler,
     schemas::Schemas,
     transaction::{
@@ -184,7 +184,7 @@ async fn run_with_retry<O: Operation>(
         let result = if needs_transaction {
             Box::pin(run_in_transaction(db, statement, operation)).await
         } else {
-            operation.run(ConnectionRef::pool(db), (!must_finish_statements(db)).then_some(db), statement).await
+            operation.run(ConnectionRef::pool(db), (!deadline::applies_to(db)).then_some(db), statement).await
         };
         match result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS) {
             // A relay's pool does not test connections before every use.

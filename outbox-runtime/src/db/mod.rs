@@ -2,6 +2,7 @@
 
 pub(crate) mod autocommit;
 mod classify;
+mod deadline;
 pub(crate) mod dialect;
 mod error;
 pub(crate) mod failover;
@@ -16,6 +17,7 @@ pub(crate) use classify::{
     database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_rolled_back, is_transient,
     may_be_missing_table, mysql_number,
 };
+pub(crate) use deadline::{with_deadlines, without_deadlines};
 pub(crate) use dialect::Dialect;
 pub use error::{StoreError, TxError};
 pub(crate) use error::{setup_hint, wrap_in_db_err};

@@ -130,6 +130,20 @@ impl PoolShare {
         1 + self.quota.division().shared_target()
     }
 
+    /// Returns the number of consumers that share the pool.
+    pub(crate) fn consumers(&self) -> usize {
+        self.quota.division().consumers
+    }
+
+    /// Returns the smallest `max_connections` with which [`limit`](Self::limit) reaches `concurrency`.
+    pub(crate) fn pool_size_for(&self, concurrency: usize) -> usize {
+        let mut division = Division { permits: concurrency, consumers: self.consumers(), shared: 0 };
+        while 1 + division.shared_target() < concurrency {
+            division.permits += 1;
+        }
+        division.permits + 1
+    }
+
     /// Returns whether other consumers leave this one at most its own permit.
     pub(crate) fn is_crowded_out(&self) -> bool {
         self.held.get() <= 1 && self.quota.division().consumers > 1

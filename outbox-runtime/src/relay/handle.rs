@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     backoff::RetryPolicy,
-    db::{Dialect, StoreError, pool::RelayPool},
+    db::{Dialect, StoreError, pool::RelayPool, with_deadlines},
     event::check_emitted_events,
     notify::ListenerState,
     retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, LogRetention, Retention, SharedSink},
@@ -563,6 +563,6 @@ fn spawn_cleanup(
         .run(shutdown, move |cleanup: &CleanupStatus| status.send_modify(|status| status.cleanup.clone_from(cleanup)));
     tokio::spawn(async move {
         let _in_use = in_use;
-        run.await;
+        with_deadlines(Box::pin(run)).await;
     })
 }

@@ -13,7 +13,7 @@ use super::{
     runner::{CleanupRunner, DEFAULT_LEASE},
 };
 use crate::{
-    db::{StoreError, with_timeout},
+    db::{StoreError, with_deadlines, with_timeout},
     store::{cleanup::lease::advertise_retention, stats::database},
     telemetry::{chain, quiet},
 };
@@ -90,7 +90,7 @@ impl RetentionTask {
             };
             let clean = async {
                 if let Some(runner) = runner {
-                    Box::pin(runner.run(token.clone(), |_| {})).await;
+                    with_deadlines(Box::pin(runner.run(token.clone(), |_| {}))).await;
                 }
             };
             tokio::join!(renew, clean);

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// The health of a relay or consumer, for liveness and readiness probes.
+/// The health of a service, relay or consumer. Give a load balancer only that of a service.
 ///
 /// It reflects the last observed state and requires no I/O, so it is cheap to check often.
 ///
@@ -19,11 +19,12 @@ use serde::Serialize;
 #[non_exhaustive]
 #[doc(alias("liveness", "readiness", "health check"))]
 pub struct Health {
-    /// Whether the task is running. Once `false`, it stays `false`, and the relay or consumer must be restarted.
+    /// Whether the task is running. Once `false`, it stays `false`, and the task must be restarted.
     pub live: bool,
-    /// Whether the task can currently process events. A live task recovers from outages without a restart.
+    /// Whether a service should get traffic, or whether a relay or consumer can currently process events. A live task
+    /// recovers from outages without a restart.
     pub ready: bool,
-    /// The reason that the task is not live or not ready.
+    /// The reason that the task is not live or not ready. A ready service lists the problems of its components.
     pub reason: Option<String>,
 }
 

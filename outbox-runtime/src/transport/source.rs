@@ -52,7 +52,7 @@ pub type LagFuture = Pin<Box<dyn Future<Output = Result<Lag, SourceError>> + Sen
 #[doc(alias("subscription", "receiver", "transport"))]
 pub trait Source: Send {
     /// Connects and subscribes for `consumer`, so that the source receives every event published afterwards. Must be
-    /// cancel safe.
+    /// cancel safe: a consumer cancels and repeats a call that takes 45 seconds.
     ///
     /// A source should name its group after the consumer, and fail if the group belongs to another consumer.
     ///
@@ -88,6 +88,7 @@ pub trait Source: Send {
     ///
     /// A consumer calls this when it stops, and waits a few seconds at most. A projection also calls it to stand by,
     /// and may then [`connect`](Self::connect) again. A source that keeps its share delays those events until then.
+    /// An instance that cannot take work disconnects too, and may acknowledge its earlier deliveries afterwards.
     /// The default does nothing, so a wrapper must forward the call.
     fn disconnect(&mut self) -> impl Future<Output = ()> + Send {
         std::future::ready(())

@@ -10,9 +10,11 @@ use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 use outbox_runtime::MigrateOptions;
 use sea_orm::{
-    ConnectOptions, ConnectionTrait, Database, DatabaseConnection, DbBackend, Statement,
+    ConnectOptions, ConnectionTrait, Database, DatabaseConnection, DbBackend, Schema, Statement,
     sqlx::sqlite::SqliteJournalMode,
 };
+
+use crate::order;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum DatabaseKind {
@@ -93,6 +95,14 @@ impl BenchDatabase {
     pub(crate) async fn create(kind: DatabaseKind) -> Result<Self> {
         let database = Self::empty(kind).await?;
         outbox_runtime::migrate(&database.conn).await?;
+        Ok(database)
+    }
+
+    /// Creates a database that also has the table of orders.
+    pub(crate) async fn with_orders(kind: DatabaseKind) -> Result<Self> {
+        let database = Self::create(kind).await?;
+        let table = Schema::new(database.conn.get_database_backend()).create_table_from_entity(order::Entity);
+        database.conn.execute(&table).await?;
         Ok(database)
     }
 

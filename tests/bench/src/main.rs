@@ -14,6 +14,7 @@ mod database;
 mod database_bus;
 mod evolution;
 mod growth;
+mod isolation;
 mod latency;
 mod machine;
 mod memory;
@@ -89,6 +90,11 @@ enum Suite {
         #[arg(long)]
         notify: bool,
     },
+    /// Measures the latency of healthy aggregates while others fail, crash, block or are slow.
+    Isolation(isolation::IsolationArguments),
+    /// Child process of `isolation`. Runs a replica until it is killed or crashes.
+    #[command(hide = true)]
+    IsolationChild { incident: isolation::Incident, url: String },
     /// Measures save latency while cleanup deletes expired events.
     Cleanup(cleanup::CleanupArguments),
     /// Measures how the relay scales with table size, holds, lanes, relay count and long transactions.
@@ -149,6 +155,7 @@ impl Suite {
             #[cfg(feature = "brokers")]
             Self::Brokers(arguments) => (postgres, arguments.options.json),
             Self::DatabaseBus(arguments) => (postgres, arguments.options.json),
+            Self::Isolation(arguments) => (postgres, arguments.options.json),
             Self::Cleanup(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Growth(arguments) => (postgres, arguments.options.json),
             Self::Evolution(arguments) => (None, arguments.options.json),
@@ -160,6 +167,7 @@ impl Suite {
             | Self::ProjectionChild { .. }
             | Self::SagaChild { .. }
             | Self::DatabaseBusChild { .. }
+            | Self::IsolationChild { .. }
             | Self::LatencyChild { .. }
             | Self::MemoryChild { .. }
             | Self::Drain { .. } => {
@@ -217,6 +225,8 @@ async fn main() -> anyhow::Result<()> {
         Suite::Brokers(arguments) => Box::pin(brokers::run(&arguments)).await,
         Suite::DatabaseBus(arguments) => Box::pin(database_bus::run(&arguments)).await,
         Suite::DatabaseBusChild { url, notify } => Box::pin(database_bus::run_replica(&url, notify)).await,
+        Suite::Isolation(arguments) => Box::pin(isolation::run(&arguments)).await,
+        Suite::IsolationChild { incident, url } => Box::pin(isolation::run_replica(incident, &url)).await,
         Suite::Cleanup(arguments) => Box::pin(cleanup::run(&arguments)).await,
         Suite::Growth(arguments) => Box::pin(growth::run(&arguments)).await,
         Suite::Evolution(arguments) => Box::pin(evolution::run(&arguments)).await,

@@ -5,9 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::ValueEnum;
 use outbox_runtime::aggregate::save_all;
-use sea_orm::{
-    ActiveModelTrait as _, ConnectionTrait as _, DatabaseConnection, DbBackend, Schema, Set, TransactionTrait as _,
-};
+use sea_orm::{ActiveModelTrait as _, DatabaseConnection, Set, TransactionTrait as _};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
@@ -15,8 +13,8 @@ use crate::{
     cost::measure_cost,
     database::{BenchDatabase, DatabaseKind, connect_with},
     order::{self, DirectOrder, Order},
-    report::{Case, Goal, IS_SET, Measurement, RunOptions},
-    rivals::{self, Rival},
+    report::{Case, Goal, IS_SET, Measurement, RunOptions, selected_or_all},
+    rivals::{self, Rival, RivalOptions},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -48,9 +46,8 @@ pub(crate) struct ProducerArguments {
     /// Duration of each measurement, in milliseconds.
     #[arg(long, default_value_t = 3_000, default_value_if("quick", IS_SET, "100"))]
     millis: u32,
-    /// Also builds and measures other outbox crates.
-    #[arg(long)]
-    rivals: bool,
+    #[command(flatten)]
+    rivals: RivalOptions,
     #[command(flatten)]
     pub(crate) options: RunOptions,
 }
@@ -64,8 +61,7 @@ enum Variant {
 }
 
 pub(crate) async fn run(arguments: &ProducerArguments) -> Result<()> {
-    let workloads = if arguments.cases.is_empty() { Workload::value_variants() } else { &arguments.cases };
-    for workload in workloads {
+    for workload in selected_or_all(&arguments.cases) {
         let pool_sizes: &[u32] = if *workload == Workload::New { &[1, 8, 32] } else { &[8] };
         for connections in pool_sizes {
             measure(arguments, *workload, *connections).await?;
@@ -86,14 +82,11 @@ async fn measure(arguments: &ProducerArguments, workload: Workload, connections:
     let name = format!("skip_hooks: {description}, {connections} connections");
     let mut direct = Case::new("producer", name, "transactions/s", Variant::SkipHooks, "skip_hooks");
     direct = direct.against(Variant::Ours, "default save", Goal::ReportOnly);
-    if arguments.rivals && workload != Workload::Many {
-        for rival in Rival::ALL {
-            case = case.against(Variant::Crate(rival), rival.name(), Goal::ReportOnly);
-            direct = direct.against(Variant::Crate(rival), rival.name(), Goal::ReportOnly);
-        }
+    if workload != Workload::Many {
+        case = arguments.rivals.add_baselines(case, Variant::Crate);
+        direct = arguments.rivals.add_baselines(direct, Variant::Crate);
     }
-    let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
-    database.conn.execute(&Schema::new(DbBackend::Postgres).create_table_from_entity(order::Entity)).await?;
+    let database = BenchDatabase::with_orders(DatabaseKind::Postgres).await?;
     let db = connect_with(&database.url, connections).await?;
     let run_once = async |variant| {
         if let Variant::Crate(rival) = variant {

@@ -1,7 +1,7 @@
 //! Collects measurements over several rounds and reports their medians and ratios.
 
 use anyhow::Result;
-use clap::builder::ArgPredicate;
+use clap::{ValueEnum, builder::ArgPredicate};
 use serde_json::json;
 
 use crate::cost::Cost;
@@ -21,6 +21,11 @@ pub(crate) struct RunOptions {
     /// Prints one JSON object per line instead of a table.
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+/// Returns the cases selected on the command line, or all cases if none is selected.
+pub(crate) fn selected_or_all<C: ValueEnum>(cases: &[C]) -> &[C] {
+    if cases.is_empty() { C::value_variants() } else { cases }
 }
 
 /// Target for the ratio of our result to a baseline.

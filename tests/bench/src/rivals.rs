@@ -5,7 +5,7 @@ use tokio::process::Command;
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    report::Measurement,
+    report::{Case, Goal, Measurement},
 };
 
 pub(crate) const TARGET_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/rivals");
@@ -41,6 +41,25 @@ impl Rival {
             Self::OutboxPostgres => "outbox-postgres",
             Self::HexeractOutboxSql => "hexeract-outbox-sql",
         }
+    }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct RivalOptions {
+    /// Also builds and measures other outbox crates.
+    #[arg(long = "rivals")]
+    enabled: bool,
+}
+
+impl RivalOptions {
+    /// Adds each crate as a baseline if `--rivals` is set.
+    pub(crate) fn add_baselines<V: Copy + PartialEq>(&self, mut case: Case<V>, variant: fn(Rival) -> V) -> Case<V> {
+        if self.enabled {
+            for rival in Rival::ALL {
+                case = case.against(variant(rival), rival.name(), Goal::ReportOnly);
+            }
+        }
+        case
     }
 }
 

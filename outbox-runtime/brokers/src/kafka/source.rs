@@ -552,8 +552,12 @@ impl Client {
         };
         let (topic, partition, offset) = (message.topic().to_owned(), message.partition(), message.offset());
         self.offsets.record_delivery(&topic, partition, offset);
-        let client = Arc::clone(self);
-        let acknowledge = async move || client.acknowledge(&topic, partition, offset).map_err(SourceError::unavailable);
+        // An unfinished delivery must not keep a disconnected client in its group.
+        let client = Arc::downgrade(self);
+        let acknowledge = async move || match client.upgrade() {
+            Some(client) => client.acknowledge(&topic, partition, offset).map_err(SourceError::unavailable),
+            None => Ok(()),
+        };
         Ok(Incoming::new(to_envelope(&message), acknowledge))
     }
 

@@ -28,8 +28,8 @@ pub struct NatsTransport {
 }
 
 impl NatsTransport {
-    /// Creates a transport that connects like [`connect_nats`], but in the background, so that a service can start while
-    /// the server is down. The service is not ready while the server is unreachable or rejects its credentials.
+    /// Creates a transport that connects like [`connect_nats`], but in the background, so that a service can start
+    /// while the server is down. The service's health reports an unreachable server or rejected credentials.
     ///
     /// # Errors
     /// Returns an error if the URL is invalid.

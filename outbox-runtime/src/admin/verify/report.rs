@@ -25,7 +25,7 @@ pub enum EventState {
     /// The consumer has parked it because another event has used its sequence number.
     Conflict,
     /// The log or the inbox no longer shows whether it was applied. Or it may still arrive, because Debezium is not
-    /// running, or a broker's consumer is stopped, paused, backing off or stalled.
+    /// running, or a broker's consumer is stopped, paused or stalled.
     Unverified,
     /// The consumer has parked it.
     Parked,

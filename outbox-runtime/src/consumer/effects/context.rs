@@ -24,7 +24,7 @@ use crate::{
         retry::{rejection_backoff, try_with_retry},
         types::{AttemptError, key_of},
     },
-    db::{StoreError, Tx, is_invalid_data, read_committed},
+    db::{StoreError, Tx, is_invalid_data, read_committed, with_deadlines},
     event::{ERASED_TEXT, Envelope},
     store::inbox::effects::{EffectJournal, EffectState, NewCall, StoredResponse},
     telemetry::chain,
@@ -32,6 +32,11 @@ use crate::{
 
 /// How many times the database may reject a response before the success is recorded without it.
 const MAX_RESPONSE_REJECTIONS: u32 = 10;
+
+/// How long a call that allows overlap waits for a started one. Every instance retries the same parked events, but a
+/// crashed instance should not delay them for a whole timeout.
+const OVERLAP_DELAY: Duration = Duration::from_secs(3);
+const OVERLAP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a call may start while another instance is making it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -135,12 +140,14 @@ impl EffectContext {
         self.reserve_name(step)?;
         let call = NewCall { id: Uuid::now_v7(), timeout };
         let start = Box::pin(self.claim(step, call, overlap, self.can_be_overtaken)).await?;
-        if let StepStart::Claimed(claim) = &start
-            && !self.can_be_overtaken
-        {
-            self.with_retry(step, || self.erase_if_late(step)).await?;
-            // That may have waited for an outage to end, during which another instance can have made the call.
-            if claim.deadline <= Instant::now() {
+        if let StepStart::Claimed(claim) = &start {
+            if !self.can_be_overtaken {
+                self.with_retry(step, || self.erase_if_late(step)).await?;
+            }
+            // Releasing the connection may have woken a task that only this thread can run, and the call may block it.
+            tokio::task::yield_now().await;
+            // If the claim has expired meanwhile, as in an outage, another instance can have made the call.
+            if !self.can_be_overtaken && claim.deadline <= Instant::now() {
                 return Box::pin(self.claim(step, call, overlap, true)).await;
             }
         }
@@ -156,6 +163,7 @@ impl EffectContext {
     ) -> Result<StepStart, EffectError> {
         let (db, journal) = (&self.instance.db, &self.journal);
         let NewCall { id: call_id, timeout, .. } = call;
+        let arrived_at = Instant::now();
         // Each write computes a new deadline, because an outage may outlast the timeout. It does so before the database
         // reads its clock, so that the call is cancelled before other instances see the claim expire.
         loop {
@@ -172,8 +180,16 @@ impl EffectContext {
                 let deadline = queried_at + row.busy_for;
                 return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: row.attempts > 1 }));
             }
-            if overlap == Overlap::Forbid && row.state == EffectState::Started && !row.busy_for.is_zero() {
-                return Err(self.interrupt(step, AttemptError::Contended(row.busy_for)));
+            if row.state == EffectState::Started && !row.busy_for.is_zero() {
+                if overlap == Overlap::Forbid {
+                    return Err(self.interrupt(step, AttemptError::Contended(row.busy_for)));
+                }
+                if timeout.saturating_sub(row.busy_for).max(arrived_at.elapsed()) < OVERLAP_DELAY {
+                    // An interruption could cancel a concurrent step, for which the next attempt would wait in turn.
+                    let slept = self.instance.sleep(OVERLAP_POLL_INTERVAL).await;
+                    slept.map_err(|halt| self.interrupt(step, AttemptError::Halt(halt)))?;
+                    continue;
+                }
             }
             let restart = || async move {
                 let deadline = Instant::now() + timeout;
@@ -249,7 +265,7 @@ impl EffectContext {
             written
         });
         // The closure may stop polling this step while it awaits another one, which needs the same lock.
-        let task = AbortOnDropHandle::new(tokio::spawn(transaction.in_current_span()));
+        let task = AbortOnDropHandle::new(tokio::spawn(with_deadlines(transaction).in_current_span()));
         task.await.map_err(|error| DbErr::Custom(format!("failed to journal a step: {error}")))?
     }
 

@@ -82,6 +82,8 @@ impl Effects {
     /// The service must return the original response for a repeated key. It must retain keys through all retries,
     /// including the time that an event may spend in quarantine.
     ///
+    /// If another instance is making the call, this waits until that call ends or is three seconds old.
+    ///
     /// # Errors
     ///
     /// See [`EffectError`].

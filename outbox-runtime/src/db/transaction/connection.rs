@@ -5,8 +5,8 @@ use sea_orm::{
     ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, QueryResult, Statement,
 };
 
-use super::{guard::TransactionGuard, spawn_on_drop::SpawnOnDrop};
-use crate::db::pool::must_finish_statements;
+use super::guard::TransactionGuard;
+use crate::db::deadline;
 
 /// Runs statements, and finishes a cancelled one in a background task if the driver requires that.
 #[derive(Clone, Copy, Debug)]
@@ -39,13 +39,16 @@ impl<'c> ConnectionRef<'c> {
     }
 }
 
-async fn run_on_pool<T, F>(db: &DatabaseConnection, statement: impl FnOnce(DatabaseConnection) -> F + Send) -> T
+async fn run_on_pool<T, F>(
+    db: &DatabaseConnection,
+    statement: impl FnOnce(DatabaseConnection) -> F + Send,
+) -> Result<T, DbErr>
 where
     T: Send + 'static,
-    F: Future<Output = T> + Send + 'static,
+    F: Future<Output = Result<T, DbErr>> + Send + 'static,
 {
     let statement = statement(db.clone());
-    if must_finish_statements(db) { SpawnOnDrop::new(statement).await } else { statement.await }
+    if deadline::applies_to(db) { deadline::run(db, Box::pin(statement)).await } else { statement.await }
 }
 
 #[async_trait]

@@ -22,8 +22,8 @@ use super::{
     sqlite,
 };
 use crate::db::{
+    deadline,
     error::TxError,
-    pool::must_finish_statements,
     pooler,
     schemas::{MARKER, Schemas},
 };
@@ -55,8 +55,8 @@ pub(crate) async fn begin(
         // A deferred transaction that has read cannot acquire the write lock after another connection has written.
         options.sqlite_transaction_mode = Some(SqliteTransactionMode::Immediate);
     }
-    let db = db.clone();
-    let future = async move {
+    let (pool, db) = (db, db.clone());
+    let future = Box::pin(async move {
         if !pooler::is_behind_pooler(&db) {
             return db.begin_with_options(options).await.map(|tx| TransactionGuard::new(&db, tx));
         }
@@ -64,14 +64,17 @@ pub(crate) async fn begin(
         let tx = db.begin_with_options(options).await?;
         tx.execute_unprepared(&preamble).await?;
         Ok(TransactionGuard::new(&db, tx))
-    };
-    SpawnOnDrop::new(future).await.map_err(TxError::Begin)
+    });
+    if deadline::applies_to(pool) {
+        return Box::pin(deadline::run(pool, future)).await.map_err(TxError::Begin);
+    }
+    SpawnOnDrop::from_boxed(future).await.map_err(TxError::Begin)
 }
 
 /// A transaction or savepoint that is rolled back on drop.
 ///
-/// If the pool [requires it](must_finish_statements), a cancelled statement finishes in a background task. Later
-/// statements and the rollback wait for that task.
+/// If the pool [requires it](deadline::applies_to), a cancelled statement finishes in a background task. Later
+/// statements and the rollback wait for that task, and fail if it misses its [deadline].
 #[derive(Debug)]
 pub(crate) struct TransactionGuard {
     /// The guarded transaction or savepoint.
@@ -84,9 +87,10 @@ pub(crate) struct TransactionGuard {
 impl TransactionGuard {
     fn new(db: &DatabaseConnection, tx: DatabaseTransaction) -> Self {
         let tx = Arc::new(tx);
+        let connection = || Connection { pool: db.clone(), turn: Arc::default(), awaits_reply: AtomicBool::new(false) };
         let top_level = TopLevel {
             tx: Some(Arc::clone(&tx)),
-            connection: must_finish_statements(db).then(Arc::default),
+            connection: deadline::applies_to(db).then(connection).map(Arc::new),
             savepoints: Mutex::default(),
             discard: AtomicBool::new(false),
             restores_search_path: AtomicBool::new(false),
@@ -214,19 +218,19 @@ impl TransactionGuard {
         finish_holding(lock, Box::pin(self.rollback_locked())).await
     }
 
-    async fn run<T, F>(&self, statement: impl FnOnce(Arc<DatabaseTransaction>) -> F + Send) -> T
+    async fn run<T, F>(&self, statement: impl FnOnce(Arc<DatabaseTransaction>) -> F + Send) -> Result<T, DbErr>
     where
         T: Send + 'static,
-        F: Future<Output = T> + Send + 'static,
+        F: Future<Output = Result<T, DbErr>> + Send + 'static,
     {
-        // The lock is dropped last, so that its next holder can take ownership of the transaction.
-        let held = self.top_level.lock().await.map(|lock| (Arc::clone(&self.top_level), lock));
-        finish_holding(held, statement(Arc::clone(&self.tx))).await
+        let lock = self.top_level.lock().await;
+        finish_holding(lock, statement(Arc::clone(&self.tx))).await
     }
 
     /// Locks the connection and, for a savepoint, makes this guard its only owner.
-    async fn lock_to_end(&self) -> Option<OwnedMutexGuard<()>> {
-        let lock = self.top_level.lock().await?;
+    async fn lock_to_end(&self) -> Option<Lock> {
+        let mut lock = self.top_level.lock().await?;
+        drop(lock.top_level.take());
         self.top_level.savepoints().retain(|savepoint| !Arc::ptr_eq(savepoint, &self.tx));
         Some(lock)
     }
@@ -293,20 +297,44 @@ async fn close_connection(tx: DatabaseTransaction) {
     }
 }
 
-/// Awaits `operation`. If there is a `lock`, the operation survives cancellation and holds the lock until it finishes.
-async fn finish_holding<L, T, F>(lock: Option<L>, operation: F) -> T
+/// The connection of a transaction whose cancelled statements must finish.
+#[derive(Debug)]
+struct Connection {
+    pool: DatabaseConnection,
+    /// Locked while a statement runs.
+    turn: Arc<AsyncMutex<()>>,
+    /// Stays set if a statement is discarded, which makes the connection unusable.
+    awaits_reply: AtomicBool,
+}
+
+/// Exclusive use of a [`Connection`].
+struct Lock {
+    connection: Arc<Connection>,
+    /// Dropped before the turn ends, so that the next holder can take ownership of the transaction.
+    top_level: Option<Arc<TopLevel>>,
+    _turn: OwnedMutexGuard<()>,
+}
+
+/// Awaits `operation`. If there is a `lock`, the operation survives cancellation, and holds the lock until it finishes
+/// or misses its deadline.
+async fn finish_holding<T, F>(lock: Option<Lock>, operation: F) -> Result<T, DbErr>
 where
-    L: Send + 'static,
     T: Send + 'static,
-    F: Future<Output = T> + Send + 'static,
+    F: Future<Output = Result<T, DbErr>> + Send + 'static,
 {
     let Some(lock) = lock else { return operation.await };
-    SpawnOnDrop::new(async move {
+    let connection = Arc::clone(&lock.connection);
+    if connection.awaits_reply.swap(true, Ordering::AcqRel) {
+        drop(operation);
+        return Err(deadline::unresponsive());
+    }
+    let operation = Box::pin(async move {
         let output = operation.await;
+        lock.connection.awaits_reply.store(false, Ordering::Release);
         drop(lock);
         output
-    })
-    .await
+    });
+    deadline::run(&connection.pool, operation).await
 }
 
 #[async_trait]
@@ -340,8 +368,8 @@ impl ConnectionTrait for TransactionGuard {
 #[derive(Debug)]
 struct TopLevel {
     tx: Option<Arc<DatabaseTransaction>>,
-    /// Locked while a statement runs. `None` if cancelled statements need not finish.
-    connection: Option<Arc<AsyncMutex<()>>>,
+    /// `None` if cancelled statements need not finish.
+    connection: Option<Arc<Connection>>,
     /// Keeps dropped savepoints until `connection` is free, because SeaORM panics if one is dropped during a statement.
     savepoints: Mutex<Vec<Arc<DatabaseTransaction>>>,
     /// The session may have state that a rollback does not undo, so the connection must not be reused.
@@ -354,10 +382,11 @@ struct TopLevel {
 
 impl TopLevel {
     /// Waits for the previous statement, then queues the rollback of any savepoint whose guard was dropped.
-    async fn lock(&self) -> Option<OwnedMutexGuard<()>> {
-        let lock = Arc::clone(self.connection.as_ref()?).lock_owned().await;
+    async fn lock(self: &Arc<Self>) -> Option<Lock> {
+        let connection = Arc::clone(self.connection.as_ref()?);
+        let turn = Arc::clone(&connection.turn).lock_owned().await;
         self.savepoints().retain(|savepoint| Arc::strong_count(savepoint) > 1);
-        Some(lock)
+        Some(Lock { connection, top_level: Some(Arc::clone(self)), _turn: turn })
     }
 
     fn savepoints(&self) -> MutexGuard<'_, Vec<Arc<DatabaseTransaction>>> {
@@ -380,10 +409,15 @@ impl Drop for TopLevel {
         let Some(tx) = self.tx.take().and_then(Arc::into_inner) else { return };
         if self.is_sqlite {
             sqlite::start_rollback(tx);
+            return;
+        }
+        let Some(connection) = &self.connection else { return };
+        if connection.awaits_reply.load(Ordering::Acquire) {
+            deadline::discard(tx);
         } else if self.must_discard()
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(close_connection(tx));
+            runtime.spawn(deadline::finish::<()>(connection.pool.clone(), Box::pin(close_connection(tx))));
         }
     }
 }

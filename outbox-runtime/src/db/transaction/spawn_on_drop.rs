@@ -18,7 +18,23 @@ pub(crate) struct SpawnOnDrop<T: Send + 'static> {
 
 impl<T: Send + 'static> SpawnOnDrop<T> {
     pub(crate) fn new(future: impl Future<Output = T> + Send + 'static) -> Self {
-        Self { future: Some(future.boxed()), runtime: Handle::try_current().ok() }
+        Self::from_boxed(future.boxed())
+    }
+
+    pub(crate) fn from_boxed(future: BoxFuture<'static, T>) -> Self {
+        Self { future: Some(future), runtime: Handle::try_current().ok() }
+    }
+
+    /// Removes the future unless it has completed.
+    pub(crate) fn take(&mut self) -> Option<BoxFuture<'static, T>> {
+        self.future.take()
+    }
+
+    /// Spawns `task` on the runtime that created this future, which may be dropped outside it.
+    pub(crate) fn spawn<U: Send + 'static>(&self, task: BoxFuture<'static, U>) {
+        if let Some(runtime) = &self.runtime {
+            runtime.spawn(task);
+        }
     }
 }
 
@@ -38,8 +54,8 @@ impl<T: Send + 'static> Future for SpawnOnDrop<T> {
 
 impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
     fn drop(&mut self) {
-        if let (Some(future), Some(runtime)) = (self.future.take(), &self.runtime) {
-            runtime.spawn(future);
+        if let Some(future) = self.take() {
+            self.spawn(future);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The heartbeats of consumer instances (`consumer_instances`).
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::LazyLock, time::Duration};
 
 use sea_orm::{DatabaseConnection, Value};
 use uuid::Uuid;
@@ -10,6 +10,12 @@ use crate::db::{StoreError, autocommit, dialect::millis};
 
 /// An instance counts as stopped once its heartbeat is this old.
 pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a new instance has for its first heartbeat after registering, which is due after a second.
+pub(crate) const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The first half of this process's instance IDs. An instance that was dropped here has not crashed the process.
+static PROCESS: LazyLock<u64> = LazyLock::new(|| Uuid::now_v7().as_u64_pair().1);
 
 /// How long the row of a stopped instance outlives it at least, and how long dropped messages are reported.
 pub(crate) const INCIDENT_RETENTION: Duration = Duration::from_hours(1);
@@ -22,8 +28,6 @@ pub enum ConsumerState {
     Running,
     /// It is reading earlier events from its logs.
     CatchingUp,
-    /// It attempts few events, because a dependency is [unavailable](crate::consumer::unavailable).
-    BackingOff,
     /// Its broker has reported unread events for five minutes, during which it has made no progress.
     Stalled,
     /// It needs a start, or events that its logs lack. See [`ConsumerProgress`](crate::admin::ConsumerProgress).
@@ -43,7 +47,6 @@ impl ConsumerState {
     fn as_str(self) -> &'static str {
         match self {
             Self::Running => "running",
-            Self::BackingOff => "backing off",
             Self::CatchingUp => "catching up",
             Self::Waiting => "waiting",
             Self::Standby => "standby",
@@ -56,16 +59,8 @@ impl ConsumerState {
 
     /// Parses a stored state. One that a newer version has stored counts as not ready.
     pub(crate) fn parse(text: &str) -> Self {
-        let states = [
-            Self::Running,
-            Self::CatchingUp,
-            Self::Waiting,
-            Self::Standby,
-            Self::BackingOff,
-            Self::Stalled,
-            Self::Paused,
-            Self::Stopped,
-        ];
+        let states =
+            [Self::Running, Self::CatchingUp, Self::Waiting, Self::Standby, Self::Stalled, Self::Paused, Self::Stopped];
         states.into_iter().find(|state| state.as_str() == text).unwrap_or(Self::NotReady)
     }
 }
@@ -88,6 +83,28 @@ pub(crate) struct Report {
     pub(crate) loss_age: Option<Duration>,
 }
 
+/// An instance in another process that has not recorded a shutdown.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    /// The time since its last heartbeat.
+    pub(crate) silence: Duration,
+    /// Its age at that heartbeat.
+    pub(crate) lifetime: Duration,
+    pub(crate) isolated_event: Option<Uuid>,
+}
+
+impl Peer {
+    /// Returns whether its heartbeat is overdue. A young instance sends them more often.
+    pub(crate) fn has_crashed(&self) -> bool {
+        self.silence >= HEARTBEAT_TIMEOUT.min(FIRST_HEARTBEAT_TIMEOUT + 3 * self.lifetime)
+    }
+
+    /// Returns whether it has registered, and its first heartbeat is still expected.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.lifetime < Duration::from_millis(500) && !self.has_crashed()
+    }
+}
+
 /// The row of one instance.
 #[derive(Debug)]
 pub(crate) struct InstanceRow {
@@ -97,7 +114,7 @@ pub(crate) struct InstanceRow {
 
 impl InstanceRow {
     pub(super) fn new(scope: ConsumerScope) -> Self {
-        Self { scope, id: Uuid::now_v7() }
+        Self { scope, id: Uuid::from_u64_pair(*PROCESS, Uuid::now_v7().as_u64_pair().1) }
     }
 
     /// Creates or updates the row.
@@ -124,6 +141,46 @@ impl InstanceRow {
             report.loss_age.map(millis).into(),
         ];
         autocommit::execute(db, &self.scope.statement(sql, values)).await.map(drop)
+    }
+
+    /// Returns the peers with a heartbeat within [`INCIDENT_RETENTION`].
+    pub(crate) async fn peers(&self, db: &DatabaseConnection) -> Result<Vec<Peer>, StoreError> {
+        let dialect = self.scope.dialect();
+        let (heartbeat, started) = (dialect.millis_until("heartbeat_at"), dialect.millis_until("started_at"));
+        let sql = format!(
+            "SELECT instance_id, isolated_event, {heartbeat} AS heartbeat_ms, {started} AS started_ms
+             FROM consumer_instances WHERE consumer_name = $1 AND state <> 'stopped'"
+        );
+        let (statement, mut peers) = (self.scope.statement(sql, []), Vec::new());
+        let age = |until: i64| Duration::from_millis(until.min(0).unsigned_abs());
+        for row in autocommit::query_all(db, || statement.clone()).await? {
+            let silence = age(row.try_get("", "heartbeat_ms")?);
+            let lifetime = age(row.try_get("", "started_ms")?).saturating_sub(silence);
+            if silence < INCIDENT_RETENTION && dialect.get_uuid(&row, "instance_id")?.as_u64_pair().0 != *PROCESS {
+                peers.push(Peer { silence, lifetime, isolated_event: dialect.get_uuid(&row, "isolated_event").ok() });
+            }
+        }
+        Ok(peers)
+    }
+
+    /// Records that the process is about to run only this event.
+    pub(crate) async fn begin_isolation(&self, db: &DatabaseConnection, event_id: Uuid) -> Result<(), StoreError> {
+        let sql = "UPDATE consumer_instances SET isolated_event = $2 WHERE consumer_name = $1 AND instance_id = $3";
+        let statement = self.scope.event_statement(sql, event_id, [self.scope.dialect().uuid(self.id)]);
+        autocommit::execute(db, &statement).await.map(drop)
+    }
+
+    /// Removes the event from this row. With `resets_crashes`, also removes it from the rows of other instances.
+    pub(crate) async fn end_isolation(
+        &self,
+        db: &DatabaseConnection,
+        event_id: Uuid,
+        resets_crashes: bool,
+    ) -> Result<(), StoreError> {
+        let sql = "UPDATE consumer_instances SET isolated_event = NULL
+                   WHERE consumer_name = $1 AND isolated_event = $2 AND (instance_id = $3 OR $4)";
+        let values: [Value; 2] = [self.scope.dialect().uuid(self.id), resets_crashes.into()];
+        autocommit::execute(db, &self.scope.event_statement(sql, event_id, values)).await.map(drop)
     }
 
     /// Deletes the consumer's old rows. Call this after [`write`](Self::write), so that one row remains.

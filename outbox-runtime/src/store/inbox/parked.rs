@@ -49,7 +49,7 @@ pub(crate) enum ParkReason {
     Unavailable,
     /// The event is undecodable, was rejected or has no attempts left. It needs a repair.
     Quarantined,
-    /// The event is blocked by an earlier parked event.
+    /// The event is blocked by an earlier parked event, or was postponed because its aggregate is slow.
     BehindParked,
     /// The event is not recorded as processed, but its sequence is already taken.
     SequenceConflict,
@@ -324,6 +324,9 @@ impl ParkedEvents {
     }
 
     /// Returns the ordering keys of up to `limit` aggregates with an event to retry, most overdue first.
+    ///
+    /// A full result is preceded by a few aggregates that became due after a short delay, so that a repair or a first
+    /// retry does not wait for the whole backlog. These keys may be repeated or have no eligible event.
     pub(crate) async fn due_aggregates(&self, db: &DatabaseConnection, limit: u32) -> Result<Vec<String>, StoreError> {
         let (now, eligible) = (self.scope.dialect().now(), self.eligible_for_retry());
         let order = match self.order {
@@ -336,8 +339,18 @@ impl ParkedEvents {
         );
         let statement = self.scope.statement(sql, [i64::from(limit).into()]);
         let rows = autocommit::query_all(db, || statement.clone()).await?;
+        let mut recent = Vec::new();
+        if u32::try_from(rows.len()) == Ok(limit) {
+            let sql = format!(
+                "SELECT ordering_key FROM (SELECT ordering_key, changed_at FROM consumer_parked
+                   WHERE consumer_name = $1 AND retry_at <= {now} ORDER BY retry_at DESC LIMIT 1024) latest
+                 ORDER BY changed_at DESC LIMIT 16"
+            );
+            let statement = self.scope.statement(sql, []);
+            recent = autocommit::query_all(db, || statement.clone()).await?;
+        }
         let decode = |row: &QueryResult| row.try_get("", "ordering_key").map_err(StoreError::from);
-        rows.iter().map(decode).collect()
+        recent.iter().chain(&rows).map(decode).collect()
     }
 
     /// Returns the next retry and whether the consumer is paused, so that an idle consumer needs only one query.

@@ -135,6 +135,8 @@ CREATE TABLE consumer_instances (
   error_at datetime(6),
   -- When the source last found that its broker had dropped unread messages.
   loss_at datetime(6),
+  -- The event that is running alone in the process, or was when the process crashed.
+  isolated_event char(36) CHARACTER SET ascii COLLATE ascii_bin,
   PRIMARY KEY (consumer_name, instance_id)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

@@ -1,7 +1,7 @@
 //! How far each subscription has read the feed, and which instances read it.
 //!
 //! Ordering keys are hashed to 64 slots. A row of `outbox_subscribers` states that the events of some slots are
-//! acknowledged up to a position. That stays true whoever reads the slots later, so instances need no leases.
+//! acknowledged up to a position. That stays true for every later reader of the slots, so instances need no leases.
 
 use std::{collections::HashMap, time::Duration};
 

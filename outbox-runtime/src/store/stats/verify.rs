@@ -151,7 +151,7 @@ pub(crate) async fn is_held_back(db: &DatabaseConnection, consumer: &str) -> Res
     let sql = format!(
         "SELECT 1 FROM consumer_registry WHERE consumer_name = $1 AND paused_at IS NOT NULL UNION ALL
          SELECT 1 FROM consumer_instances
-         WHERE consumer_name = $1 AND state IN ('backing off', 'stalled') AND heartbeat_at > {now} - {timeout} UNION ALL
+         WHERE consumer_name = $1 AND state = 'stalled' AND heartbeat_at > {now} - {timeout} UNION ALL
          SELECT 1 FROM consumer_instances WHERE consumer_name = $1 AND NOT EXISTS (
            SELECT 1 FROM consumer_instances r
            WHERE r.consumer_name = $1 AND r.state = 'running' AND r.heartbeat_at > {now} - {timeout})"

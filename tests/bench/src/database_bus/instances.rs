@@ -25,7 +25,7 @@ use crate::{
 
 const LIMIT_MILLIS: f64 = 250.0;
 /// Instances notice each other within a fifth of the default lease of 10 seconds.
-const REBALANCE_TIME: Duration = Duration::from_millis(2_500);
+pub(crate) const REBALANCE_TIME: Duration = Duration::from_millis(2_500);
 
 pub(super) async fn run(arguments: &DatabaseBusArguments) -> Result<()> {
     for (notify, label, goal) in [(false, "polling", Goal::ReportOnly), (true, "notifications", Goal::AtMost(3.0))] {
@@ -76,12 +76,13 @@ async fn measure(replicas: u32, notify: bool, requests: u32) -> Result<f64> {
 }
 
 async fn spawn_replica(url: &str, notify: bool) -> Result<Child> {
-    let mut child = Command::new(std::env::current_exe()?)
-        .args(["database-bus-child", url])
-        .args(notify.then_some("--notify"))
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()?;
+    let mut command = Command::new(std::env::current_exe()?);
+    spawn_until_ready(command.args(["database-bus-child", url]).args(notify.then_some("--notify"))).await
+}
+
+/// Starts a replica that is killed on drop, and waits for its first line of output.
+pub(crate) async fn spawn_until_ready(command: &mut Command) -> Result<Child> {
+    let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("child has no stdout")?).lines();
     lines.next_line().await?.context("a replica exited during startup")?;
     Ok(child)

@@ -1,6 +1,6 @@
 //! Measures how the database transport scales with consumers, instances and the size of the log. PostgreSQL only.
 
-mod instances;
+pub(crate) mod instances;
 pub(crate) mod setup;
 
 use std::time::Instant;

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{consumer::ConsumerStatus, notify::Notifier, prelude::*};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Schema, Statement, sqlx};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement, sqlx};
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    order::{self, Placed, Raised},
+    order::{Placed, Raised},
 };
 
 /// The name of a service's first consumer.
-pub(super) const CONSUMER: &str = "bench0";
-pub(super) const TIMEOUT: Duration = Duration::from_mins(2);
+pub(crate) const CONSUMER: &str = "bench0";
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(2);
 
 pub(crate) const CREATE_APPLIED: &str = "CREATE TABLE bench_applied (nth bigserial, aggregate_id text, \
     sequence bigint, applied_at timestamptz DEFAULT clock_timestamp())";
@@ -71,9 +71,8 @@ impl Consumers {
 
     /// Creates a database in which the consumers have run before, so that they receive later events live.
     pub(super) async fn database(self) -> Result<BenchDatabase> {
-        let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
+        let database = BenchDatabase::with_orders(DatabaseKind::Postgres).await?;
         database.conn.execute_unprepared(CREATE_APPLIED).await?;
-        database.conn.execute(&Schema::new(DbBackend::Postgres).create_table_from_entity(order::Entity)).await?;
         self.start(&database.conn, false).await?.stop().await?;
         Ok(database)
     }
@@ -86,7 +85,7 @@ pub(crate) async fn record<E>(_: E, delivery: Delivery, tx: &Tx) -> Result<(), H
     Ok(())
 }
 
-pub(super) async fn wait_for(
+pub(crate) async fn wait_for(
     service: &Service,
     consumer: &str,
     condition: impl FnMut(&ConsumerStatus) -> bool,

@@ -16,16 +16,16 @@ use outbox_runtime::{
     transport::{PublishError, Publisher},
 };
 use rand::Rng as _;
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, Schema};
+use sea_orm::DatabaseConnection;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
 pub(crate) use self::child::relay;
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    order::{self, Order},
-    report::{Case, Goal, IS_SET, RunOptions, percentile},
-    rivals::{self, Rival},
+    order::Order,
+    report::{Case, Goal, IS_SET, RunOptions, percentile, selected_or_all},
+    rivals::{self, Rival, RivalOptions},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -48,9 +48,8 @@ pub(crate) struct LatencyArguments {
     /// Number of events per measurement. The `half` case uses ten times as many.
     #[arg(long, default_value_t = 200, default_value_if("quick", IS_SET, "10"))]
     events: u32,
-    /// Also builds and measures other outbox crates.
-    #[arg(long)]
-    rivals: bool,
+    #[command(flatten)]
+    rivals: RivalOptions,
     #[command(flatten)]
     pub(crate) options: RunOptions,
 }
@@ -64,8 +63,7 @@ enum Variant {
 }
 
 pub(crate) async fn run(arguments: &LatencyArguments) -> Result<()> {
-    let loads = if arguments.cases.is_empty() { Load::value_variants() } else { &arguments.cases };
-    for load in loads {
+    for load in selected_or_all(&arguments.cases) {
         if *load != Load::Programs || arguments.database == DatabaseKind::Postgres {
             measure(arguments, *load).await?;
         }
@@ -74,9 +72,8 @@ pub(crate) async fn run(arguments: &LatencyArguments) -> Result<()> {
 }
 
 async fn measure(arguments: &LatencyArguments, load: Load) -> Result<()> {
-    let database = BenchDatabase::create(arguments.database).await?;
+    let database = BenchDatabase::with_orders(arguments.database).await?;
     let db = &database.conn;
-    db.execute(&Schema::new(db.get_database_backend()).create_table_from_entity(order::Entity)).await?;
     // Mean interval between events in the idle cases.
     let idle = Duration::from_millis(25);
     let (writers, interval, events, description) = match load {
@@ -98,10 +95,8 @@ async fn measure(arguments: &LatencyArguments, load: Load) -> Result<()> {
     };
     let mut median = case(format!("median, {description}"), "commit to publisher, median", "LISTEN/NOTIFY, median");
     let mut tail = case(format!("p99, {description}"), "commit to publisher, p99", "LISTEN/NOTIFY, median");
-    if arguments.rivals && load == Load::Idle && arguments.database == DatabaseKind::Postgres {
-        for rival in Rival::ALL {
-            median = median.against(Variant::Crate(rival), rival.name(), Goal::ReportOnly);
-        }
+    if load == Load::Idle && arguments.database == DatabaseKind::Postgres {
+        median = arguments.rivals.add_baselines(median, Variant::Crate);
     }
     for round in 0..arguments.options.round_count {
         for variant in median.run_order(round) {
@@ -134,14 +129,14 @@ const WRITERS: u32 = 8;
 
 /// Schedules a fixed number of events at jittered intervals.
 #[derive(Clone, Copy, Debug)]
-struct Pacer {
+pub(crate) struct Pacer {
     interval: Duration,
     remaining: u32,
     due: Instant,
 }
 
 impl Pacer {
-    fn new(interval: Duration, events: u32) -> Self {
+    pub(crate) fn new(interval: Duration, events: u32) -> Self {
         Self { interval, remaining: events, due: Instant::now() }
     }
 
@@ -190,7 +185,7 @@ async fn commit_to_publish(db: &DatabaseConnection, writers: u32, pacer: Pacer) 
 }
 
 /// Saves orders and returns each event's ID with the time at which its commit returned.
-async fn write(db: &DatabaseConnection, writers: u32, pacer: Pacer) -> Result<Vec<(Uuid, Instant)>> {
+pub(crate) async fn write(db: &DatabaseConnection, writers: u32, pacer: Pacer) -> Result<Vec<(Uuid, Instant)>> {
     let mut tasks = JoinSet::new();
     for _ in 0..writers {
         let (db, mut pacer) = (db.clone(), pacer);

@@ -705,6 +705,8 @@ CREATE TABLE consumer_instances (
   error_at timestamptz,
   -- When the source last found that its broker had dropped unread messages.
   loss_at timestamptz,
+  -- The event that is running alone in the process, or was when the process crashed.
+  isolated_event uuid,
   PRIMARY KEY (consumer_name, instance_id)
 );
 

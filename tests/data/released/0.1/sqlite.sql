@@ -407,6 +407,8 @@ CREATE TABLE consumer_instances (
   error_at INTEGER,
   -- When the source last found that its broker had dropped unread messages.
   loss_at INTEGER,
+  -- The event that is running alone in the process, or was when the process crashed.
+  isolated_event TEXT,
   PRIMARY KEY (consumer_name, instance_id)
 );
 

@@ -31,7 +31,7 @@ async fn assert_readiness(source: impl Source + 'static, is_reachable: bool) {
     if is_reachable {
         until(&mut status, |status| status.health().ready).await;
     } else {
-        let health = service.status().health();
+        let health = status.borrow().health();
         assert!(health.live && !health.ready, "{health:?}");
     }
     within(service.stop()).await.unwrap();
@@ -83,7 +83,7 @@ async fn start_during_outage(db: &TestDb, transport: impl Transport) -> Service 
     let builder = Service::builder(db.conn.clone(), transport).consumer("billing", |consumer| consumer.on(accept));
     let service = within(builder.start()).await.unwrap();
     let health = service.status().health();
-    assert!(health.live && !health.ready, "{health:?}");
+    assert!(health.live && health.ready && health.reason.is_some(), "{health:?}");
     Order::place(1).save(&db.conn).await.unwrap();
     service
 }

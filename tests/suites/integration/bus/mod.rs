@@ -6,6 +6,7 @@ mod feed;
 pub mod fixture;
 mod omitting;
 mod operations;
+mod outages;
 mod read_your_writes;
 mod schemas;
 mod subscribing;

@@ -247,6 +247,37 @@ async fn competing_instances_charge_once(db: TestDb) {
     assert_eq!(effects(&db.conn, "a").await, [1]);
 }
 
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn idempotent_step_waits_for_the_call_of_another_instance(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let (gateway, one) = (Gateway::start().await, event("a", 1));
+    let (pool, statements) = db.connect_recording().await;
+    let mut brokers = [db.connect().await, pool].map(|connection| {
+        let (broker, source) = Broker::new();
+        tokio::spawn(billing(connection, gateway.client(), Breakpoint::new(Point::Never), source));
+        broker
+    });
+    db.until("SELECT count(*) FROM consumer_instances", 2).await;
+    gateway.inject(Fault::Hangs);
+    brokers[0].deliver(&one).await;
+    gateway.wait_for_requests(1).await;
+    statements.try_iter().for_each(drop);
+    brokers[1].deliver(&one).await;
+    within(async {
+        let mut reads = 0;
+        while reads < 2 {
+            reads += statements.try_iter().filter(|statement| statement.sql.contains("AS busy_for")).count();
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    gateway.release();
+    for broker in &mut brokers {
+        assert_eq!(broker.acknowledged().await, one.context.event_id);
+    }
+    assert_eq!(gateway.request_counts(), (1, 0));
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn at_least_once_call_is_repeated_after_timeout(db: TestDb) {
     make_ledger(&db.conn).await;

@@ -72,6 +72,9 @@ async fn slow_statement_is_not_reported_as_database_outage() {
     }
     for (_, status) in &mut running {
         let health = until(status, |status| status.blocked_by_handler || status.database_unavailable).await.health();
-        assert!(has_reason(&health, "a handler or its statement is blocking a database connection"), "{health:?}");
+        assert!(
+            has_reason(&health, "a handler or its statement is blocking a database connection or a thread"),
+            "{health:?}"
+        );
     }
 }

@@ -134,6 +134,41 @@ async fn excessive_concurrency_and_handler_timeout_log_warnings() {
     }
 }
 
+/// Uses a current-thread runtime because the subscriber is thread-local.
+#[tokio::test]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn nine_consumers_on_a_default_pool_name_the_size_that_they_need() {
+    for kind in [Kind::Postgres, Kind::MariaDb] {
+        let db = TestDb::new(kind).await;
+        for (size, handlers) in [(10, 1), (25, 16)] {
+            let log = tempfile::NamedTempFile::new().unwrap();
+            let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false);
+            let _guard = subscriber.finish().set_default();
+            let (pool, gate) = (db.connect_with(size).await, Gate::new(|_| true));
+            let (mut builder, mut brokers) = (outbox_runtime::ServiceBuilder::default(), Vec::new());
+            for index in 0..9 {
+                let (gate, (broker, source)) = (gate.clone(), Broker::new());
+                let consumer = Consumer::builder(pool.clone(), format!("consumer-{size}-{index}")).batch_size(1);
+                let consumer = consumer.on(async move |_: Added, delivery: Delivery, _: &Tx| {
+                    gate.pass(&delivery).await;
+                    Ok(())
+                });
+                builder = builder.add_consumer(consumer, source);
+                brokers.push(broker);
+            }
+            let service = within(builder.start()).await.unwrap();
+            let output = std::fs::read_to_string(log.path()).unwrap();
+            assert_eq!(output.contains("needed_connections=25"), size == 10, "{output}");
+            for aggregate in 0..handlers {
+                brokers[0].deliver(&event(&aggregate.to_string(), 1)).await;
+            }
+            within(gate.wait_for_arrivals(handlers)).await;
+            gate.open();
+            within(service.stop()).await.unwrap();
+        }
+    }
+}
+
 /// Supplies events of 100 KB, and panics if it is read while `limit` of them are unacknowledged.
 struct LargeEvents {
     sequences: std::vec::IntoIter<i64>,

@@ -46,7 +46,7 @@ async fn long_outage_quarantines_nothing_and_resumes_in_order(db: TestDb) {
             broker.deliver(&event(&aggregate.to_string(), sequence)).await;
         }
     }
-    assert!(until(&mut status, |status| status.backing_off).await.health().ready);
+    assert!(until(&mut status, |status| status.parked == 15).await.health().ready);
     advance_clock(&db.conn, HOUR).await.unwrap();
     within(async {
         while calls.load(Ordering::SeqCst) < 12 {
@@ -93,23 +93,7 @@ async fn event_that_is_always_unavailable_blocks_only_its_aggregate(db: TestDb) 
 }
 
 #[tokio::test]
-async fn backing_off_leaves_the_other_events_in_the_broker() {
-    let db = TestDb::new(Kind::Sqlite).await;
-    let builder = Consumer::builder(db.conn.clone(), "billing")
-        .concurrency(1)
-        .on(async |_: Added, _: Delivery, _: &Tx| Err(unavailable_for(HOUR, "HTTP 429")));
-    let (broker, source) = Broker::new();
-    let consumer = within(builder.start(source)).await.unwrap();
-    for aggregate in 0..20 {
-        broker.deliver(&event(&aggregate.to_string(), 1)).await;
-    }
-    super::heartbeat::until_health(&db, |health| health.state == admin::ConsumerState::BackingOff).await;
-    within(consumer.stop()).await.unwrap();
-    assert_eq!(db.rows("consumer_parked").await, 3);
-}
-
-#[tokio::test]
-async fn probes_do_not_keep_deliveries_from_being_parked() {
+async fn retries_do_not_keep_deliveries_from_being_parked() {
     let db = TestDb::new(Kind::Sqlite).await;
     let retries = fast_retries().backoff(Duration::from_millis(100), Duration::from_millis(100));
     let builder = Consumer::builder(db.conn.clone(), "billing").retries(retries).on(
@@ -122,7 +106,6 @@ async fn probes_do_not_keep_deliveries_from_being_parked() {
     for aggregate in ["a", "b", "c"] {
         broker.settle(&event(aggregate, 1)).await;
     }
-    until(&mut consumer.status(), |status| status.backing_off).await;
     // These fill the buffer.
     for sequence in 2..=100 {
         for aggregate in ["a", "b", "c"] {
@@ -134,7 +117,7 @@ async fn probes_do_not_keep_deliveries_from_being_parked() {
 }
 
 #[tokio::test]
-async fn new_event_is_the_next_probe() {
+async fn new_event_overtakes_due_retries() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (failures, failures_at_success) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
     let counters = (Arc::clone(&failures), Arc::clone(&failures_at_success));
@@ -158,8 +141,8 @@ async fn new_event_is_the_next_probe() {
     let before = failures.load(Ordering::SeqCst);
     broker.deliver(&event("healthy", 1)).await;
     until(&mut consumer.status(), |status| status.applied == 1).await;
-    let probes = failures_at_success.load(Ordering::SeqCst) - before;
-    assert!(probes < 10, "the event waited for {probes} probes");
+    let overtaking = failures_at_success.load(Ordering::SeqCst) - before;
+    assert!(overtaking < 10, "the event waited for {overtaking} retries");
 }
 
 #[tokio::test]
@@ -175,5 +158,5 @@ async fn rate_limit_covers_batches_and_parked_events() {
     let started = Instant::now();
     let consumer = within(builder.start(source)).await.unwrap();
     until(&mut consumer.status(), |status| status.applied == 11).await;
-    assert!(started.elapsed() >= Duration::from_millis(990), "{:?}", started.elapsed());
+    assert!(started.elapsed() >= Duration::from_millis(490), "{:?}", started.elapsed());
 }

@@ -66,7 +66,7 @@ async fn shutdown_delivers_events_in_flight_to_local_consumers(db: TestDb) {
         service.run_until(shutdown.cancelled()).await
     });
     let check: ServiceStatus = within(check).await.unwrap();
-    assert!(check.health().ready, "{:?}", check.health());
+    assert_eq!((check.health().ready, check.health().reason), (true, None));
 
     Order::place(1).save(&db.conn).await.unwrap();
     within(gate.wait_for_arrivals(1)).await;
@@ -90,27 +90,58 @@ impl Source for EndingSource {
 }
 
 #[tokio::test]
-async fn ended_consumer_is_named_and_stops_the_others() {
+async fn ended_consumer_is_named_and_the_others_continue() {
     let cases: [(fn() -> Result<Option<Incoming>, SourceError>, &str); 3] = [
         (|| Err(SourceError::fatal("deleted")), "failed to read from the event source"),
         (|| Ok(None), "the event source closed unexpectedly"),
         (|| panic!("broken source"), "the consumer task panicked or was cancelled"),
     ];
-    let db = TestDb::new(Kind::Sqlite).await;
     for (end, expected) in cases {
-        let (trigger, (_broker, source)) = (CancellationToken::new(), Broker::new());
-        let builder = ServiceBuilder::default()
-            .add_relay(Relay::builder(db.conn.clone(), Recorder::new()))
-            .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), source)
+        let db = TestDb::new(Kind::Sqlite).await;
+        db.create_table(order::Entity).await;
+        let trigger = CancellationToken::new();
+        let builder = Service::builder(db.conn.clone(), LocalBus::default())
+            .consumer("billing", |consumer| consumer.on(accept))
             .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), EndingSource(trigger.clone(), end));
         let service = within(builder.start()).await.unwrap();
         trigger.cancel();
-        wait_for_reason(&service.status(), "consumer `billing`: the consumer has stopped").await;
-        let error = within(service.run_until(pending::<()>())).await.unwrap_err();
+        let check = service.status();
+        wait_for_reason(&check, "consumer `audit`: the consumer has stopped").await;
+        Order::place(1).save(&db.conn).await.unwrap();
+        until(&mut check.consumer("billing").unwrap(), |status| status.applied == 1).await;
+        assert!(check.health().live && check.health().ready, "{:?}", check.health());
+        let error = within(service.stop()).await.unwrap_err();
         assert_eq!(error.to_string(), "consumer `audit` failed");
         assert_eq!(std::error::Error::source(&error).unwrap().to_string(), expected);
         assert_eq!(db.rows("outbox_relays").await, 0, "the relay should stop gracefully");
     }
+}
+
+#[tokio::test]
+async fn refused_subscription_ends_the_service_before_it_publishes() {
+    struct Refused(CancellationToken);
+    impl Source for Refused {
+        async fn connect(&mut self, _: &outbox_runtime::transport::ConsumerInfo) -> Result<(), SourceError> {
+            self.0.cancelled().await;
+            Err(SourceError::fatal("refused"))
+        }
+        async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+            pending().await
+        }
+    }
+    let (db, trigger) = (TestDb::new(Kind::Sqlite).await, CancellationToken::new());
+    db.create_table(order::Entity).await;
+    Order::place(1).save(&db.conn).await.unwrap();
+    let builder = ServiceBuilder::default()
+        .add_relay(Relay::builder(db.conn.clone(), Recorder::new()))
+        .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), Refused(trigger.clone()));
+    let service = within(builder.start()).await.unwrap();
+    let check = service.status();
+    trigger.cancel();
+    let error = within(service.run_until(pending::<()>())).await.unwrap_err();
+    assert_eq!(error.to_string(), "consumer `audit` failed");
+    assert!(!check.health().live && !check.health().ready);
+    assert_eq!(db.rows("outbox_pending").await, 1);
 }
 
 #[tokio::test]
@@ -204,12 +235,13 @@ async fn relay_waits_until_every_source_has_connected(db: TestDb) {
             .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), LateSource(up.clone()));
         let service = within(builder.start()).await.unwrap();
         let check = service.status();
-        assert!(check.health().live && !check.health().ready);
+        wait_for_reason(&check, "consumer `audit`: the source").await;
+        assert!(check.health().live && check.health().ready);
         assert_eq!(db.rows("outbox_relays").await, 0, "a waiting relay should take no share of the lanes");
         if recovers {
             up.cancel();
             within(gate.wait_for_arrivals(1)).await;
-            assert!(check.health().ready, "{:?}", check.health());
+            assert_eq!(check.health().reason, None);
             gate.let_through(1);
         }
         within(service.stop()).await.unwrap();

@@ -26,6 +26,7 @@ pub struct Link {
     pub address: SocketAddr,
     state: watch::Sender<LinkState>,
     server: watch::Sender<String>,
+    failovers: watch::Sender<()>,
 }
 
 impl Link {
@@ -36,18 +37,28 @@ impl Link {
             address: listener.local_addr().unwrap(),
             state: watch::Sender::new(LinkState::Up),
             server: watch::Sender::new(server),
+            failovers: watch::Sender::new(()),
         };
-        let (state, server) = (link.state.clone(), link.server.clone());
+        let (state, server, failovers) = (link.state.clone(), link.server.clone(), link.failovers.clone());
         tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                let (mut state, proxying) =
-                    (state.subscribe(), proxy(client, server.borrow().clone(), state.subscribe()));
+            while let Ok((mut client, _)) = listener.accept().await {
+                let (mut state, mut failover) = (state.subscribe(), failovers.subscribe());
+                let server = server.borrow().clone();
                 tokio::spawn(async move {
+                    let forwarding = state.clone();
+                    let proxying = async move {
+                        tokio::select! {
+                            biased;
+                            Ok(()) = failover.changed() => {}
+                            _ = proxy(&mut client, server, forwarding) => return,
+                        }
+                        let _ = tokio::io::copy(&mut client, &mut tokio::io::sink()).await;
+                    };
                     tokio::select! {
                         biased;
                         _ = state.wait_for(|state| *state == LinkState::Down) => {}
                         // One side closed the connection.
-                        _ = proxying => {}
+                        () = proxying => {}
                     }
                 });
             }
@@ -60,6 +71,11 @@ impl Link {
         self.server.send_replace(server);
     }
 
+    /// Ends the server's side of the existing connections and silently drops their data. New connections work.
+    pub fn fail_over(&self) {
+        self.failovers.send_replace(());
+    }
+
     /// Changes the state of all connections. For [`LinkState::Down`], waits until they are closed.
     pub async fn set_state(&self, state: LinkState) {
         self.state.send_replace(state);
@@ -70,7 +86,7 @@ impl Link {
     }
 }
 
-async fn proxy(mut client: TcpStream, server: String, state: watch::Receiver<LinkState>) -> io::Result<()> {
+async fn proxy(client: &mut TcpStream, server: String, state: watch::Receiver<LinkState>) -> io::Result<()> {
     let mut server = TcpStream::connect(server).await?;
     let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
     let upstream = async {

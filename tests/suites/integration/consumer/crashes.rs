@@ -1,0 +1,140 @@
+//! An event that kills its process is quarantined, and an instance that cannot take work gives up its share.
+
+use std::{env, future::pending, time::Duration};
+
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    consumer::effects::Effects,
+    transport::{DatabaseBus, StartFrom},
+};
+use sea_orm::Database;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use super::fixture::{fast_retries, last_errors};
+use crate::{
+    bus::fixture::{bus, consumer, create_tables, move_all, open, record, register, until_applied, until_instances},
+    drill::child::Child,
+    fixtures::tally::TallyEvent,
+    support::TestDb,
+};
+
+const QUARANTINED: &str = "SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'";
+const ISOLATED: &str = "SELECT count(isolated_event) FROM consumer_instances";
+
+/// Runs two consumers. `billing` cannot handle tally 7, in the way that `MODE` selects.
+#[tokio::test]
+#[ignore = "runs as a child process of other tests"]
+async fn child_process() {
+    let (Ok(url), Ok(mode)) = (env::var("OUTBOX_CHILD_URL"), env::var("OUTBOX_CHILD_MODE")) else { return };
+    let db = Database::connect(url).await.unwrap();
+    let transport = DatabaseBus::new(db.clone()).lease(Duration::from_secs(2));
+    let fails_first = mode == "retry";
+    let billing = Consumer::builder(db.clone(), "billing")
+        .start_from(StartFrom::Beginning)
+        .retries(fast_retries())
+        .batch_size(if mode == "batch" { 20 } else { 1 })
+        .on(async move |event: TallyEvent, delivery: Delivery, tx: &Tx| {
+            if delivery.aggregate_id() == "7" {
+                anyhow::ensure!(!fails_first || delivery.attempt() > 1, "first attempt failed");
+                // Like an abort, this runs no destructors, but it leaves no core dump.
+                std::process::exit(1);
+            }
+            record(event, delivery, tx).await
+        });
+    let _audit = consumer(&db, "audit").start(transport.source()).await.unwrap();
+    let _billing = billing.start(transport.source()).await.unwrap();
+    pending::<()>().await;
+}
+
+/// Restarts each replica as soon as it ends, until `is_done` holds. Returns the number of crashes.
+async fn supervise(db: &TestDb, mode: &str, replicas: usize, is_done: impl AsyncFn() -> bool) -> usize {
+    let settings = [("URL", db.url.as_str()), ("MODE", mode)];
+    let start = || Child::start_program("consumer::crashes::child_process", &settings, &[]);
+    let mut children: Vec<_> = (0..replicas).map(|_| start()).collect();
+    let (started_at, mut crashes) = (Instant::now(), 0);
+    while !is_done().await {
+        assert!(started_at.elapsed() < Duration::from_mins(3), "not done after {crashes} crashes");
+        for child in &mut children {
+            if child.exit_status().is_some() {
+                crashes += 1;
+                *child = start();
+            }
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
+    crashes
+}
+
+async fn assert_only_fatal_event_is_quarantined(db: &TestDb, mode: &str) {
+    create_tables(db).await;
+    if mode != "catch-up" {
+        register(db, "audit").await;
+        register(db, "billing").await;
+    }
+    for id in 1..=20 {
+        let _ = open(db, id, 2).await;
+    }
+    move_all(db).await;
+    let is_done = async || db.count(QUARANTINED).await > 0 && db.rows("applied").await == 78;
+    let crashes = supervise(db, mode, 2, is_done).await;
+    assert!((4..=16).contains(&crashes), "{crashes} crashes");
+    assert_eq!(db.count(QUARANTINED).await, 1);
+    assert!(last_errors(&db.conn, "7").await[0].contains("the process crashed"));
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn event_that_crashes_a_batch_is_quarantined(db: TestDb) {
+    assert_only_fatal_event_is_quarantined(&db, "batch").await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn event_that_crashes_its_retry_is_quarantined(db: TestDb) {
+    assert_only_fatal_event_is_quarantined(&db, "retry").await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn event_that_crashes_a_catch_up_is_quarantined(db: TestDb) {
+    assert_only_fatal_event_is_quarantined(&db, "catch-up").await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn event_that_succeeds_after_two_isolated_crashes_is_applied(db: TestDb) {
+    create_tables(&db).await;
+    register(&db, "billing").await;
+    let _ = open(&db, 7, 1).await;
+    let isolated = format!("{ISOLATED} WHERE consumer_name = 'billing'");
+    supervise(&db, "single", 1, async || db.count(&isolated).await == 2).await;
+    let _fixed = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
+    until_applied(&db, "billing", 1).await;
+    db.until(&isolated, 0).await;
+    assert_eq!(db.rows("consumer_parked").await, 0);
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn saturated_instance_gives_up_its_share_until_a_job_ends(db: TestDb) {
+    create_tables(&db).await;
+    register(&db, "billing").await;
+    let (release, is_released) = watch::channel(false);
+    let stuck = consumer(&db.conn, "billing").concurrency(1).handler_timeout(Duration::from_secs(2)).effects(
+        async move |_: TallyEvent, _: Delivery, effects: Effects| {
+            let mut receiver = is_released.clone();
+            let call = async move |_| Ok(receiver.wait_for(|released| *released).await.is_ok());
+            effects.timeout(Duration::from_mins(5)).idempotent("mail", call).await?;
+            Ok(())
+        },
+    );
+    let _stuck = stuck.start(bus(&db).source()).await.unwrap();
+    for id in 1..=60 {
+        let _ = open(&db, id, 1).await;
+    }
+    db.until("SELECT count(*) FROM consumer_effects", 1).await;
+    let _healthy = consumer(&db.conn, "billing").start(bus(&db).source()).await.unwrap();
+    until_applied(&db, "billing", 60).await;
+    until_instances(&db, 1).await;
+    release.send_replace(true);
+    until_instances(&db, 2).await;
+    assert_eq!(db.rows("applied").await, 60);
+}
