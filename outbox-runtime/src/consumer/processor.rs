@@ -269,6 +269,12 @@ impl Processor {
             ));
             return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
         }
+        if event.event_type != SKIPPED_EVENT && self.watchdog.take_blocked(event.context.event_id) {
+            let problem = "the handler blocked its thread for longer than `handler_timeout`; use `spawn_blocking`";
+            return Err(
+                AttemptError::failed(AttemptInfo::new(event, attempt), Failure::Unreadable(problem.into())).into()
+            );
+        }
         if self.is_suspect(event) && !GATE.is_isolating(event.context.event_id) {
             return Err(AttemptError::Suspect(AttemptInfo::new(event, attempt)).into());
         }

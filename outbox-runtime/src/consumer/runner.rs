@@ -5,7 +5,7 @@ use std::{
     panic::resume_unwind,
     pin::pin,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -17,7 +17,7 @@ use futures_util::{
 };
 use sea_orm::DbBackend;
 use tokio::{
-    sync::Notify,
+    sync::{Mutex, Notify},
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout},
 };
@@ -39,9 +39,9 @@ use super::{
     throttle::Throttle,
     types::{AggregateKey, Halt, Outcome, PriorAttempt, WorkItem},
     unhandled::Unhandled,
+    watchdog::supervise,
 };
 use crate::{
-    db::with_deadlines,
     fault::{FaultPoint, reach},
     store::inbox::{ParkReason, record::Record},
     transport::{Incoming, Source, SourceError},
@@ -245,7 +245,7 @@ fn start_jobs(
             scheduler.admit_retry();
         } else if throttle.try_start(now) {
             let job = scheduler.next_job(limits, parallelism, now)?;
-            jobs.spawn(with_deadlines(run_job(Arc::clone(context), permit, job)).in_current_span());
+            jobs.spawn(run_job(Arc::clone(context), permit, job).in_current_span());
         }
     }
 }
@@ -290,11 +290,11 @@ pub(super) fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
     }
 }
 
-fn run_job(context: Arc<JobContext>, mut permit: Permit, job: Job) -> BoxFuture<'static, JobResult> {
+fn run_job(context: Arc<JobContext>, permit: Permit, job: Job) -> BoxFuture<'static, JobResult> {
     let started_at = Instant::now();
     match job {
         Job::Single(key, task) => Box::pin(async move {
-            let deferred_retry = run_task(&context, &mut permit, key.clone(), task).await;
+            let deferred_retry = run_task(&context, &Arc::new(Mutex::new(permit)), key.clone(), task).await;
             let unprocessed = vec![AggregateBatch { key, deliveries: Vec::new() }];
             JobResult { unprocessed, deferred_retry, time_per_event: started_at.elapsed() }
         }),
@@ -310,8 +310,8 @@ fn run_job(context: Arc<JobContext>, mut permit: Permit, job: Job) -> BoxFuture<
 
 /// Processes the task's delivery, if any, and then the aggregate's due parked events. Returns the key if more are due.
 async fn run_task(
-    context: &JobContext,
-    permit: &mut Permit,
+    context: &Arc<JobContext>,
+    permit: &Arc<Mutex<Permit>>,
     mut key: AggregateKey,
     task: Task,
 ) -> Result<Option<AggregateKey>, Halt> {
@@ -327,7 +327,7 @@ async fn run_task(
             return Ok(None);
         }
         let item = if is_postponed { WorkItem::Postponed(event) } else { WorkItem::Delivery(event) };
-        let outcome = process_until_committed(context, permit, &item).await?;
+        let outcome = process_supervised(context, permit, &item).await?;
         if reach(FaultPoint::AfterApply).await.is_ok() {
             delivery.acknowledge(&instance.status).await;
         }
@@ -347,7 +347,7 @@ async fn run_task(
         // The remaining events stay due in the database, for another instance or for the end of the pause.
         if instance.shutdown.is_cancelled()
             || instance.status.is_paused()
-            || !process_until_committed(context, permit, &item).await?.has_more_due()
+            || !process_supervised(context, permit, &item).await?.has_more_due()
         {
             return Ok(None);
         }
@@ -355,8 +355,33 @@ async fn run_task(
     Ok(Some(key))
 }
 
+/// Processes `item`, and starts over if a handler blocks its thread. The next attempt then quarantines the event.
+async fn process_supervised(
+    context: &Arc<JobContext>,
+    permit: &Arc<Mutex<Permit>>,
+    item: &WorkItem,
+) -> Result<Outcome, Halt> {
+    loop {
+        // A blocked task cannot be dropped, so it must not own the permit.
+        let (context, permit, item) = (Arc::clone(context), Arc::downgrade(permit), item.clone());
+        let attempts = Box::pin(async move { process_until_committed(&context, &permit, &item).await });
+        if let Some(result) = supervise(attempts).await {
+            return result;
+        }
+    }
+}
+
+async fn suspend(permit: &Weak<Mutex<Permit>>, instance: &Instance, delay: Duration) -> Result<(), Halt> {
+    let permit = permit.upgrade().ok_or(Halt::Shutdown)?;
+    permit.lock().await.suspend(instance, delay).await
+}
+
 /// Retries `item` indefinitely. Releases the permit while waiting on a problem that affects only this aggregate.
-async fn process_until_committed(context: &JobContext, permit: &mut Permit, item: &WorkItem) -> Result<Outcome, Halt> {
+async fn process_until_committed(
+    context: &JobContext,
+    permit: &Weak<Mutex<Permit>>,
+    item: &WorkItem,
+) -> Result<Outcome, Halt> {
     let JobContext { processor, throttle, needs_poll } = context;
     let instance = processor.instance();
     let mut retry = Retry::new(instance).with_disconnect_probe();
@@ -388,10 +413,10 @@ async fn process_until_committed(context: &JobContext, permit: &mut Permit, item
             Err(ProcessError::Failed(failed)) => prior = PriorAttempt::Failed(failed),
             // Another parked event became the next one while a suspect was waiting.
             Err(ProcessError::Suspect(_)) => {}
-            Err(ProcessError::Contended(delay)) => permit.suspend(instance, delay).await?,
+            Err(ProcessError::Contended(delay)) => suspend(permit, instance, delay).await?,
             Err(ProcessError::Rejected(error)) => {
                 instance.status.record_write_error(&item.key(), &error);
-                permit.suspend(instance, rejection_delays.next()).await?;
+                suspend(permit, instance, rejection_delays.next()).await?;
             }
             Err(ProcessError::Halt(halt)) => return Err(halt),
         }
@@ -407,7 +432,9 @@ async fn run_batch(context: &JobContext, mut batches: Vec<AggregateBatch>) -> Ve
     let Ok(guard) = crashes::admit(processor.instance(), None).await else { return batches };
     batches.sort_by(|left, right| left.key.cmp(&right.key));
     let groups = batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
-    let mut outcomes = processor.process_batch(groups).await.into_iter();
+    let processor = Arc::clone(processor);
+    let attempt = Box::pin(async move { processor.process_batch(groups).await });
+    let mut outcomes = supervise(attempt).await.unwrap_or_default().into_iter();
     drop(guard);
     let mut applied = Vec::new();
     for batch in &mut batches {

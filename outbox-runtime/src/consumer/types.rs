@@ -24,7 +24,7 @@ pub(super) fn key_of(event: &Envelope) -> AggregateKey {
 }
 
 /// The work of one transaction.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum WorkItem {
     Delivery(Arc<Envelope>),
     /// A delivery to park as due, without an attempt, so that it leaves the read-ahead.
@@ -189,7 +189,7 @@ pub(super) struct HandlerTimeout {
 pub(super) enum Failure {
     /// The payload could not be decoded.
     Decode(DecodeError),
-    /// The broker's message is malformed, the consumer does not accept its origin, or it crashes the process.
+    /// The broker's message is malformed, the consumer does not accept its origin, or it crashes or blocks the process.
     Unreadable(String),
     /// A saga instance has a state version or a step that this deployment does not know.
     NeedsUpgrade { reason: String },

@@ -4,29 +4,51 @@
 //! makes progress until another worker is woken from outside the runtime.
 
 use std::{
-    future::poll_fn,
+    collections::HashSet,
+    future::{pending, poll_fn},
+    panic::resume_unwind,
     sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError, Weak},
-    thread,
-    time::{Duration, Instant},
+    thread::{self, ThreadId},
+    time::Duration,
 };
 
-use tokio::{runtime::Handle, sync::oneshot};
+use futures_util::future::BoxFuture;
+use tokio::{runtime::Handle, sync::oneshot, task::JoinError};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::status::StatusReporter;
+use crate::db::with_deadlines;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
 static WATCHDOGS: Mutex<Vec<Weak<Watchdog>>> = Mutex::new(Vec::new());
 
-/// The start of a running call of `Future::poll`, and its event. A batch handler has no single event.
-type Call = (Instant, Option<Uuid>);
+tokio::task_local! {
+    static BLOCKED: CancellationToken;
+}
+
+/// A running call of `Future::poll`.
+#[derive(Debug)]
+struct Call {
+    thread: ThreadId,
+    /// `None` for a batch handler.
+    event_id: Option<Uuid>,
+    blocked: CancellationToken,
+    /// Counted in checks, so that it excludes any time in which the whole process was suspended.
+    duration: Duration,
+    report: Option<Report>,
+}
+
 /// Ends the report of a blocked call when dropped.
 type Report = oneshot::Sender<()>;
 
 #[derive(Debug)]
 pub(super) struct Watchdog {
-    calls: Mutex<Vec<(Call, Option<Report>)>>,
+    calls: Mutex<Vec<Call>>,
+    /// The events whose attempts were abandoned, until they are quarantined.
+    abandoned: Mutex<HashSet<Uuid>>,
     status: StatusReporter,
     limit: Duration,
     runtime: OnceLock<Handle>,
@@ -42,7 +64,8 @@ impl Watchdog {
             }
         });
         let limit = handler_timeout.max(Duration::from_secs(1));
-        let watchdog = Arc::new(Self { calls: Mutex::default(), status, limit, runtime: OnceLock::new() });
+        let (calls, abandoned, runtime) = Default::default();
+        let watchdog = Arc::new(Self { calls, abandoned, status, limit, runtime });
         lock(&WATCHDOGS).push(Arc::downgrade(&watchdog));
         watchdog
     }
@@ -52,11 +75,17 @@ impl Watchdog {
         self.runtime.get_or_init(Handle::current);
         let mut future = Box::pin(future);
         poll_fn(move |context| {
-            let call = (Instant::now(), event_id);
-            lock(&self.calls).push((call, None));
-            let _guard = CallGuard(self, call);
+            let (thread, blocked) = (thread::current().id(), BLOCKED.try_with(Clone::clone).unwrap_or_default());
+            lock(&self.calls).push(Call { thread, event_id, blocked, duration: Duration::ZERO, report: None });
+            let _guard = CallGuard(self, thread);
             future.as_mut().poll(context)
         })
+    }
+
+    /// Returns whether the event is blocking a thread, or has done so since the last call.
+    pub(super) fn take_blocked(&self, event_id: Uuid) -> bool {
+        let was_abandoned = lock(&self.abandoned).remove(&event_id);
+        was_abandoned || lock(&self.calls).iter().any(|call| call.event_id == Some(event_id) && call.report.is_some())
     }
 
     fn check(&self) {
@@ -66,9 +95,12 @@ impl Watchdog {
             // Wakes an idle worker, which then takes over the I/O driver.
             runtime.spawn(async {});
         }
-        for ((started_at, event_id), report) in &mut *calls {
-            if report.is_none() && started_at.elapsed() > self.limit {
-                *report = Some(self.report(*event_id, runtime));
+        for call in &mut *calls {
+            call.duration += INTERVAL;
+            if call.report.is_none() && call.duration > self.limit + INTERVAL {
+                call.report = Some(self.report(call.event_id, runtime));
+                lock(&self.abandoned).extend(call.event_id);
+                call.blocked.cancel();
             }
         }
     }
@@ -87,6 +119,18 @@ impl Watchdog {
     }
 }
 
+/// Runs `attempt` in its own task, so that the caller can continue if it blocks its thread. Returns `None` in that case.
+pub(super) async fn supervise<T: Send + 'static>(attempt: BoxFuture<'static, T>) -> Option<T> {
+    let blocked = CancellationToken::new();
+    let task = tokio::spawn(BLOCKED.scope(blocked.clone(), with_deadlines(attempt)).in_current_span());
+    match blocked.run_until_cancelled(AbortOnDropHandle::new(task)).await?.map_err(JoinError::try_into_panic) {
+        Ok(output) => Some(output),
+        Err(Ok(panic)) => resume_unwind(panic),
+        // The runtime is shutting down.
+        Err(Err(_)) => pending().await,
+    }
+}
+
 fn monitor() {
     loop {
         thread::sleep(INTERVAL);
@@ -102,10 +146,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-struct CallGuard<'a>(&'a Watchdog, Call);
+struct CallGuard<'a>(&'a Watchdog, ThreadId);
 
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.calls).retain(|(call, _)| *call != self.1);
+        lock(&self.0.calls).retain(|call| call.thread != self.1);
     }
 }

@@ -71,13 +71,15 @@ pub(crate) fn handler_error(text: String) -> String {
 
 /// Recognizes the library's explanations. One that is missing here is merely hidden.
 fn is_library_error(error: &str) -> bool {
-    const STARTS: [&str; 8] = [
+    const STARTS: [&str; 10] = [
         "a procedure committed the handler's transaction",
         "an earlier event is missing, and `Router",
         "event was not produced by an outbox",
         "received sequence ",
         "the consumer does not accept producer `",
+        "the handler blocked its thread",
         "the handler did not finish within `handler_timeout`",
+        "the process crashed ",
         "this event is older than `inbox_retention`",
         "unknown event type `",
     ];

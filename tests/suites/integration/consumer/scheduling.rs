@@ -145,6 +145,35 @@ async fn blocked_thread_is_reported_while_other_aggregates_continue() {
         let report = format!("event {} is blocking its thread", stuck.context.event_id);
         until_health(&db, |health| health.last_error.as_ref().is_some_and(|(_, error)| error.contains(&report))).await;
         drop(release);
-        until(&mut status, |status| status.applied == 61 && !status.blocked_by_handler).await;
+        // The attempt was abandoned, but its commit may have started before its task could be cancelled.
+        until(&mut status, |status| {
+            status.applied + status.duplicates + status.parked == 61 && !status.blocked_by_handler
+        })
+        .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn event_that_blocks_the_only_slot_is_quarantined_without_another_call() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let (_release, blocker) = mpsc::channel::<()>();
+    let blocker = Arc::new(Mutex::new(blocker));
+    let builder = Consumer::builder(db.connect_with(10).await, "billing")
+        .concurrency(1)
+        .handler_timeout(Duration::from_secs(1))
+        .on(async move |_: Added, delivery: Delivery, tx: &Tx| {
+            if delivery.aggregate_id() == "stuck" {
+                let sql = "SET LOCAL idle_in_transaction_session_timeout = '2s'";
+                sea_orm::ConnectionTrait::execute_unprepared(tx, sql).await?;
+                let _ = blocker.lock().unwrap().recv_timeout(Duration::from_mins(2));
+            }
+            Ok(())
+        });
+    let (broker, source) = Broker::new();
+    let consumer = within(builder.start(source)).await.unwrap();
+    broker.deliver(&event("stuck", 1)).await;
+    deliver_to_each(&broker, "healthy", 10).await;
+    let status = until(&mut consumer.status(), |status| status.applied == 10 && status.parked == 1).await;
+    assert!(status.blocked_by_handler);
 }
