@@ -170,6 +170,33 @@ groups:
           summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has missed messages that its broker dropped
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerlostmessages
 
+      # Fires until a later verification is complete. Requires `verify_every`, or a scheduled `outbox verify`.
+      - alert: OutboxVerifyLost
+        expr: max without (instance, pod) (outbox_verify_result) == 2
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has lost events
+          runbook_url: http://localhost:3000/runbooks.html#outboxverifylost
+
+      # A backlog or a parked event makes single results unknown.
+      - alert: OutboxVerifyUnknown
+        expr: max without (instance, pod) (outbox_verify_result) == 1
+        for: 1d
+        labels: { severity: warning }
+        annotations:
+          summary: Verifying {{ $labels.consumer }} in {{ $labels.database }} has given an unknown result for a day
+          runbook_url: http://localhost:3000/runbooks.html#outboxverifyunknown
+
+      # The extra hour allows for a daily schedule. Does not fire for a consumer that has never been verified.
+      - alert: OutboxVerifyStale
+        expr: min without (instance, pod) (outbox_verify_age_seconds) > 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} has not been verified for a day
+          runbook_url: http://localhost:3000/runbooks.html#outboxverifystale
+
       # A pause lasts until an operator ends it, so it can be forgotten.
       - alert: OutboxConsumerPaused
         expr: max without (instance, pod) (outbox_consumer_paused) == 1

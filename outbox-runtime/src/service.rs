@@ -1,6 +1,6 @@
 //! Starts, supervises and stops relays, consumers and notifiers as a group.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{any::Any, collections::HashSet, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use sea_orm::DatabaseConnection;
@@ -14,6 +14,8 @@ use uuid::Uuid;
 #[cfg(feature = "postgres")]
 use crate::notify::{NotifierBuilder, NotifierError};
 use crate::{
+    admin::periodic::{self, Target},
+    bus::DatabaseSource,
     consumer::{
         Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask, Projection,
         ProjectionBuilder,
@@ -120,8 +122,8 @@ impl Service {
             Ok(publisher) => Publishing::Relay(Box::new(Relay::builder(db.clone(), Publisher::boxed(publisher)))),
             Err(error) => Publishing::Failed(ServiceError::Transport(error)),
         };
-        let (retention, components) = Default::default();
-        ServiceBuilder { db, transport, publishing, retention, components }
+        let components = Components { outbox: Some(db.clone()), ..Components::default() };
+        ServiceBuilder { db, transport, publishing, retention: LogRetention::default(), components }
     }
 
     /// Returns a view of the components' status, which can outlive the service.
@@ -298,6 +300,19 @@ impl<T> ServiceBuilder<T> {
         self
     }
 
+    /// [Verifies](crate::admin::verify) each consumer and projection once per `interval`. Off by default.
+    ///
+    /// A consumer is compared with its [logs](ConsumerBuilder::log), including that of the database transport, or else
+    /// with the outbox in the service's database. [`start`](Self::start) fails if it has none, or `interval` is zero.
+    ///
+    /// One replica runs each verification, within about a minute of its due time. The result is stored for
+    /// `outbox doctor`, the dashboard and the metrics; nothing is repaired. Errors are logged. A verification that
+    /// fails, or that a shutdown cancels, is repeated after `interval`.
+    pub fn verify_every(mut self, interval: Duration) -> Self {
+        self.components.verify_interval = Some(interval);
+        self
+    }
+
     /// Adds a notifier. It starts first and stops last, so that it covers the commits of all handlers.
     #[cfg(feature = "postgres")]
     pub fn add_notifier(mut self, notifier: NotifierBuilder) -> Self {
@@ -365,6 +380,33 @@ async fn start_timers(db: DatabaseConnection) -> Result<Stop, ServiceError> {
     }))
 }
 
+/// The task ends before the consumers stop, so that a shutdown does not make a result unknown.
+async fn start_verification(
+    mut targets: Vec<Target>,
+    outbox: Option<DatabaseConnection>,
+    interval: Duration,
+    shutdown: CancellationToken,
+) -> Result<Stop, ServiceError> {
+    if interval.is_zero() {
+        return Err(ServiceError::InvalidConfig("the interval of `verify_every` must be greater than zero".into()));
+    }
+    for Target { consumer, logs, .. } in &mut targets {
+        if let (true, Some(db)) = (logs.is_empty(), &outbox) {
+            match check_outbox(db).await {
+                Ok(_) => logs.push(db.clone()),
+                Err(StoreError::NotMigrated) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if logs.is_empty() {
+            let problem = format!("`verify_every` has no outbox for consumer `{consumer}`; add one with `.log(db)`");
+            return Err(ServiceError::InvalidConfig(problem));
+        }
+    }
+    let task = spawn(periodic::run(targets, interval, shutdown));
+    Ok(Box::pin(async move { task.await.map_err(ServiceError::Ended) }))
+}
+
 /// The components of a service before it starts.
 #[derive(Default)]
 struct Components {
@@ -378,6 +420,10 @@ struct Components {
     error: Option<ServiceError>,
     /// Cancelled once every source has connected, which lets the relays publish.
     connected: CancellationToken,
+    verify_interval: Option<Duration>,
+    verify_targets: Vec<Target>,
+    /// The service's database, against which consumers without a log are verified.
+    outbox: Option<DatabaseConnection>,
 }
 
 impl Components {
@@ -418,7 +464,13 @@ impl Components {
             source(name).map_err(ServiceError::Transport)
         };
         match source {
-            Ok(source) => self.consumers.push(consumer.move_after(self.connected.clone()).into_task(source)),
+            Ok(source) => {
+                let (db, name, mut logs) = consumer.verification_target();
+                // The feed may be in another database than the service's.
+                logs.extend(<dyn Any>::downcast_ref::<DatabaseSource>(&source).map(DatabaseSource::log));
+                self.verify_targets.push(Target { db, consumer: name, logs });
+                self.consumers.push(consumer.move_after(self.connected.clone()).into_task(source));
+            }
             Err(error) => self.error = self.error.take().or(Some(error)),
         }
     }
@@ -431,6 +483,11 @@ impl Components {
             self.connected.cancel();
         }
         let mut supervisor = Supervisor::default();
+        if let Some(interval) = self.verify_interval {
+            let shutdown = supervisor.shutdown.clone();
+            let stop = Box::pin(start_verification(self.verify_targets, self.outbox, interval, shutdown)).await?;
+            supervisor.helpers.push(stop);
+        }
         for start in self.helpers {
             let stop = start.await?;
             supervisor.helpers.push(stop);

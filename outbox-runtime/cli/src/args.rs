@@ -3,7 +3,7 @@
 use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 
 use chrono::{DateTime, Utc};
-use clap::{Args, Parser, Subcommand, ValueEnum, builder::NonEmptyStringValueParser};
+use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum, builder::NonEmptyStringValueParser};
 use outbox_runtime::{
     admin::repair::{Audit, Reason, RepairFilter, Target},
     relay::DEFAULT_LANES,
@@ -21,7 +21,7 @@ Exit codes:
   2  Invalid arguments
   3  `doctor`, `verify` or `schema check` found a problem
   4  Not confirmed; nothing was changed
-  5  `verify` found no problem, but could not check everything";
+  5  `verify` cannot determine yet whether events are lost";
 
 /// The parsed arguments of the `outbox` command.
 ///
@@ -185,7 +185,7 @@ pub(super) enum DatabaseCommand {
     Subscriptions(SubscriptionsCommand),
     /// Publish logged events again
     Replay(Box<ReplayArgs>),
-    /// Check that a consumer has applied every published event, and redeliver lost ones
+    /// Check that a consumer has applied every published event, and recover lost ones
     Verify(Box<VerifyArgs>),
     /// Delete old published events from the log
     Cleanup(CleanupArgs),
@@ -193,8 +193,8 @@ pub(super) enum DatabaseCommand {
     ///
     /// Requires the event types, so embed the command line in the service that defines them.
     Erase(Box<EraseArgs>),
-    /// List the erased aggregates
-    Erasures,
+    /// List the erased aggregates, or report on one
+    Erasures(Box<ErasuresArgs>),
     /// Serve a web dashboard on this machine until Ctrl-C
     #[cfg(feature = "dashboard")]
     Dashboard(DashboardArgs),
@@ -204,7 +204,7 @@ pub(super) enum DatabaseCommand {
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct EraseArgs {
-    /// Aggregate type
+    /// Aggregate type, or the name of a saga
     #[arg(required_unless_present = "from")]
     pub(super) aggregate_type: Option<String>,
     /// Aggregate ID, as shown by `events list`
@@ -216,11 +216,30 @@ pub(super) struct EraseArgs {
     /// Erase only the events of --tenant, or those without a tenant, even if the ID has both
     #[arg(long, conflicts_with = "from")]
     pub(super) partial: bool,
+    /// Erase the ID even if the outbox has never seen it
+    #[arg(long, conflicts_with = "from")]
+    pub(super) force: bool,
     /// Repeat the erasures that `erasures --json` has written to this file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["aggregate_type", "aggregate_id"])]
     pub(super) from: Option<PathBuf>,
     #[command(flatten)]
     pub(super) repair: RepairArgs,
+}
+
+#[derive(derive_more::Debug, Args)]
+pub(super) struct ErasuresArgs {
+    /// Aggregate type, or the name of a saga
+    #[arg(requires = "aggregate_id")]
+    pub(super) aggregate_type: Option<String>,
+    /// Aggregate ID
+    pub(super) aggregate_id: Option<String>,
+    /// Tenant of the aggregate
+    #[arg(long, requires = "aggregate_id")]
+    pub(super) tenant: Option<String>,
+    /// Database URL of consumers; can be repeated, and defaults to the producer's database
+    #[arg(long = "inbox", value_name = "URL", requires = "aggregate_id")]
+    #[debug(skip)]
+    pub(super) inboxes: Vec<String>,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -488,6 +507,16 @@ fn parse_start(text: &str) -> Result<StartFrom, &'static str> {
 pub(super) enum ConsumersCommand {
     /// List consumers and projections with their state, progress, lag and last error
     List,
+    /// Show a consumer's latest failed attempts at an event, even after a successful retry
+    Attempts {
+        /// Name of the consumer
+        name: String,
+        /// ID of the event
+        event_id: Uuid,
+        /// Show error messages that may quote redacted fields
+        #[arg(long)]
+        reveal: bool,
+    },
     /// Stop a consumer from processing events, even after a restart
     Pause(ConsumerArgs),
     /// End a consumer's pause
@@ -878,7 +907,8 @@ fn parse_retention(text: &str) -> Result<Retention, &'static str> {
 }
 
 #[derive(derive_more::Debug, Args)]
-#[command(mut_arg("to", |to| to.required(false).default_value("").hide_default_value(true)))]
+#[command(group(ArgGroup::new("action").requires("reason").requires("actor")))]
+#[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct VerifyArgs {
     /// Consumer to verify; --database-url is its database
     #[arg(long, value_name = "NAME")]
@@ -887,20 +917,41 @@ pub(super) struct VerifyArgs {
     #[arg(long = "outbox", value_name = "URL", env = "OUTBOX_PRODUCER_URL", hide_env_values = true)]
     #[debug(skip)]
     pub(super) outboxes: Vec<String>,
-    /// Aggregate type that the consumer reads; can be repeated, and defaults to those that it has received
+    /// Aggregate type that the consumer reads; can be repeated, and defaults to all
     #[arg(long = "aggregate-type", value_name = "NAME")]
     pub(super) aggregate_types: Vec<String>,
-    /// Time that an event may take to reach the consumer before it counts as missing
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
-    pub(super) grace: Duration,
-    /// Redeliver the missing events to the consumer through --to
+    /// Maximum time to wait for the consumer to process events that are in transit
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
+    pub(super) wait: Duration,
+    /// Assume that the broker holds no more events for the consumer; RabbitMQ and SQS cannot prove it
     #[arg(long)]
+    pub(super) assume_drained: bool,
+    /// Copy the missing events from the log to the consumer
+    #[arg(long, group = "action")]
     pub(super) repair: bool,
+    /// Run the unhandled and skipped events out of order, with effects; requires --since
+    #[arg(long, group = "action", requires = "since")]
+    pub(super) run_missed: bool,
+    /// Stop reporting the unhandled and skipped events, without running them
+    #[arg(long, group = "action")]
+    pub(super) dismiss: bool,
+    /// Accept the loss of events that have left the log, and of expired evidence
+    #[arg(long, group = "action")]
+    pub(super) acknowledge: bool,
+    /// Run or dismiss only events recorded at or after this time, such as 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME", requires = "action", conflicts_with_all = ["repair", "acknowledge"])]
+    pub(super) since: Option<DateTime<Utc>>,
+    /// Reason to record in the audit log; required for any change
+    #[arg(long)]
+    pub(super) reason: Option<String>,
+    /// Name to record in the audit log
+    #[arg(long, env = "USER", hide_env_values = true)]
+    pub(super) actor: Option<String>,
     /// Do not prompt for confirmation
     #[arg(long, short)]
     pub(super) yes: bool,
     #[command(flatten)]
-    pub(super) broker: BrokerArgs,
+    pub(super) mode: ModeArgs,
 }
 
 #[derive(Debug, Args)]

@@ -8,6 +8,7 @@ use outbox_runtime::{
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use super::{
     args::{ConsumerArgs, ConsumersCommand},
@@ -19,12 +20,13 @@ use super::{
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> Result<Output, CliError> {
-    use ConsumersCommand::{DropType, List, Pause, Remove, Resume, Start};
+    use ConsumersCommand::{Attempts, DropType, List, Pause, Remove, Resume, Start};
 
     let consumers = admin::consumer_health(db).await?;
     let (action, ConsumerArgs { name, args }) = match command {
         List if consumers.is_empty() => return Ok(Output::new("No consumers.", json!([]))),
         List => return Ok(Output::new(to_text(&consumers), to_json(&consumers))),
+        Attempts { name, event_id, reveal } => return Box::pin(attempts(db, name, *event_id, *reveal)).await,
         Pause(consumer) => ("pause", consumer),
         Resume(consumer) => ("resume", consumer),
         Start { consumer, .. } => ("start", consumer),
@@ -63,17 +65,19 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     confirm(&format!("Really {plan}?"), args.yes)?;
     let (is_changed, result) = match command {
         Pause(_) => (admin::pause_consumer(db, &name, audit).await?, "is paused"),
-        List => (false, ""),
+        List | Attempts { .. } => (false, ""),
         Resume(_) => (admin::resume_consumer(db, &name, audit).await?, "is resumed"),
         Start { from, .. } => {
             admin::start_consumer(db, &name, *from, audit).await?;
             return Ok(Output::new(format!("Consumer `{name}` has its start."), json));
         }
         DropType { event_type, .. } => {
-            if !admin::drop_event_type(db, &name, event_type, audit).await? {
+            let Some(parked) = admin::drop_event_type(db, &name, event_type, audit).await? else {
                 return Err(format!("cannot drop `{event_type}`: consumer `{name}` does not handle this type").into());
-            }
-            (true, "no longer needs a handler for this type")
+            };
+            let events = plural(parked, "parked event", "parked events");
+            let text = format!("Consumer `{name}` no longer needs a handler for this type, which has {events}.");
+            return Ok(Output::new(text, with_fields(json, [("changed", true.into()), ("parked", parked.into())])));
         }
         Remove { delete_inbox, .. } => {
             let inbox = if *delete_inbox { InboxPolicy::Delete } else { InboxPolicy::Keep };
@@ -91,6 +95,23 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     };
     let text = if is_changed { format!("Consumer `{name}` {result}.") } else { format!("Nothing to {action}.") };
     Ok(Output::new(text, with_fields(json, [("changed", is_changed.into())])))
+}
+
+async fn attempts(db: &DatabaseConnection, name: &str, event_id: Uuid, reveal: bool) -> Result<Output, CliError> {
+    let name = names::check_consumer(db, name).await?;
+    let (mut rows, mut entries) = (Vec::new(), Vec::new());
+    for attempt in admin::attempts(db, &name, event_id).await? {
+        let admin::Attempt { number, at, instance_id, event_type, error, .. } = attempt;
+        let error = if reveal { error } else { admin::redacted_error(Some(&event_type), &error) };
+        entries.push(json!({ "number": number, "at": at, "instance_id": instance_id, "error": error }));
+        rows.push(vec![number.to_string(), format_time(at), instance_id.to_string(), error]);
+    }
+    let text = if rows.is_empty() {
+        "No failed attempts are recorded. They are kept for up to seven days.".to_owned()
+    } else {
+        table(&["ATTEMPT", "TIME", "INSTANCE", "ERROR"], rows)
+    };
+    Ok(Output::new(text, entries.into()))
 }
 
 /// Connects to the outboxes at `urls`, or returns `db` if there are none.
@@ -137,6 +158,9 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
         if let Some((age, error)) = last_error {
             let _ = write!(text, "\n\nLast error of `{name}`, {} ago: {}", format_age(*age), escape(error));
         }
+        if let Some(last) = &consumer.verification {
+            let _ = write!(text, "\n\nVerification of `{name}` as of {}: {}", format_time(last.as_of), last.verdict);
+        }
         if *has_lost_messages {
             let _ =
                 write!(text, "\n\nThe broker has dropped messages that `{name}` had not read; run `outbox verify`.");
@@ -167,6 +191,11 @@ pub(super) fn to_json(consumers: &[ConsumerHealth]) -> Value {
             "last_error": consumer.last_error.as_ref().map(|(_, error)| error),
             "last_error_seconds": consumer.last_error.as_ref().map(|(age, _)| seconds(*age)),
             "lost_messages": consumer.has_lost_messages,
+            "verification": consumer.verification.as_ref().map(|last| json!({
+                "verdict": last.verdict.to_string(),
+                "as_of": last.as_of,
+                "lost": last.lost,
+            })),
         })
     });
     entries.collect()

@@ -7,7 +7,7 @@ use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 use serde_json::json;
 
 use super::{
-    error::{CliError, EXIT_FAILURE, EXIT_INCONCLUSIVE, EXIT_PROBLEMS_FOUND, error_chain},
+    error::{CliError, EXIT_FAILURE, EXIT_PROBLEMS_FOUND, EXIT_UNKNOWN, error_chain},
     output::{Output, escape},
 };
 
@@ -105,6 +105,6 @@ pub(super) fn combine(reports: Vec<(String, Result<Output, CliError>)>) -> Outpu
             }
         }
     }
-    let worst = [EXIT_FAILURE, EXIT_PROBLEMS_FOUND, EXIT_INCONCLUSIVE].into_iter().find(|code| codes.contains(code));
+    let worst = [EXIT_FAILURE, EXIT_PROBLEMS_FOUND, EXIT_UNKNOWN].into_iter().find(|code| codes.contains(code));
     Output { exit_code: worst.unwrap_or(0), ..Output::new(sections.join("\n\n"), entries.into()) }
 }

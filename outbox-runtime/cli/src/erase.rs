@@ -1,38 +1,80 @@
 //! `outbox erase` and `outbox erasures`.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fmt, fs, path::Path};
 
-use outbox_runtime::{admin::erasure, aggregate::with_tenant, event::EventDescriptor};
+use outbox_runtime::{
+    admin::{
+        self, AdminError, Schema,
+        erasure::{self, EraseOptions, ErasureReport, ErasureState},
+    },
+    aggregate::{Erasure, with_tenant},
+    event::EventDescriptor,
+};
 use sea_orm::DatabaseConnection;
-use serde::Deserialize;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use super::{
-    args::EraseArgs,
-    error::{CliError, error_chain},
-    output::{Output, format_time, plural, table},
+    args::{EraseArgs, ErasuresArgs},
+    databases::{self, DEFAULT_CONNECTIONS},
+    error::{CliError, EXIT_FAILURE, error_chain},
+    output::{Output, escape, format_time, plural, table},
     prompt::confirm,
 };
 
+const OUT_OF_REACH: &str = "brokers, archives, log files, backups, external services, other aggregates and shards, and \
+                            read models without a handler for `outbox.erased`";
+
 /// An entry in the output of `outbox erasures --json`.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Target {
     aggregate_type: String,
     aggregate_id: String,
     tenant: Option<String>,
 }
 
-impl Target {
-    async fn scope<F: Future>(&self, future: F) -> F::Output {
-        match self.tenant.clone() {
-            Some(tenant) => with_tenant(tenant, future).await,
-            None => future.await,
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", escape(&self.aggregate_type), escape(&self.aggregate_id))?;
+        self.tenant.as_ref().map_or(Ok(()), |tenant| write!(f, " of tenant {}", escape(tenant)))
+    }
+}
+
+/// The combined result of erasing several targets.
+#[derive(Default)]
+struct Summary<'a> {
+    aggregates: u64,
+    total: Erasure,
+    unknown: Vec<&'a Target>,
+    running_sagas: Vec<&'a Target>,
+}
+
+impl Summary<'_> {
+    fn subject(&self) -> String {
+        let events = plural(self.total.events, "event", "events");
+        format!("{} with {events} in the log", plural(self.aggregates, "aggregate", "aggregates"))
+    }
+
+    fn output(&self, dry_run: bool) -> Output {
+        let mut lines = vec![format!("{} {}.", if dry_run { "Would erase" } else { "Erased" }, self.subject())];
+        lines.extend(describe_fields(&self.total));
+        lines.extend(self.unknown.iter().map(|target| format!("Unknown to this outbox: {target}")));
+        lines.extend(self.running_sagas.iter().map(|target| format!("Not erased, because it is running: {target}")));
+        if !self.total.markers.is_empty() {
+            lines.push("Run `outbox erasures TYPE ID` to see which consumers have cleared their copies.".to_owned());
         }
+        let json = json!({
+            "aggregates": self.aggregates, "events": self.total.events, "dry_run": dry_run,
+            "cleared": self.total.cleared, "unchanged": self.total.unchanged,
+            "unknown": self.unknown, "running_sagas": self.running_sagas,
+        });
+        let exit_code = if self.running_sagas.is_empty() { 0 } else { EXIT_FAILURE };
+        Output { exit_code, ..Output::new(lines.join("\n"), json) }
     }
 }
 
 pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Output, CliError> {
-    let EraseArgs { aggregate_type, aggregate_id, tenant, partial, from, repair } = args;
+    let EraseArgs { aggregate_type, aggregate_id, tenant, force, from, repair, .. } = args;
     repair.audit().validate()?;
     // Lock files cannot tell which erased values the event types decode.
     if EventDescriptor::all().next().is_none() {
@@ -49,39 +91,67 @@ pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Out
         (None, Some(file)) => read(file)?,
         (None, None) => return Err(CliError::Usage("pass an aggregate type and ID, or --from".into())),
     };
-    // Each exported entry stands for the events of one tenant, or for those without one.
-    let is_partial = *partial || from.is_some();
     // Checking every aggregate first keeps an unknown event from interrupting a list.
-    let mut events = 0;
-    for target in &targets {
-        let (name, id) = (target.aggregate_type.as_str(), target.aggregate_id.as_str());
-        let checked = if is_partial {
-            target.scope(Box::pin(erasure::check_partial(db, name, id))).await
-        } else {
-            target.scope(Box::pin(erasure::check(db, name, id))).await
-        };
-        events += checked?.events;
+    let planned = erase_all(db, &targets, args, true).await?;
+    if let Some(target) = planned.unknown.first().filter(|_| from.is_none() && !*force) {
+        let remedy = "check the ID and the tenant, or pass --force";
+        return Err(format!("cannot erase {target}: this outbox has no record of it; {remedy}").into());
     }
-    let (count, dry_run) = (targets.len() as u64, repair.mode.dry_run);
-    let subject = format!("{} with {}", plural(count, "aggregate", "aggregates"), plural(events, "event", "events"));
-    let json = json!({ "aggregates": count, "events": events, "dry_run": dry_run });
-    if dry_run {
-        return Ok(Output::new(format!("Would erase {subject} in the log."), json));
+    if repair.mode.dry_run {
+        return Ok(planned.output(true));
     }
-    confirm(&format!("Permanently erase {subject} in the log?"), repair.yes)?;
-    for (done, target) in targets.iter().enumerate() {
+    confirm(&format!("Permanently erase {}?", planned.subject()), repair.yes)?;
+    let erased = erase_all(db, &targets, args, false).await?;
+    Ok(erased.output(false))
+}
+
+async fn erase_all<'a>(
+    db: &DatabaseConnection,
+    targets: &'a BTreeSet<Target>,
+    args: &EraseArgs,
+    dry_run: bool,
+) -> Result<Summary<'a>, CliError> {
+    // Each exported entry stands for the events of one tenant, or for those without one.
+    let options = EraseOptions { partial: args.partial || args.from.is_some(), dry_run };
+    let mut summary = Summary::default();
+    for target in targets {
         let (name, id) = (target.aggregate_type.as_str(), target.aggregate_id.as_str());
-        let erased = if is_partial {
-            target.scope(Box::pin(erasure::erase_partial(db, name, id, repair.audit()))).await
-        } else {
-            target.scope(Box::pin(erasure::erase(db, name, id, repair.audit()))).await
+        let erasing = Box::pin(erasure::erase(db, name, id, args.repair.audit(), options));
+        let result = match target.tenant.clone() {
+            Some(tenant) => with_tenant(tenant, erasing).await,
+            None => erasing.await,
         };
-        if let Err(error) = erased {
-            return Err(format!("erased {done} of {count} aggregates: {}", error_chain(&error)).into());
+        match result {
+            Ok(erased) => {
+                summary.aggregates += 1;
+                summary.unknown.extend((!erased.is_known).then_some(target));
+                summary.total.events += erased.events;
+                summary.total.markers.extend(erased.markers);
+                summary.total.unchanged.extend(erased.unchanged);
+                for (event_type, fields) in erased.cleared {
+                    summary.total.cleared.entry(event_type).or_default().extend(fields);
+                }
+            }
+            Err(AdminError::SagaRunning { .. }) if args.from.is_some() => summary.running_sagas.push(target),
+            Err(error) if dry_run => return Err(error.into()),
+            Err(error) => {
+                let (done, count) = (summary.aggregates, targets.len());
+                return Err(format!("erased {done} of {count} aggregates: {}", error_chain(&error)).into());
+            }
         }
     }
-    let text = format!("Erased {subject} in the log. Consumers clear their copies when `outbox.erased` reaches them.");
-    Ok(Output::new(text, json))
+    summary.total.unchanged.retain(|event_type| !summary.total.cleared.contains_key(event_type));
+    Ok(summary)
+}
+
+fn describe_fields(erasure: &Erasure) -> Vec<String> {
+    let cleared = erasure.cleared.iter().map(|(name, fields)| format!("Cleared in {}: {}", escape(name), join(fields)));
+    cleared.chain([format!("Unchanged event types: {}", join(&erasure.unchanged))]).collect()
+}
+
+fn join<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    let names: Vec<&str> = names.into_iter().map(String::as_str).collect();
+    if names.is_empty() { "none".to_owned() } else { escape(&names.join(", ")) }
 }
 
 fn read(file: &Path) -> Result<BTreeSet<Target>, CliError> {
@@ -91,7 +161,76 @@ fn read(file: &Path) -> Result<BTreeSet<Target>, CliError> {
         .map_err(|error| invalid(format!("{error}; expected the output of `outbox erasures --json`")))
 }
 
-pub(super) async fn list(db: &DatabaseConnection) -> Result<Output, CliError> {
+pub(super) async fn report(db: &DatabaseConnection, args: &ErasuresArgs) -> Result<Output, CliError> {
+    let (Some(name), Some(id)) = (&args.aggregate_type, &args.aggregate_id) else { return list(db).await };
+    let target = Target { aggregate_type: name.clone(), aggregate_id: id.clone(), tenant: args.tenant.clone() };
+    let mut inboxes = Vec::new();
+    for url in databases::split_urls(&args.inboxes) {
+        inboxes.push(Box::pin(databases::connect(databases::options(url, DEFAULT_CONNECTIONS))).await?);
+    }
+    if inboxes.is_empty() && admin::installed_schemas(db).await?.contains(&Schema::Inbox) {
+        inboxes.push(db.clone());
+    }
+    let reports = Box::pin(erasure::report(db, name, id, args.tenant.as_deref(), &inboxes)).await?;
+    if reports.is_empty() {
+        return Err(format!("{target} has not been erased in this outbox; check the ID and the tenant").into());
+    }
+    let (sections, entries): (Vec<String>, Vec<Value>) = reports.iter().map(describe).unzip();
+    let examined: Vec<String> = inboxes.iter().map(admin::database_name).collect();
+    let text = format!(
+        "Erasure of {target}\n\n{}\n\nInboxes examined: {}\nNot covered: {OUT_OF_REACH}",
+        sections.join("\n\n"),
+        join(&examined)
+    );
+    let json = json!({
+        "aggregate_type": name, "aggregate_id": id, "tenant": args.tenant, "erasures": entries, "inboxes": examined,
+        "not_covered": OUT_OF_REACH,
+    });
+    Ok(Output::new(text, json))
+}
+
+fn describe(report: &ErasureReport) -> (String, Value) {
+    let (entry, erasure) = (&report.entry, &report.entry.erasure);
+    let time = format_time(entry.erased_at);
+    let mut lines = vec![format!("Erased at {time} by {}: {}", entry.actor, entry.reason)];
+    lines.push(format!("Events in the log: {}", erasure.events));
+    lines.extend(describe_fields(erasure));
+    if !erasure.is_known {
+        lines.push("The ID was unknown to this outbox.".to_owned());
+    }
+    if erasure.markers.is_empty() {
+        lines.push("No consumer was notified, because this outbox did not own the sequence.".to_owned());
+    }
+    lines.extend(report.unpublished.iter().map(|marker| format!("Not yet published: `outbox.erased` {marker}")));
+    let mut consumers = Vec::new();
+    for found in &report.consumers {
+        let state = match found.state {
+            None => "does_not_read",
+            Some(ErasureState::NotReceived) => "not_received",
+            Some(ErasureState::Blocked) => "blocked",
+            Some(ErasureState::Skipped) => "skipped",
+            Some(ErasureState::Scrubbing) => "scrubbing",
+            Some(ErasureState::Finished) => "finished",
+        };
+        lines.push(format!("Consumer {} in {}: {}", found.consumer, found.database, state.replace('_', " ")));
+        for omission in &found.omissions {
+            let part = if omission.only_effects { "the effects of " } else { "" };
+            let doubt = if omission.in_doubt { "; an earlier call may have taken effect" } else { "" };
+            lines.push(format!("  omitted {part}{} {}{doubt}", omission.event_type, omission.event_id));
+        }
+        consumers.push(json!({
+            "consumer": found.consumer, "database": found.database, "state": state, "omissions": found.omissions,
+        }));
+    }
+    let json = json!({
+        "erased_at": time, "actor": entry.actor, "reason": entry.reason, "is_known": erasure.is_known,
+        "events": erasure.events, "cleared": erasure.cleared, "unchanged": erasure.unchanged,
+        "markers": erasure.markers, "unpublished": report.unpublished, "consumers": consumers,
+    });
+    (lines.iter().map(String::as_str).map(escape).collect::<Vec<_>>().join("\n"), json)
+}
+
+async fn list(db: &DatabaseConnection) -> Result<Output, CliError> {
     let (mut rows, mut entries) = (Vec::new(), Vec::new());
     for erased in erasure::list(db).await? {
         let time = format_time(erased.erased_at);

@@ -8,7 +8,7 @@ pub(super) const EXIT_FAILURE: u8 = 1;
 pub(super) const EXIT_USAGE: u8 = 2;
 pub(super) const EXIT_PROBLEMS_FOUND: u8 = 3;
 pub(super) const EXIT_NOT_CONFIRMED: u8 = 4;
-pub(super) const EXIT_INCONCLUSIVE: u8 = 5;
+pub(super) const EXIT_UNKNOWN: u8 = 5;
 
 /// The reason a command failed. Does not implement [`Error`], which would conflict with the blanket conversion.
 #[derive(Debug)]

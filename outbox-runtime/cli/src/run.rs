@@ -86,7 +86,7 @@ fn hide_credentials(message: String, argument: &str) -> String {
 /// | 2 | Invalid arguments |
 /// | 3 | `doctor`, `verify` or `schema check` found a problem |
 /// | 4 | Not confirmed; nothing was changed |
-/// | 5 | `verify` found no problem, but could not check everything |
+/// | 5 | `verify` cannot determine yet whether events are lost |
 pub async fn run(cli: Cli) -> ExitCode {
     run_to(cli, &mut io::stdout(), &mut io::stderr()).await
 }
@@ -140,7 +140,6 @@ fn redact_urls(cli: &Cli, message: String) -> String {
     let broker_url = match &cli.command {
         Command::Database(DatabaseCommand::Relay(args)) => Some(args.broker.to.as_str()),
         Command::Database(DatabaseCommand::Replay(args)) => Some(args.broker.to.as_str()),
-        Command::Database(DatabaseCommand::Verify(args)) => Some(args.broker.to.as_str()),
         _ => None,
     };
     cli.database_urls()
@@ -298,10 +297,10 @@ async fn execute_on(
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Subscriptions(command) => Box::pin(subscriptions::run(db, command)).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
-        DatabaseCommand::Verify(args) => Box::pin(verify::run(db, args, &cli.publishers)).await?,
+        DatabaseCommand::Verify(args) => Box::pin(verify::run(db, args)).await?,
         DatabaseCommand::Cleanup(args) => cleanup::run(db, args).await?,
         DatabaseCommand::Erase(args) => Box::pin(erase::run(db, args)).await?,
-        DatabaseCommand::Erasures => erase::list(db).await?,
+        DatabaseCommand::Erasures(args) => Box::pin(erase::report(db, args)).await?,
         #[cfg(feature = "dashboard")]
         DatabaseCommand::Dashboard(args) => {
             super::dashboard::run(&only(db), args, cli.json, out).await?;
@@ -323,6 +322,9 @@ fn revealed_subject(command: &DatabaseCommand) -> Option<String> {
         ) => reveal.then(|| "the errors of quarantined events".to_owned()),
         DatabaseCommand::Timers(TimersCommand::List { reveal, .. }) => {
             reveal.then(|| "the errors of timers".to_owned())
+        }
+        DatabaseCommand::Consumers(ConsumersCommand::Attempts { event_id, reveal, .. }) => {
+            reveal.then(|| format!("the errors of event {event_id}"))
         }
         DatabaseCommand::Replay(args) => args.reveal.then(|| "the errors of replayed events".to_owned()),
         DatabaseCommand::Saga(SagaCommand::Show { instance, display }) => {
@@ -367,7 +369,7 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
         | Subscriptions(_)
         | Cleanup { .. }
         | Erase(_)
-        | Erasures
+        | Erasures(_)
         | ResetOwner(_)
         | ProducerId { .. } => {
             vec![Schema::Outbox]

@@ -3,12 +3,10 @@
 use std::{fmt::Write as _, time::Duration};
 
 use indicatif::ProgressBar;
-use outbox_runtime::{
-    admin::{
-        self, Schema,
-        verify::{EventState, Report, Verdict, Verify},
-    },
-    transport::BoxPublisher,
+use outbox_runtime::admin::{
+    self, Schema,
+    repair::Audit,
+    verify::{Action, EventState, Report, Verdict, Verify},
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Map, Value, json};
@@ -16,87 +14,109 @@ use tokio::time::timeout;
 
 use super::{
     args::VerifyArgs,
-    broker::{self, Connect},
     consumers::progress_json,
     databases::{self, DEFAULT_CONNECTIONS},
-    error::{CliError, EXIT_INCONCLUSIVE, EXIT_PROBLEMS_FOUND, error_chain},
+    error::{CliError, EXIT_PROBLEMS_FOUND, EXIT_UNKNOWN, error_chain},
     names,
-    output::{Output, escape, plural, table, with_fields},
+    output::{Output, escape, format_time, plural, table, with_fields},
     prompt::confirm,
 };
 
 /// Longer than the connect timeout, whose error is more specific.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// `db` is the consumer's database. An unavailable outbox is left out if there are others.
-pub(super) async fn run(
-    db: &DatabaseConnection,
-    args: &VerifyArgs,
-    publishers: &[(String, BoxPublisher)],
-) -> Result<Output, CliError> {
+/// `db` is the consumer's database.
+pub(super) async fn run(db: &DatabaseConnection, args: &VerifyArgs) -> Result<Output, CliError> {
+    names::check_consumer(db, &args.consumer).await?;
     let urls = databases::split_urls(&args.outboxes);
-    let (mut outboxes, mut unavailable) = (Vec::new(), Vec::new());
-    match urls.as_slice() {
-        [] => outboxes.push(db.clone()),
-        [url] => outboxes.push(databases::connect(databases::options(url, DEFAULT_CONNECTIONS)).await?),
-        // Outboxes are read one after another, so only one needs connections.
-        several => {
-            for shard in databases::open(several, DEFAULT_CONNECTIONS, Some(Duration::from_secs(1))).await? {
-                match timeout(CHECK_TIMEOUT, admin::check_schema(&shard.db, Schema::Outbox)).await {
-                    Ok(Ok(())) => outboxes.push(shard.db),
-                    Ok(Err(error)) => unavailable.push((shard.name, error_chain(&error))),
-                    Err(_) => unavailable.push((shard.name, format!("no response within {CHECK_TIMEOUT:?}"))),
-                }
+    let (mut outboxes, mut causes, mut unavailable) = (Vec::new(), Vec::new(), Vec::new());
+    if urls.is_empty() {
+        outboxes.push(db.clone());
+    }
+    // Outboxes are read one after another, so only one needs connections.
+    for shard in databases::open(&urls, DEFAULT_CONNECTIONS, Some(Duration::from_secs(1))).await? {
+        let error = match timeout(CHECK_TIMEOUT, admin::check_schema(&shard.db, Schema::Outbox)).await {
+            Ok(Ok(())) => {
+                outboxes.push(shard.db);
+                continue;
             }
+            Ok(Err(error)) => error_chain(&error),
+            Err(_) => format!("no response within {CHECK_TIMEOUT:?}"),
+        };
+        causes.push(format!("outbox {} is unavailable: {error}", shard.name));
+        unavailable.push(json!({ "database": shard.name, "error": error }));
+    }
+    let (consumer, causes) = (&args.consumer, causes.join("; "));
+    // An aggregate may have moved to an unavailable outbox, so the others alone could show a false loss.
+    let mut output = match (action(args), unavailable.is_empty()) {
+        (Some(action), true) => Box::pin(resolve(db, &outboxes, args, action)).await?,
+        (Some(_), false) => return Err(format!("cannot change consumer `{consumer}`: {causes}").into()),
+        (None, true) => describe(consumer, &verify(configure(db, &outboxes, args)).await?),
+        (None, false) => {
+            let text = format!("`{consumer}` was not verified: {}", escape(&causes));
+            let json = json!({ "consumer": consumer, "verdict": Verdict::Unknown.to_string() });
+            Output { exit_code: EXIT_UNKNOWN, ..Output::new(text, json) }
         }
-    }
-    let (mut notes, mut entries) = (String::new(), Vec::new());
-    for (name, error) in &unavailable {
-        let _ = write!(notes, "\nOutbox {} is unavailable, and was not verified: {}", escape(name), escape(error));
-        entries.push(json!({ "database": name, "error": error }));
-    }
-    if outboxes.is_empty() {
-        let causes: Vec<_> = unavailable.iter().map(|(name, error)| format!("{name}: {error}")).collect();
-        return Err(format!("cannot read any outbox: {}", causes.join("; ")).into());
-    }
-    let mut output = Box::pin(run_on(db, &outboxes, args, publishers, unavailable.is_empty())).await?;
-    output.text.push_str(&notes);
-    output.json = with_fields(output.json, [("unavailable_outboxes", entries.into())]);
+    };
+    output.json = with_fields(output.json, [("unavailable_outboxes", unavailable.into())]);
     Ok(output)
 }
 
-async fn run_on(
+/// An action, and its verb in the infinitive and the past tense.
+type NamedAction = (Action, &'static str, &'static str);
+
+fn action(args: &VerifyArgs) -> Option<NamedAction> {
+    let actions = [
+        (args.repair, (Action::Repair, "repair", "Enqueued")),
+        (args.run_missed, (Action::RunMissed, "run", "Enqueued")),
+        (args.dismiss, (Action::Dismiss, "dismiss", "Dismissed")),
+        (args.acknowledge, (Action::Acknowledge, "acknowledge the loss of", "Acknowledged")),
+    ];
+    actions.into_iter().find_map(|(is_set, action)| is_set.then_some(action))
+}
+
+/// Verifies, applies the action to the events found, and verifies again.
+async fn resolve(
     db: &DatabaseConnection,
     outboxes: &[DatabaseConnection],
     args: &VerifyArgs,
-    publishers: &[(String, BoxPublisher)],
-    has_all_outboxes: bool,
+    (action, verb, past): NamedAction,
 ) -> Result<Output, CliError> {
-    if args.repair && args.broker.to.is_empty() {
-        return Err(CliError::Usage("--repair requires a broker; pass --to or set OUTBOX_BROKER_URL".into()));
+    let audit = Audit::new(args.actor.as_deref().unwrap_or_default(), args.reason.as_deref().unwrap_or_default());
+    audit.validate()?;
+    let selection = || args.since.into_iter().fold(configure(db, outboxes, args), Verify::since);
+    let (consumer, mut report) = (&args.consumer, verify(selection()).await?);
+    if args.run_missed && report.is_projection {
+        return Err(format!("cannot run events out of order for projection `{consumer}`; rebuild it instead").into());
     }
-    names::check_consumer(db, &args.consumer).await?;
-    // A repair verifies again, so a confirmed one needs no separate pass.
-    if !(args.repair && args.yes) {
-        let report = verify(outboxes.iter().cloned().fold(configure(db, args), Verify::outbox)).await?;
-        let missing = report.count(EventState::Missing);
-        if !args.repair || missing == 0 {
-            return Ok(describe(&args.consumer, &report, has_all_outboxes));
-        }
-        let events = plural(missing, "missing event", "missing events");
-        confirm(&format!("Redeliver {events} to the consumer?"), false)?;
+    let affected = report.affected(action);
+    let warning = if args.run_missed { " out of order, with effects" } else { "" };
+    let plan = format!("{verb} {} of `{consumer}`{warning}", plural(affected, "event", "events"));
+    if args.mode.dry_run {
+        let json = json!({ "consumer": consumer, "dry_run": true, "affected": affected });
+        return Ok(Output::new(format!("Would {plan}."), json));
     }
-    let mut repair = configure(db, args);
-    for outbox in outboxes {
-        let publisher = broker::publisher(outbox, &args.broker, publishers, Connect::Immediately).await?;
-        repair = repair.repair_outbox(outbox.clone(), publisher);
+    let mut resolved = 0;
+    if affected > 0 {
+        confirm(&format!("Really {plan}?"), args.yes)?;
+        resolved = Box::pin(selection().resolve(&report, action, audit)).await?;
     }
-    Ok(describe(&args.consumer, &verify(repair).await?, has_all_outboxes))
+    let done = format!("{past} {}{warning}", plural(resolved, "event", "events"));
+    if affected > 0 || args.since.is_some() {
+        let repeated = verify(configure(db, outboxes, args)).await;
+        report = repeated
+            .map_err(|error| format!("{}, but failed to verify again: {}", done.to_lowercase(), error.message()))?;
+    }
+    let mut output = describe(consumer, &report);
+    output.text = format!("{done}.\n\n{}", output.text);
+    output.json = with_fields(output.json, [("affected", affected.into()), ("resolved", resolved.into())]);
+    Ok(output)
 }
 
-fn configure(db: &DatabaseConnection, args: &VerifyArgs) -> Verify {
-    let verify = Verify::new(db.clone(), &args.consumer).grace(args.grace);
-    args.aggregate_types.iter().fold(verify, Verify::aggregate_type)
+fn configure(db: &DatabaseConnection, outboxes: &[DatabaseConnection], args: &VerifyArgs) -> Verify {
+    let verify = outboxes.iter().cloned().fold(Verify::new(db.clone(), &args.consumer), Verify::outbox);
+    let verify = args.aggregate_types.iter().fold(verify.wait(args.wait), Verify::aggregate_type);
+    if args.assume_drained { verify.assume_drained() } else { verify }
 }
 
 async fn verify(verify: Verify) -> Result<Report, CliError> {
@@ -106,33 +126,33 @@ async fn verify(verify: Verify) -> Result<Report, CliError> {
         progress_bar.set_length(progress.total.max(progress.sequences));
         progress_bar.set_position(progress.sequences);
     });
-    let report = verify.run().await;
+    let report = Box::pin(verify.run()).await;
     bar.finish_and_clear();
     Ok(report?)
 }
 
-fn explain(state: EventState) -> &'static str {
+fn explain(state: EventState, is_projection: bool) -> &'static str {
     match state {
-        EventState::Missing => "published, but not received. If the consumer has caught up, use --repair",
-        EventState::Unrecoverable => "missing, and deleted from the log. Apply their changes manually",
-        EventState::Passed => "lost before the consumer joined their aggregates. A projection needs a rebuild",
-        EventState::Ahead => "applied, but unknown to the outbox. Was the producer restored from a backup?",
-        EventState::Conflict => "parked because their numbers were already used. Was the producer restored?",
-        EventState::Unverified => "their records have expired, or Debezium or the consumer is not reading",
-        EventState::Parked => "received, but not applied. See `outbox quarantine list`",
-        EventState::Waiting => "unpublished, queued or recent",
-        EventState::BeforeStart => "older than the consumer's start",
+        EventState::Missing => "published, but never received. Use --repair",
+        EventState::Unhandled | EventState::Skipped if is_projection => "not applied. Rebuild, or use --dismiss",
+        EventState::Unhandled => "passed without a handler. Use --run-missed --since TIME, or --dismiss",
+        EventState::Skipped => "skipped by an operator. Use --run-missed --since TIME, or --dismiss",
+        EventState::Unrecoverable => {
+            "not in the log. Use --acknowledge, or `outbox consumers reset-positions` after a producer's restore"
+        }
+        EventState::Pending => {
+            "unpublished, parked or possibly in transit. Repeat the command; see also --assume-drained"
+        }
+        EventState::Unknown => "no evidence remains. Use --acknowledge, or --aggregate-type with several destinations",
         _ => "",
     }
 }
 
-fn describe(consumer: &str, report: &Report, has_all_outboxes: bool) -> Output {
-    let (verdict, summary, exit_code) = match report.verdict() {
-        Verdict::Complete if has_all_outboxes => ("complete", "has lost no events", 0),
-        Verdict::Complete | Verdict::Inconclusive => {
-            ("inconclusive", "could not be verified completely", EXIT_INCONCLUSIVE)
-        }
-        _ => ("problems", "does not match its outboxes", EXIT_PROBLEMS_FOUND),
+fn describe(consumer: &str, report: &Report) -> Output {
+    let (summary, exit_code) = match report.verdict() {
+        Verdict::Complete => ("is complete up to", 0),
+        Verdict::Lost => ("has lost events as of", EXIT_PROBLEMS_FOUND),
+        Verdict::Unknown => ("is not yet known to be complete up to", EXIT_UNKNOWN),
     };
     let mut text = String::new();
     if !report.ranges.is_empty() {
@@ -141,9 +161,10 @@ fn describe(consumer: &str, report: &Report, has_all_outboxes: bool) -> Output {
         });
         let _ = write!(text, "{}\n\n", table(&["STATE", "SEQUENCE", "FIRST", "LAST"], rows));
     }
-    let _ = write!(text, "`{consumer}` {summary}. Compared {}.", plural(report.sequences, "sequence", "sequences"));
+    let sequences = plural(report.sequences, "sequence", "sequences");
+    let _ = write!(text, "`{consumer}` {summary} {}. Compared {sequences}.", format_time(report.as_of));
     for (state, count) in &report.events {
-        let _ = write!(text, "\n{count} {state}: {}", explain(*state));
+        let _ = write!(text, "\n{count} {state}: {}", explain(*state, report.is_projection));
     }
     if let Some(progress) = &report.progress {
         let _ = write!(text, "\nVerify it again once it has caught up. Progress: {}", escape(&progress.to_string()));
@@ -156,10 +177,6 @@ fn describe(consumer: &str, report: &Report, has_all_outboxes: bool) -> Output {
         let producers = names::format_list(&report.other_producers);
         let _ = write!(text, "\nOther producers, not verified: {producers}. Add them with --outbox.");
     }
-    if report.redelivered > 0 {
-        let events = plural(report.redelivered, "event", "events");
-        let _ = write!(text, "\nRedelivered {events}. Verify again once the consumer has caught up.");
-    }
     let events: Map<String, Value> =
         report.events.iter().map(|(state, count)| (state.to_string(), json!(count))).collect();
     let ranges = report.ranges.iter().map(|range| {
@@ -168,14 +185,14 @@ fn describe(consumer: &str, report: &Report, has_all_outboxes: bool) -> Output {
     });
     let json = json!({
         "consumer": consumer,
-        "verdict": verdict,
+        "verdict": report.verdict().to_string(),
+        "as_of": report.as_of,
         "sequences": report.sequences,
         "events": events,
         "ranges": ranges.collect::<Value>(),
         "unread_types": report.unread_types,
         "other_producers": report.other_producers,
         "progress": report.progress.as_ref().map(progress_json),
-        "redelivered": report.redelivered,
     });
     Output { exit_code, ..Output::new(text, json) }
 }

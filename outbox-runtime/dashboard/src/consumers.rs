@@ -6,11 +6,13 @@ use axum::{
     response::{IntoResponse as _, Redirect},
 };
 use maud::{Markup, html};
-use outbox_runtime::admin::{self, ConsumerHealth, ConsumerProgress, ConsumerState, InboxPolicy, Schema};
+use outbox_runtime::admin::{
+    self, ConsumerHealth, ConsumerProgress, ConsumerState, InboxPolicy, Schema, verify::Verdict,
+};
 use serde::Deserialize;
 
 use super::{
-    html::{badge, duration, empty, number, short_id, submit, table, url},
+    html::{badge, duration, empty, event_count, number, short_id, submit, table, time, url},
     page::{Context, PageError, PageResult},
     payload::stored_error,
 };
@@ -80,6 +82,7 @@ pub(super) async fn show(
         }
         @if let Some(time) = consumer.paused_for { p.notice.warning { "Paused for " (duration(time)) "." } }
         (table(&SUMMARY, &html! { tr { (summary(consumer)) } }))
+        (verification(consumer))
         @if let Some((age, error)) = &consumer.last_error {
             p { "Last error, " (duration(*age)) " ago: " (stored_error(&context, error)) }
         }
@@ -90,6 +93,22 @@ pub(super) async fn show(
         @if context.access.may_repair() { (forms(consumer)) }
     };
     Ok(context.page("overview", &format!("Consumer {}", names(consumer)), &body))
+}
+
+fn verification(consumer: &ConsumerHealth) -> Markup {
+    let Some(last) = &consumer.verification else { return html! { p.muted { "Never verified." } } };
+    let tone = match last.verdict {
+        Verdict::Complete => "good",
+        Verdict::Lost => "problem",
+        Verdict::Unknown => "warning",
+    };
+    html! {
+        p {
+            "Last verification: " (badge(tone, last.verdict))
+            @if last.lost > 0 { " " (event_count(last.lost)) }
+            " as of " (time(last.as_of))
+        }
+    }
 }
 
 fn forms(consumer: &ConsumerHealth) -> Markup {

@@ -173,7 +173,7 @@ pub(super) async fn show(
         }
     }
     let found = if context.has(Schema::Outbox).await? { Box::pin(events::find(db, id)).await? } else { None };
-    let trail = Box::pin(Trail::find(&context, id)).await?;
+    let trail = Box::pin(Trail::find(&context, id, visibility)).await?;
     let Some((event, stored)) = found else {
         if let Some((consumer, _)) = parked_by.first() {
             return Ok(Redirect::to(&quarantined_event_url(consumer, id)).into_response());
@@ -183,7 +183,12 @@ pub(super) async fn show(
         if trail.is_empty() {
             return Err(PageError::NotFound(missing));
         }
-        return Ok(context.page("events", "Event", &html! { p.notice.note { (missing) } (trail.render()) }));
+        let link = visibility.link(&context, &event_url(id));
+        return Ok(context.page(
+            "events",
+            "Event",
+            &html! { p.notice.note { (missing) } (trail.render()) p { (link) } },
+        ));
     };
     let timeline = events::timeline(db, &stored, TIMELINE_CONTEXT).await?;
     let body = html! {

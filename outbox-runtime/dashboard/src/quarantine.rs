@@ -24,6 +24,7 @@ use super::{
     html::{badge, event_url, message, quarantined_event_url, submit, target, time},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
+    trail,
 };
 
 pub(super) const SECTION: &str = "quarantine";
@@ -191,10 +192,11 @@ async fn render(
     rejected: Option<(&RepairForm, &str)>,
 ) -> PageResult {
     let id = event.event_id;
-    let blocked = if consumer.is_empty() {
-        Vec::new()
+    let (blocked, attempts) = if consumer.is_empty() {
+        (Vec::new(), html! {})
     } else {
-        repair::blocked_by(&context.db, consumer, id, MAX_BLOCKED).await?
+        let blocked = repair::blocked_by(&context.db, consumer, id, MAX_BLOCKED).await?;
+        (blocked, trail::attempts(context, consumer, id, visibility).await?)
     };
     let envelope = repair::envelope(&context.db, target(consumer), id).await?;
     let envelope = envelope.as_ref();
@@ -216,6 +218,7 @@ async fn render(
                 @if blocked.len() == MAX_BLOCKED as usize { "…" }
             }
         }
+        (attempts)
         h2 { "Payload" (visibility.link(context, &quarantined_event_url(consumer, id))) }
         @if let Some(envelope) = envelope { (payload::panels("Stored", envelope, visibility)) }
         @else { p.muted { "The stored event is missing or corrupt." } }

@@ -14,8 +14,9 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, badge, event_table, event_url, quarantined_event_url, table, url},
+    html::{PAGE_SIZE, badge, event_table, event_url, quarantined_event_url, table, time, url},
     page::{Context, PageError},
+    payload::{self, Visibility},
 };
 
 /// The headers that [`origin`] shows.
@@ -38,26 +39,52 @@ pub(super) fn origin(id: Uuid, headers: &Value) -> Markup {
     }
 }
 
+/// Renders a consumer's failed attempts at an event, if there are any.
+pub(super) async fn attempts(
+    context: &Context,
+    consumer: &str,
+    id: Uuid,
+    visibility: Visibility,
+) -> Result<Markup, PageError> {
+    let attempts = Box::pin(admin::attempts(&context.db, consumer, id)).await?;
+    let rows = html! {
+        @for attempt in &attempts {
+            tr {
+                td { (attempt.number) } td { (time(attempt.at)) } td { code { (attempt.instance_id) } }
+                td { (payload::event_error(context, &attempt.event_type, &attempt.error, visibility)) }
+            }
+        }
+    };
+    Ok(html! {
+        @if !attempts.is_empty() {
+            h2 { "Failed attempts of " (consumer) }
+            (table(&["Attempt", "Time", "Instance", "Error"], &rows))
+        }
+    })
+}
+
 /// This database's records of the handling of an event, which may be in another database's log.
 pub(super) struct Trail {
     id: Uuid,
     consumers: Vec<(String, Consumption)>,
+    failures: Vec<Markup>,
     /// `None` without an outbox.
     caused: Option<Vec<LoggedEvent>>,
 }
 
 impl Trail {
-    pub(super) async fn find(context: &Context, id: Uuid) -> Result<Self, PageError> {
-        let (db, mut consumers) = (&context.db, Vec::new());
+    pub(super) async fn find(context: &Context, id: Uuid, visibility: Visibility) -> Result<Self, PageError> {
+        let (db, mut consumers, mut failures) = (&context.db, Vec::new(), Vec::new());
         if context.has(Schema::Inbox).await? {
             for name in admin::consumers(db).await? {
                 let consumption = admin::wait_for_consumer(db, &name, id, Duration::ZERO).await?;
+                failures.push(attempts(context, &name, id, visibility).await?);
                 consumers.push((name, consumption));
             }
         }
         let caused =
             if context.has(Schema::Outbox).await? { Some(events::caused_by(db, id, PAGE_SIZE).await?) } else { None };
-        Ok(Self { id, consumers, caused })
+        Ok(Self { id, consumers, failures, caused })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -75,6 +102,7 @@ impl Trail {
                 h2 { "Consumers in this database" }
                 (table(&["Consumer", "State"], &rows))
             }
+            @for section in &self.failures { (section) }
             @if let Some(caused) = &self.caused {
                 h2 { "Events it caused" }
                 @if !caused.is_empty() { (event_table(caused)) }
@@ -89,6 +117,7 @@ impl Trail {
     fn state(&self, consumer: &str, consumption: &Consumption) -> Markup {
         match consumption {
             Consumption::Applied => badge("good", "applied"),
+            Consumption::Unhandled => badge("note", "unhandled"),
             Consumption::Skipped => badge("warning", "skipped"),
             Consumption::Parked(None) => badge("warning", "waiting for an earlier event"),
             Consumption::Parked(Some(reason)) => {

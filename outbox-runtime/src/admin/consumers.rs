@@ -105,10 +105,10 @@ pub async fn start_consumer(
 }
 
 /// Declares that a consumer or projection no longer handles an event type, and records this in the audit log. Returns
-/// `false` if the type was not stored.
+/// the number of its parked events, or `None` if the type was not stored.
 ///
 /// Its events that were parked for lack of a handler become due. An instance that starts with a handler for the type
-/// stores it again.
+/// stores it again, and a [verification](super::verify) then reports those events as unhandled.
 ///
 /// # Errors
 /// Returns [`AdminError::UnknownConsumer`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
@@ -117,13 +117,14 @@ pub async fn drop_event_type(
     name: &str,
     event_type: &str,
     audit: Audit<'_>,
-) -> Result<bool, AdminError> {
+) -> Result<Option<u64>, AdminError> {
     audit.validate()?;
     let name = find(db, name).await?.name;
+    let parked = Box::pin(repair::count_parked(db, &name, event_type)).await?;
     let change = |record: &mut Record, _| record.drop_event_type(event_type);
     let is_dropped = Box::pin(update(db, &name, ["drop_type", event_type], audit, &change)).await?;
     Box::pin(repair::retry_unhandled(db, &name)).await?;
-    Ok(is_dropped)
+    Ok(is_dropped.then_some(parked))
 }
 
 /// Removes a stopped consumer or projection, and records this in the audit log.

@@ -31,9 +31,11 @@ const MIN_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 #[non_exhaustive]
 #[must_use = "the consumer may not have applied the event"]
 pub enum Consumption {
-    /// The consumer has committed the event, or has passed or omits it because no handler accepts its type.
+    /// The consumer has committed the event.
     Applied,
-    /// The event was cancelled or discarded, or was skipped in the outbox or for this consumer.
+    /// The consumer had no handler for the event's type when it passed the event, or it omits the aggregate.
+    Unhandled,
+    /// The event was cancelled, discarded or dismissed, or was skipped in the outbox or for this consumer.
     Skipped,
     /// The consumer has parked the event. Contains `None` if it is only blocked by an earlier event.
     Parked(Option<Reason>),
@@ -47,6 +49,7 @@ impl From<Recorded> for Consumption {
             _ if recorded.is_skipped => Self::Skipped,
             Some("behind_parked") => Self::Parked(None),
             Some(reason) => Self::Parked(Some(Reason::from_stored(reason))),
+            None if recorded.is_missed => Self::Unhandled,
             None if recorded.is_processed => Self::Applied,
             None => Self::TimedOut,
         }
@@ -61,7 +64,7 @@ impl From<Recorded> for Consumption {
 /// second. Cancel safe.
 ///
 /// An event of an aggregate that the consumer [omits](crate::consumer::ConsumerBuilder::aggregates) leaves no record.
-/// It counts as applied immediately if `db` can read it from the log, even if the consumer has not reached it. If the
+/// It is unhandled immediately if `db` can read it from the log, even if the consumer has not reached it. If the
 /// log is in another database or is not readable, the wait times out.
 ///
 /// # Errors
@@ -98,7 +101,7 @@ pub async fn wait_for_consumer(
             && let Some(entry) = with_timeout(limit(), Box::pin(quiet(registry::find(db, consumer)))).await?
         {
             if with_timeout(limit(), Box::pin(quiet(lookup::is_omitted(db, &entry.record, event_id)))).await? {
-                return Ok(Consumption::Applied);
+                return Ok(Consumption::Unhandled);
             }
             (name, has_started) = (entry.name, entry.record.stage != Stage::New);
         }

@@ -18,7 +18,7 @@ use crate::{
     store::{
         inbox::{
             instances::{ConsumerState, HEARTBEAT_TIMEOUT},
-            record::ConsumerProgress,
+            record::{ConsumerProgress, Verdict},
         },
         migrations::Schema,
         outbox::{
@@ -175,6 +175,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             findings.extend(status.consumers.iter().flat_map(check_consumer));
             findings.extend(status.parked.iter().filter_map(check_parked));
             findings.extend(status.consumers.iter().filter_map(check_progress));
+            findings.extend(status.consumers.iter().map(check_verification));
             findings.extend(status.sagas.iter().flat_map(check_saga));
         }
         // Continue, because other findings usually show the cause, such as a missing index or privilege.
@@ -533,7 +534,7 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
         _ => {}
     }
     if consumer.has_lost_messages {
-        let remedy = "find and send the missing events with `outbox verify`, and raise the broker's retention. This \
+        let remedy = "recover the events with `outbox verify --repair`, and raise the broker's retention. This \
             warning ends after an hour";
         report(Severity::Warning, "has missed messages, which its broker dropped".to_owned(), remedy);
     }
@@ -542,6 +543,26 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
         findings.push(passed("consumer health", format!("consumer `{name}` has {ready} of {total} instances ready")));
     }
     findings
+}
+
+fn check_verification(consumer: &ConsumerHealth) -> Finding {
+    let name = &consumer.name;
+    let remedy = format!("run `outbox verify --consumer {name}`");
+    let Some((last, age)) = consumer.verification.as_ref().zip(consumer.verification_age) else {
+        let remedy = format!("{remedy}, or set `verify_every` on its service");
+        return finding("verification", Severity::Note, format!("consumer `{name}` has never been verified"), &remedy);
+    };
+    let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
+    let found = |result: &str| format!("consumer `{name}` {result}, as of {age} ago");
+    match last.verdict {
+        Verdict::Complete => passed("verification", found("has lost no events")),
+        Verdict::Unknown => finding("verification", Severity::Warning, found("is not known to be complete"), &remedy),
+        Verdict::Lost => {
+            // The events that a projection needs a rebuild for are not counted.
+            let events = if last.lost == 0 { "events".to_owned() } else { count(last.lost, "event") };
+            finding("verification", Severity::Problem, found(&format!("has lost {events}")), &remedy)
+        }
+    }
 }
 
 /// Returns `None` for events that are only blocked by another parked event.

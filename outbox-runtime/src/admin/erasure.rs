@@ -1,73 +1,116 @@
-//! Erasing an aggregate's personal data by name, and listing past erasures.
+//! Erasing an aggregate's personal data by name, and reporting on past erasures.
 //!
 //! [`Append::erase`](crate::aggregate::Append::erase) describes what an erasure does.
 
+use chrono::Utc;
 use sea_orm::DatabaseConnection;
+use uuid::Uuid;
 
-use super::{error::AdminError, repair::Audit};
-pub use crate::store::outbox::erasure::ErasedAggregate;
+use super::{error::AdminError, migrations::installed_schemas, repair::Audit};
+pub use crate::store::{
+    inbox::erasure::{ErasureState, Omission},
+    outbox::erasure::ErasedAggregate,
+};
 use crate::{
     aggregate::{EraseRequest, Erasure, SaveError, erase_aggregate},
     db::{StoreError, Tx, read_committed},
-    event::{AggregateDescriptor, MAX_AGGREGATE_ID},
+    event::{AggregateDescriptor, MAX_AGGREGATE_ID, TENANT_HEADER, erase_headers},
+    saga::Phase,
     store::{
-        outbox::append::intern,
-        outbox::{erasure, names},
+        inbox::{erasure::progress, registry, sagas::Sagas},
+        migrations::Schema,
+        outbox::{
+            append::intern,
+            erasure,
+            log::{Publication, publication_state},
+            names,
+        },
+        stats::database::database_name,
     },
+    telemetry::propagation,
 };
 
-/// Erases an aggregate in a new transaction. This program must contain the types of its events.
+/// The options of [`erase`]. Both are off by default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EraseOptions {
+    /// Erases only the events of the current [tenant](crate::aggregate::with_tenant), or those without one, even if
+    /// the ID has others. Use it for events from before the aggregate was declared with `tenant`, and to repeat the
+    /// entries of [`list`].
+    pub partial: bool,
+    /// Rolls the erasure back. This takes the same locks and needs the same privileges.
+    pub dry_run: bool,
+}
+
+/// An erasure and its progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ErasureReport {
+    /// The entry in the audit log.
+    pub entry: ErasedAggregate,
+    /// The [markers](Erasure::markers) that are waiting for a relay. Debezium's progress is not examined.
+    pub unpublished: Vec<Uuid>,
+    /// The consumers of the examined inboxes. Empty if the erasure has no marker.
+    pub consumers: Vec<ConsumerErasure>,
+}
+
+/// The progress of an erasure in one consumer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerErasure {
+    /// The [name](crate::admin::database_name) of the consumer's database.
+    pub database: String,
+    /// The name of the consumer.
+    pub consumer: String,
+    /// The state of the least advanced marker, or `None` if the consumer does not read the aggregate.
+    pub state: Option<ErasureState>,
+    /// The events that the consumer has omitted, or applied without their effects.
+    pub omissions: Vec<Omission>,
+}
+
+/// Erases an aggregate or a saga instance in a new transaction. This program must contain the types of its events.
 ///
-/// `aggregate_id` is the ID as stored in the log. Repeating an erasure is safe, and also clears any newer events.
-/// For a tenant's aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). For events from
-/// before the aggregate was declared with `tenant`, use [`erase_partial`].
+/// `id` is the ID as stored in the log. Repeating an erasure is safe, and also clears any newer events. For a tenant's
+/// aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). An ID that the outbox has never seen is
+/// not an error; check [`Erasure::is_known`].
+///
+/// With a saga's name and key, this erases the instance's commands, and drops its early events and the reasons in its
+/// history. A finished instance remains, so that a duplicate cannot start it again.
 ///
 /// # Errors
-/// Returns [`AdminError::InvalidAudit`], [`AdminError::UnknownAggregate`], [`AdminError::Erase`] or
-/// [`AdminError::Store`].
+/// Returns [`AdminError::InvalidAudit`], [`AdminError::UnknownAggregate`], [`AdminError::SagaRunning`],
+/// [`AdminError::SagaTenant`], [`AdminError::Erase`] or [`AdminError::Store`].
 pub async fn erase(
     db: &DatabaseConnection,
     aggregate_type: &str,
-    aggregate_id: &str,
+    id: &str,
     audit: Audit<'_>,
+    options: EraseOptions,
 ) -> Result<Erasure, AdminError> {
-    commit(db, aggregate_type, aggregate_id, audit, false).await
-}
-
-/// Like [`erase`], but does not fail if the ID keeps events with or without a tenant.
-///
-/// Outside [`with_tenant`](crate::aggregate::with_tenant), this erases only the events from before the aggregate was
-/// declared with `tenant`. Inside, it erases only that tenant's events. Use it to repeat the entries of [`list`].
-///
-/// # Errors
-/// Otherwise fails like [`erase`].
-pub async fn erase_partial(
-    db: &DatabaseConnection,
-    aggregate_type: &str,
-    aggregate_id: &str,
-    audit: Audit<'_>,
-) -> Result<Erasure, AdminError> {
-    commit(db, aggregate_type, aggregate_id, audit, true).await
-}
-
-/// Runs [`erase`] and rolls it back. This takes the same locks and needs the same privileges.
-///
-/// # Errors
-/// Fails like [`erase`].
-pub async fn check(db: &DatabaseConnection, aggregate_type: &str, aggregate_id: &str) -> Result<Erasure, AdminError> {
-    roll_back(db, aggregate_type, aggregate_id, false).await
-}
-
-/// Runs [`erase_partial`] and rolls it back.
-///
-/// # Errors
-/// Fails like [`erase_partial`].
-pub async fn check_partial(
-    db: &DatabaseConnection,
-    aggregate_type: &str,
-    aggregate_id: &str,
-) -> Result<Erasure, AdminError> {
-    roll_back(db, aggregate_type, aggregate_id, true).await
+    audit.validate()?;
+    let (aggregate, sequence_name, saga) = Box::pin(resolve(db, aggregate_type)).await?;
+    if id.chars().count() > MAX_AGGREGATE_ID || id.contains('\0') {
+        let problem = "key is too long or contains U+0000".into();
+        return Err(AdminError::Erase(Box::new(SaveError::Key { aggregate, problem })));
+    }
+    let (audit, is_partial) = ([audit.actor.to_owned(), audit.reason.to_owned()], options.partial);
+    let tx = Box::pin(Tx::open(db, read_committed(db))).await.map_err(StoreError::from)?;
+    let work = Box::pin(async {
+        // Deliveries also lock the instance before its sequence. The empty key is that of the registration.
+        let is_known = match &saga {
+            Some(store) if !id.is_empty() => erase_instance(&tx, store, id, is_partial).await?,
+            _ => false,
+        };
+        let aggregate_id = Ok(id.to_owned());
+        let request = EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial, is_known };
+        erase_aggregate(&tx, request).await.map_err(|error| AdminError::Erase(Box::new(error)))
+    });
+    let result: Result<Erasure, AdminError> = work.await;
+    if result.is_err() || options.dry_run {
+        tx.abort().await;
+        return result.map(|erasure| Erasure { markers: Vec::new(), ..erasure });
+    }
+    tx.finish().await.map_err(StoreError::from)?;
+    result
 }
 
 /// Returns all erasures, oldest first. Keep a copy outside the database, to repeat them after restoring a backup.
@@ -75,63 +118,92 @@ pub async fn check_partial(
 /// # Errors
 /// Returns [`StoreError`] if the outbox tables are missing or the query fails.
 pub async fn list(db: &DatabaseConnection) -> Result<Vec<ErasedAggregate>, StoreError> {
-    erasure::list(db).await
+    erasure::list(db, None).await
 }
 
-async fn commit(
+/// Returns the erasures of one aggregate, oldest first, with their progress in each consumer of `inboxes`.
+///
+/// # Errors
+/// Returns [`StoreError`] if `db` lacks the outbox tables, one of `inboxes` lacks the inbox tables, or a query fails.
+pub async fn report(
     db: &DatabaseConnection,
     aggregate_type: &str,
     id: &str,
-    audit: Audit<'_>,
-    is_partial: bool,
-) -> Result<Erasure, AdminError> {
-    audit.validate()?;
-    let (tx, erasure) = Box::pin(begin(db, aggregate_type, id, audit, is_partial)).await?;
-    tx.finish().await.map_err(StoreError::from)?;
-    Ok(erasure)
+    tenant: Option<&str>,
+    inboxes: &[DatabaseConnection],
+) -> Result<Vec<ErasureReport>, StoreError> {
+    let mut entries = erasure::list(db, Some([aggregate_type, id])).await?;
+    entries.retain(|entry| entry.tenant.as_deref() == tenant);
+    let mut reports = Vec::new();
+    for entry in entries {
+        let (mut unpublished, mut consumers) = (Vec::new(), Vec::new());
+        for &marker in &entry.erasure.markers {
+            if Box::pin(publication_state(db, marker)).await? == Publication::Pending {
+                unpublished.push(marker);
+            }
+        }
+        for inbox in inboxes {
+            consumers.extend(Box::pin(examine(inbox, &entry.erasure)).await?);
+        }
+        reports.push(ErasureReport { entry, unpublished, consumers });
+    }
+    Ok(reports)
 }
 
-async fn roll_back(
-    db: &DatabaseConnection,
-    aggregate_type: &str,
-    id: &str,
-    is_partial: bool,
-) -> Result<Erasure, AdminError> {
-    let (tx, erasure) = Box::pin(begin(db, aggregate_type, id, Audit::new("", ""), is_partial)).await?;
-    tx.abort().await;
-    Ok(Erasure { event_id: None, ..erasure })
+async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<ConsumerErasure>, StoreError> {
+    let mut consumers = Vec::new();
+    for entry in registry::list(inbox).await? {
+        let (mut states, mut omissions) = (Vec::new(), Vec::new());
+        for &marker in &erasure.markers {
+            let (state, omitted) = progress(inbox, &entry.name, marker).await?;
+            states.push(state);
+            omissions.extend(omitted);
+        }
+        let Some(state) = states.into_iter().min() else { break };
+        let state = (state != ErasureState::NotReceived || entry.record.reads(&erasure.sequence_name)).then_some(state);
+        let consumer = entry.alias.unwrap_or(entry.name);
+        consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, omissions });
+    }
+    Ok(consumers)
 }
 
-/// Returns an erasure with its open transaction.
-async fn begin(
+/// Returns the aggregate's name and sequence name, and its instances if it is a saga.
+async fn resolve(
     db: &DatabaseConnection,
-    aggregate_type: &str,
-    id: &str,
-    audit: Audit<'_>,
-    is_partial: bool,
-) -> Result<(Tx, Erasure), AdminError> {
-    let linked = AggregateDescriptor::all().find(|known| known.name == aggregate_type);
-    let (aggregate, sequence_name) = if let Some(known) = linked {
-        (known.name, known.sequence_name)
-    } else {
-        let declared = names::declared(db).await?.remove_entry(aggregate_type);
-        let (name, sequence_name) = declared.ok_or_else(|| AdminError::UnknownAggregate(aggregate_type.to_owned()))?;
-        (intern(name), intern(sequence_name))
-    };
-    let aggregate_id = if id.chars().count() > MAX_AGGREGATE_ID || id.contains('\0') {
-        Err(SaveError::Key { aggregate, problem: "key is too long or contains U+0000".into() })
-    } else {
-        Ok(id.to_owned())
-    };
-    let audit = [audit.actor.to_owned(), audit.reason.to_owned()];
-    let tx = Tx::open(db, read_committed(db)).await.map_err(StoreError::from)?;
-    let request = EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial };
-    let result = erase_aggregate(&tx, request).await;
-    match result {
-        Ok(erasure) => Ok((tx, erasure)),
-        Err(error) => {
-            tx.abort().await;
-            Err(AdminError::Erase(Box::new(error)))
+    name: &str,
+) -> Result<(&'static str, &'static str, Option<Sagas>), AdminError> {
+    if let Some(known) = AggregateDescriptor::all().find(|known| known.name == name) {
+        return Ok((known.name, known.sequence_name, None));
+    }
+    if let Some((name, sequence_name)) = names::declared(db).await?.remove_entry(name) {
+        return Ok((intern(name), intern(sequence_name), None));
+    }
+    if installed_schemas(db).await?.contains(&Schema::Inbox) {
+        let store = Sagas::new(db, name)?;
+        let registration = store.registration(db, false).await.map_err(StoreError::from);
+        if StoreError::unless_denied(registration)?.is_some_and(|found| !found.consumers.is_empty()) {
+            let name = intern(name.to_owned());
+            return Ok((name, name, Some(store)));
         }
     }
+    Err(AdminError::UnknownAggregate(name.to_owned()))
+}
+
+/// Locks and clears a saga instance. Returns whether the current tenant has one with this key.
+async fn erase_instance(tx: &Tx, store: &Sagas, key: &str, is_partial: bool) -> Result<bool, AdminError> {
+    let instance = store.lock(tx, key).await?;
+    store.erase_reasons(tx, key).await.map_err(StoreError::from)?;
+    let Some(mut instance) = instance else { return Ok(false) };
+    if instance.headers.get(TENANT_HEADER) != propagation::headers().headers().get(TENANT_HEADER) {
+        // Another tenant can reuse the key of a deleted instance, whose commands must remain erasable.
+        let error = AdminError::SagaTenant { name: instance.name, key: instance.key };
+        return if is_partial { Ok(false) } else { Err(error) };
+    }
+    if matches!(instance.progress.phase(), Phase::Running | Phase::Compensating) {
+        return Err(AdminError::SagaRunning { name: instance.name, key: instance.key });
+    }
+    instance.progress.erase(Utc::now());
+    erase_headers(&mut instance.headers);
+    store.update_record(tx, key, &instance.progress, &instance.headers).await.map_err(StoreError::from)?;
+    Ok(true)
 }

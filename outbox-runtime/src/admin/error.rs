@@ -177,9 +177,27 @@ pub enum AdminError {
     /// Debezium is not enabled.
     #[error("Debezium is not enabled for this outbox; run `outbox debezium enable`")]
     DebeziumNotEnabled,
-    /// Neither this program nor the database declares the aggregate type.
-    #[error("unknown aggregate type `{0}`: neither this program nor the database declares it")]
+    /// Neither this program nor the database declares the aggregate type, and no readable saga has that name.
+    #[error("unknown aggregate type `{0}`: it is neither declared nor a saga that this role can read")]
     UnknownAggregate(String),
+    /// The saga instance is running or compensating, so it would send the erased values again.
+    #[error("cannot erase saga `{name}` with key `{key}`: it is running; let it finish, or abandon it")]
+    #[non_exhaustive]
+    SagaRunning {
+        /// The name of the saga.
+        name: String,
+        /// The key of the instance.
+        key: String,
+    },
+    /// The saga instance and the erasure have different tenants.
+    #[error("cannot erase saga `{name}` with key `{key}`: it belongs to another tenant, or to none; check the tenant")]
+    #[non_exhaustive]
+    SagaTenant {
+        /// The name of the saga.
+        name: String,
+        /// The key of the instance.
+        key: String,
+    },
     /// An erasure has failed and was rolled back.
     #[error("failed to erase the aggregate")]
     Erase(#[source] Box<SaveError>),

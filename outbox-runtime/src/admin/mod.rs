@@ -18,6 +18,7 @@ mod idempotency;
 pub(crate) mod migrations;
 mod names;
 mod owner;
+pub(crate) mod periodic;
 mod positions;
 mod producer;
 mod publication;
@@ -55,7 +56,11 @@ pub use crate::{
     db::is_behind_pooler,
     retention::{error::CleanupError, status::CleanupReport},
     store::{
-        inbox::{instances::ConsumerState, record::ConsumerProgress},
+        inbox::{
+            attempts::{Attempt, attempts},
+            instances::ConsumerState,
+            record::ConsumerProgress,
+        },
         migrations::Schema,
         outbox::log::Publication,
         quarantine::redacted_error,

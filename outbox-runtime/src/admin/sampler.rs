@@ -12,7 +12,11 @@ use super::status::backlog;
 use crate::{
     db::StoreError,
     store::{
-        inbox::{instances::ConsumerState, record::ConsumerProgress, sagas},
+        inbox::{
+            instances::ConsumerState,
+            record::{ConsumerProgress, Verdict},
+            sagas,
+        },
         outbox::{debezium, subscriptions::feed_state},
         stats::{
             consumers::{self, ConsumerHealth},
@@ -223,6 +227,11 @@ impl Drop for Outcome<'_> {
 fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
     let needs_attention =
         matches!(consumer.progress, ConsumerProgress::Waiting { .. } | ConsumerProgress::NeedsRebuild { .. });
+    let verify_result = consumer.verification.as_ref().map_or(f64::NAN, |last| match last.verdict {
+        Verdict::Complete => 0.0,
+        Verdict::Unknown => 1.0,
+        Verdict::Lost => 2.0,
+    });
     let gauges = [
         (names::CONSUMER_NEEDS_ATTENTION, f64::from(u8::from(needs_attention))),
         (names::CONSUMER_INSTANCES, to_f64(consumer.instances.len() as u64)),
@@ -233,6 +242,8 @@ fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
         (names::CONSUMER_LAG_EVENTS, consumer.lag.map_or(f64::NAN, to_f64)),
         (names::CONSUMER_IDLE_SECONDS, consumer.last_progress.map_or(f64::NAN, |age| age.as_secs_f64())),
         (names::CONSUMER_LOST_MESSAGES, f64::from(u8::from(consumer.has_lost_messages))),
+        (names::VERIFY_RESULT, verify_result),
+        (names::VERIFY_AGE_SECONDS, consumer.verification_age.map_or(f64::NAN, |age| age.as_secs_f64())),
     ];
     gauges.into_iter().map(|(name, value)| ((name, vec![("consumer", consumer.name.clone())]), value)).collect()
 }

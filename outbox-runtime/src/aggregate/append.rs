@@ -160,6 +160,8 @@ pub trait Append: Sized {
     /// payload that does not decode.
     /// Custom headers are removed, and error messages and the reasons of repairs become `[erased]`. The same applies
     /// to timers, which still fire, to replacement payloads and to the queues of the database transport.
+    /// An event whose payload changes is [marked](crate::Envelope::is_erased). An ID that the outbox has never seen is
+    /// not an error; check [`Erasure::is_known`].
     ///
     /// Like [`append`](Self::append), this locks the sequence and does not touch the aggregate's row. In a shared
     /// sequence, it scans that sequence and appends an event for the aggregate's `name` and for each `formerly`.
@@ -187,6 +189,7 @@ pub trait Append: Sized {
             aggregate_id: key::encode(Self::__NAME, Into::<ValueTuple>::into(id)),
             audit: ["application".to_owned(), "erased".to_owned()],
             is_partial: false,
+            is_known: false,
         };
         Box::pin(erase_aggregate(tx, request))
     }

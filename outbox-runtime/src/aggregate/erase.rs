@@ -13,6 +13,7 @@ use super::{
     save::{append_events, check_may_append},
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
+pub use crate::store::outbox::erasure::Erasure;
 use crate::{
     db::{ConnectionRef, Dialect},
     event::{Erased, Payload as _, TENANT_HEADER, declared_rules, erase_headers, names_of},
@@ -23,17 +24,6 @@ use crate::{
     telemetry::propagation,
 };
 
-/// The result of [`erase`](crate::aggregate::Append::erase).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Erasure {
-    /// The number of the aggregate's events in the log, including those that had nothing to erase.
-    pub events: u64,
-    /// The ID of the appended [`Erased`] event. `None` in a dry run, and if the aggregate has moved to another outbox
-    /// or has never had an event in this one.
-    pub event_id: Option<Uuid>,
-}
-
 /// An aggregate to erase, with the actor and reason for the audit log.
 pub(crate) struct EraseRequest {
     pub(crate) aggregate: &'static str,
@@ -42,10 +32,12 @@ pub(crate) struct EraseRequest {
     pub(crate) audit: [String; 2],
     /// Whether an aggregate that is declared with `tenant` may keep events outside the current scope.
     pub(crate) is_partial: bool,
+    /// Whether the ID is known even without events, as that of a pending saga instance is.
+    pub(crate) is_known: bool,
 }
 
 pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: EraseRequest) -> Result<Erasure, SaveError> {
-    let EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial } = request;
+    let EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial, is_known } = request;
     if let ConnectionKind::Tx(tx) = tx.connection_kind()
         && tx.has_open_savepoint()
     {
@@ -68,7 +60,7 @@ pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: Erase
     let work = async move |tx: ConnectionRef<'_>| -> Result<Erasure, SaveFailure> {
         // The caller may already have deleted the row, so an invalid key must fail the transaction.
         let marker = marker?;
-        erase_on(tx, marker, audit, is_partial).await
+        erase_on(tx, marker, audit, is_partial, is_known).await
     };
     let (erasure, _) = save_transaction::run(aggregate, tx, ids, Statements::Several, work).await?;
     Ok(erasure)
@@ -105,6 +97,7 @@ fn erase_on(
     mut marker: NewEvent,
     [actor, reason]: [String; 2],
     is_partial: bool,
+    is_known: bool,
 ) -> BoxFuture<'_, Result<Erasure, SaveFailure>> {
     Box::pin(async move {
         let (aggregate, event_id) = (marker.aggregate_type, marker.event_id);
@@ -121,23 +114,23 @@ fn erase_on(
         if erasure.has_fixed_snapshot().await.map_err(failed)? {
             return Err(SaveError::ErasureIsolation { aggregate }.into());
         }
-        let mut result = Erasure { events: 0, event_id: None };
+        let mut result = Erasure { is_known, sequence_name: marker.sequence_name.to_owned(), ..Erasure::default() };
         let (names, mut last_without_tenant) = (names_of(aggregate, marker.sequence_name), 0_i64);
         // Consumers find their copies by the name in a marker, so each name needs one.
         for name in names.clone() {
             (erasure.aggregate_type, marker.aggregate_type) = (name, name);
-            let cleared = erasure.run(declared_rules(aggregate)).await.map_err(|failure| match failure {
-                EraseFailure::Db(source) => failed(source),
-                EraseFailure::Event { event_id, event_type, schema_version, problem } => {
-                    SaveError::NotErasable { event_id, event_type, schema_version, problem }
-                }
-            })?;
-            result.events += cleared.events;
+            let cleared =
+                erasure.run(declared_rules(aggregate), &mut result).await.map_err(|failure| match failure {
+                    EraseFailure::Db(source) => failed(source),
+                    EraseFailure::Event { event_id, event_type, schema_version, problem } => {
+                        SaveError::NotErasable { event_id, event_type, schema_version, problem }
+                    }
+                })?;
             last_without_tenant = last_without_tenant.max(cleared.last_without_tenant);
             if let Some(erased) = &cleared.marker {
                 marker.payload = json!(erased);
                 append_events(aggregate, tx, std::slice::from_ref(&marker)).await?;
-                (result.event_id, marker.event_id) = (Some(event_id), Uuid::now_v7());
+                result.markers.push(std::mem::replace(&mut marker.event_id, Uuid::now_v7()));
             }
         }
         // Only the operator knows which tenant these events belong to.
@@ -148,7 +141,7 @@ fn erase_on(
             return Err(SaveError::EventsWithoutTenant { aggregate }.into());
         }
         erasure.aggregate_type = aggregate;
-        erasure.record(event_id, &actor, &reason).await.map_err(failed)?;
+        erasure.record(event_id, &actor, &reason, &result).await.map_err(failed)?;
         Ok(result)
     })
 }

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     db::StoreError,
@@ -24,6 +24,7 @@ pub(super) struct Entry {
     pub(super) slot: usize,
     pub(super) event: Arc<Envelope>,
     pub(super) bytes: usize,
+    pub(super) read_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -86,9 +87,9 @@ impl Buffer {
         if !had_room && state.has_room() {
             self.reader.notify_one();
         }
-        let envelope = Arc::clone(&entry.event);
+        let (envelope, read_at) = (Arc::clone(&entry.event), Some(entry.read_at));
         let receipt = Receipt { buffer: Arc::clone(self), entry, epoch: state.epoch, is_acknowledged: false };
-        Ok(Some(Incoming { envelope, acknowledger: Box::new(receipt) }))
+        Ok(Some(Incoming { envelope, acknowledger: Box::new(receipt), read_at }))
     }
 
     pub(super) fn extend(&self, entries: impl Iterator<Item = Entry>) {

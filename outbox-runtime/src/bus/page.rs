@@ -3,6 +3,7 @@
 use std::{borrow::Cow, slice, sync::Arc};
 
 use sea_orm::DatabaseConnection;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::buffer::{Entry, LOW_BYTES};
@@ -44,7 +45,7 @@ pub(super) async fn read(
         return Ok(None);
     }
     let page = history::read_ids(db, &ids, LOW_BYTES).await?;
-    let mut rows = page.rows.into_iter().peekable();
+    let (mut rows, read_at) = (page.rows.into_iter().peekable(), Instant::now());
     let (mut entries, mut missing) = (Vec::new(), Vec::new());
     for ((position, id), headers) in (start..).zip(ids).zip(headers) {
         if let Some(row) = rows.next_if(|row| row.event_id == id) {
@@ -52,7 +53,7 @@ pub(super) async fn read(
             event.context.headers.extend(headers.clone());
             let hash = xxh3_64(event.context.ordering_key().to_string().as_bytes());
             let slot = usize::try_from(hash % SLOTS as u64).unwrap_or(0);
-            entries.push(Entry { position, slot, bytes: event.memory_size(), event: Arc::new(event) });
+            entries.push(Entry { position, slot, bytes: event.memory_size(), event: Arc::new(event), read_at });
         } else if page.is_truncated && rows.peek().is_none() {
             end = position;
             break;

@@ -41,6 +41,10 @@ impl DatabaseSource {
     pub(super) fn new(db: DatabaseConnection, options: Options, reader: Arc<ReaderHandle>) -> Self {
         Self { db, options, reader, subscribing: None, subscription: None, connection: None }
     }
+
+    pub(crate) fn log(&self) -> DatabaseConnection {
+        self.db.clone()
+    }
 }
 
 impl Source for DatabaseSource {

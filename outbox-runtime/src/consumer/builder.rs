@@ -18,7 +18,7 @@ use super::{
     lifecycle,
     memory::MemoryBudget,
     processor::Processor,
-    rebuild::{self, RebuildError},
+    rebuild::{self, RebuildError, Rebuilt},
     saga::SagaRunner,
     settings::ConsumerSettings,
     status::{ConsumerStatus, StatusReporter},
@@ -259,7 +259,9 @@ impl ConsumerBuilder<Projection> {
     ///         tx.execute_unprepared("DELETE FROM totals").await?;
     ///         Ok(())
     ///     };
-    ///     totals.rebuild(reset).await
+    ///     let rebuilt = totals.rebuild(reset).await?;
+    ///     println!("omitted {} events of erased aggregates", rebuilt.omitted.len());
+    ///     Ok(())
     /// }
     /// ```
     ///
@@ -270,7 +272,7 @@ impl ConsumerBuilder<Projection> {
     /// # Errors
     ///
     /// Fails before it clears anything if the logs lack events that the projection needs. See [`RebuildError`].
-    pub async fn rebuild<R>(self, reset: R) -> Result<(), RebuildError>
+    pub async fn rebuild<R>(self, reset: R) -> Result<Rebuilt, RebuildError>
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
     {
@@ -321,7 +323,7 @@ impl ConsumerBuilder {
     /// [`Effects`], and read its response in a handler with [`Delivery::response`].
     ///
     /// An error is treated like a handler error. After an error or a crash, the closure runs again from the start, and
-    /// steps that have succeeded return their stored responses.
+    /// steps that have succeeded return their stored responses. Startup fails if two closures list the same type.
     ///
     /// ```
     /// use outbox_runtime::{HandlerError, consumer::effects::CallError, prelude::*};
@@ -368,6 +370,14 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Runs [effects](Self::effects) and starts [sagas](Self::saga) for [erased events](Delivery::is_erased) too.
+    ///
+    /// By default they are omitted and reported, because they would pass blank values to other systems.
+    pub fn effects_for_erased_events(mut self) -> Self {
+        self.config.effects_for_erased_events = true;
+        self
+    }
+
     /// Runs a [saga](crate::saga). Its start events and replies must arrive through this consumer's source.
     ///
     /// Each transition commits the instance's state, its deadline and its next command in the event's transaction,
@@ -390,6 +400,11 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Returns the name with which the builder was created.
     pub fn name(&self) -> &str {
         self.config.alias.as_deref().unwrap_or(&self.name)
+    }
+
+    /// Returns the database, first name and logs.
+    pub(crate) fn verification_target(&self) -> (DatabaseConnection, String, Vec<DatabaseConnection>) {
+        (self.db.clone(), self.name.to_string(), self.config.logs.clone())
     }
 
     pub(crate) fn first_name(&self) -> &str {
@@ -727,7 +742,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// events. The handler returns `anyhow::Result<()>`, and is retried unless its error is
     /// [`permanent`](crate::consumer::permanent).
     ///
-    /// If several sets contain an event, their handlers run in one transaction, in the order in which they were added.
+    /// Startup fails with [`ConsumerError::InvalidConfig`] if two handlers list the same type. One handler of
+    /// `Envelope` may accompany the others; they run in one transaction, in the order in which they were added.
     /// The handler is cloned for each call.
     ///
     /// ```
@@ -907,7 +923,7 @@ impl<K: 'static> ConsumerBuilder<K> {
         }
         handlers.validate()?;
         let mut steps = handlers.external_steps().to_vec();
-        let mut types = handlers.event_types().to_vec();
+        let mut types = handlers.event_types();
         let mut sagas = Vec::new();
         for saga in &config.sagas {
             if config.sagas.iter().filter(|other| other.name() == saga.name()).count() > 1 {

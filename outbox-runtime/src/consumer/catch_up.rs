@@ -12,6 +12,7 @@ use crate::{
     db::StoreError,
     fault::{FaultPoint, Mutation, is_mutated, reach},
     store::{
+        MAX_BUFFER_AGE,
         inbox::{
             record::{CatchUp, Record, Stage},
             registry::Entry,
@@ -56,6 +57,7 @@ struct Input<'a> {
     /// The events that have not been merged. They begin with `rows`.
     range: Range,
     rows: VecDeque<LogRow>,
+    read_at: Instant,
 }
 
 /// Returns a source, and the future that feeds it. The future ends when the catch-up is complete, or has to resume from
@@ -83,13 +85,14 @@ async fn read(
     let (mut inputs, joins) = (Vec::new(), record.joins_mid_stream);
     for (id, db) in logs.by_id() {
         let range = record.catch_up.logs.get(id).copied().flatten();
-        inputs.extend(range.map(|range| Input { id, db, range, rows: VecDeque::new() }));
+        inputs.extend(range.map(|range| Input { id, db, range, rows: VecDeque::new(), read_at: Instant::now() }));
     }
     loop {
         for input in &mut inputs {
-            if input.rows.is_empty() {
+            // The rows of one log can wait indefinitely for the older events of another.
+            if input.rows.is_empty() || input.read_at.elapsed() > MAX_BUFFER_AGE / 5 {
                 let rows = history::read(input.db, input.range, &Filter::default(), PAGE_ROWS, PAGE_BYTES).await?;
-                input.rows = rows.into();
+                (input.rows, input.read_at) = (rows.into(), Instant::now());
             }
         }
         // Cleanup records a deletion before it makes it, so this sees whatever the reads have missed.
@@ -106,7 +109,9 @@ async fn read(
         let (events, (acknowledge, acknowledgements)) = (rows.len(), mpsc::unbounded_channel());
         record.catch_up.logs.extend(inputs.iter().map(|input| (input.id.to_owned(), Some(input.range))));
         record.catch_up.read += events as u64;
-        let page = rows.into_iter().map(move |row| delivery(row, acknowledge.clone())).collect();
+        let read_at = inputs.iter().map(|input| input.read_at).min();
+        let page =
+            rows.into_iter().map(move |row| Incoming { read_at, ..delivery(row, acknowledge.clone()) }).collect();
         let open = OpenPage { events, acknowledgements, checkpoint: record.catch_up.clone() };
         if opened.send(open).await.is_err() || events == 0 || source.send(page).await.is_err() {
             return Ok(());

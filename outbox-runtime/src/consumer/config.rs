@@ -10,7 +10,7 @@ use super::{error::HandlerError, retention::InboxRetention};
 use crate::{
     backoff::RetryPolicy,
     db::Tx,
-    event::{ANY_EVENT_TYPE, AggregateDescriptor, EventContext, FOREIGN_PRODUCER, LocalUpcasters, emitters},
+    event::{ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, FOREIGN_PRODUCER, LocalUpcasters, emitters},
     saga::Saga,
     store::inbox::record::Record,
     transport::StartFrom,
@@ -49,6 +49,7 @@ pub(super) struct Config {
     pub(super) start_from: Option<StartFrom>,
     pub(super) join_mid_stream: Option<bool>,
     pub(super) accept_foreign_events: bool,
+    pub(super) effects_for_erased_events: bool,
     /// `None` accepts every producer.
     pub(super) accepted_producers: Option<Vec<String>>,
     pub(super) accept_partial_history: bool,
@@ -102,6 +103,11 @@ impl Config {
         Some(names)
     }
 
+    /// Returns whether the event must neither run effects nor start a saga.
+    pub(super) fn omits_effects(&self, event: &Envelope) -> bool {
+        event.is_erased() && !self.effects_for_erased_events
+    }
+
     pub(super) fn is_ordered(&self) -> bool {
         self.order != OrderPolicy::Ignore
     }
@@ -149,6 +155,7 @@ impl Default for Config {
             start_from: None,
             join_mid_stream: None,
             accept_foreign_events: false,
+            effects_for_erased_events: false,
             accepted_producers: None,
             accept_partial_history: false,
             concurrency: None,
@@ -305,7 +312,7 @@ pub enum OlderVersions {
 #[non_exhaustive]
 pub enum UnknownTypes {
     /// Skips the event and counts it in [`ConsumerStatus::ignored`](crate::consumer::ConsumerStatus::ignored). A
-    /// handler that is added later does not receive it.
+    /// handler that is added later receives it only through a [verification](crate::admin::verify).
     ///
     /// If another release of the consumer has handled the type, as in a rollout or after a rollback, the event is parked
     /// instead, until the type is [dropped](crate::consumer::ConsumerBuilder::drop_event_type). This does not cover the

@@ -41,6 +41,12 @@ impl Delivery {
         self.responses = responses.into();
     }
 
+    /// Returns the event without upcasting, so that [middleware](crate::consumer::ConsumerBuilder::middleware) can
+    /// decode it.
+    pub fn envelope(&self) -> &Envelope {
+        &self.event
+    }
+
     pub(super) fn event(&self) -> &Arc<Envelope> {
         &self.event
     }
@@ -57,6 +63,14 @@ impl Delivery {
         let entry = self.responses.iter().find(|(name, _)| name == step);
         let entry = entry.filter(|(_, stored)| !stored.as_ref().is_err_and(|reason| reason == ERASED_TEXT));
         entry.map(|(_, stored)| decode_response(step, stored)).transpose()
+    }
+
+    /// Returns whether an [erasure](crate::event::Erased) has cleared a value in the payload.
+    ///
+    /// If a handler rejects such an event, the consumer omits it instead of quarantining it. Its effects only run with
+    /// [`effects_for_erased_events`](crate::consumer::ConsumerBuilder::effects_for_erased_events).
+    pub fn is_erased(&self) -> bool {
+        self.event.is_erased()
     }
 
     /// Returns the event's ID, which is the same for every delivery and attempt.

@@ -23,7 +23,7 @@ impl DirectConsumer {
     /// Runs the consumer's startup checks, and registers it.
     pub(crate) async fn initialize(&self) -> Result<(), Halt> {
         let instance = self.processor.instance();
-        startup::check(instance, self.processor.has_effects()).await?;
+        startup::check(instance).await?;
         instance.begin_turn(&startup::register(instance).await?.record, false);
         Ok(())
     }

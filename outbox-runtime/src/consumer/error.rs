@@ -1,6 +1,6 @@
 //! Errors from consumers and their handlers.
 
-use std::{error::Error, fmt, iter::successors, time::Duration};
+use std::{cell::Cell, error::Error, fmt, iter::successors, time::Duration};
 
 use sea_orm::TransactionError;
 
@@ -165,19 +165,67 @@ pub(super) fn outage_delay(error: &(dyn Error + 'static)) -> Option<Duration> {
     (!is_permanent(error)).then_some(outage.delay)
 }
 
+/// Marks text as free of personal data, so that logs show it even if the event has redacted fields.
+///
+/// Use the result as an error, a source or context, also inside [`permanent`] or [`unavailable`]. The first 200
+/// characters of the outermost safe text are shown. Converting the error to a string removes the mark.
+///
+/// ```
+/// use outbox_runtime::{HandlerError, consumer::{safe, unavailable}};
+///
+/// fn gateway_error(status: u16, body: String) -> HandlerError {
+///     unavailable(HandlerError::msg(body).context(safe(format!("gateway returned HTTP {status}"))))
+/// }
+/// ```
+#[must_use]
+pub fn safe(text: impl fmt::Display) -> HandlerError {
+    let text = text.to_string();
+    HandlerError::new(Message { safe: Some(text.clone()), text })
+}
+
+thread_local! {
+    /// The safe text of the last [`Message`] that was displayed. The context of a boxed `anyhow::Error` cannot be
+    /// downcast, so only its `Display` implementation can reveal the mark.
+    static DISPLAYED: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+#[derive(Debug)]
+struct Message {
+    text: String,
+    safe: Option<String>,
+}
+
+impl fmt::Display for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let _ = DISPLAYED.try_with(|displayed| displayed.set(self.safe.clone()));
+        f.write_str(&self.text)
+    }
+}
+
+impl Error for Message {}
+
+/// Returns the outermost text that was marked as [`safe`].
+pub(super) fn safe_text(error: &(dyn Error + 'static)) -> Option<String> {
+    DISPLAYED.set(None);
+    causes(error).find_map(|cause| {
+        drop(cause.to_string());
+        DISPLAYED.take()
+    })
+}
+
 fn is_marked(error: &(dyn Error + 'static)) -> bool {
     is_permanent(error) || outage_delay(error).is_some()
 }
 
 /// Returns an error with `message` and the mark of `marked`.
-fn with_mark_of(marked: &(dyn Error + 'static), message: String) -> BoxError {
+fn with_mark_of(marked: &(dyn Error + 'static), message: Message) -> BoxError {
     match outage_delay(marked) {
         Some(delay) => Box::new(Unavailable { delay, error: message.into() }),
         None => Box::new(Permanent(message.into())),
     }
 }
 
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+pub(super) fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     successors(Some(error), |&error| error.source().or_else(|| closure_error(error)))
 }
 
@@ -198,12 +246,13 @@ pub(super) fn into_boxed(error: HandlerError) -> BoxError {
         // The reason is not among the sources, so it would be neither logged nor stored.
         let mut messages: Vec<_> = causes(&*error).map(ToString::to_string).collect();
         messages.dedup();
-        return with_mark_of(&*error, messages.join(": "));
+        return with_mark_of(&*error, Message { text: messages.join(": "), safe: safe_text(&*error) });
     }
     // A context value is not among the sources either, but anyhow can downcast to it.
     if let Some(context) = error.downcast_ref::<HandlerError>().filter(|context| is_marked(&***context)) {
-        let message = format!("{error:#}").replacen(&context.to_string(), &format!("{context:#}"), 1);
-        return with_mark_of(&**context, message);
+        let text = format!("{error:#}").replacen(&context.to_string(), &format!("{context:#}"), 1);
+        let safe = safe_text(&*error).or_else(|| safe_text(&**context));
+        return with_mark_of(&**context, Message { text, safe });
     }
     error.reallocate_into_boxed_dyn_error_without_backtrace()
 }
@@ -218,6 +267,23 @@ mod tests {
         Transparent(HandlerError),
         #[error("outer")]
         Source(#[source] BoxError),
+    }
+
+    #[test]
+    fn safe_text_is_recognized_through_wrappers() {
+        let wrappers: [fn(HandlerError) -> HandlerError; 7] = [
+            |error| error.context("secret"),
+            |error| Wrapper::Transparent(error).into(),
+            |error| Wrapper::Source(error.into()).into(),
+            permanent,
+            |error| unavailable(HandlerError::msg("secret").context(error)),
+            |error| HandlerError::msg("secret").context(permanent(error)),
+            |error| anyhow::anyhow!(TransactionError::Transaction(permanent(error))),
+        ];
+        for wrap in wrappers {
+            assert_eq!(safe_text(&*into_boxed(wrap(safe("503")))).as_deref(), Some("503"));
+            assert_eq!(safe_text(&*into_boxed(wrap(HandlerError::msg(safe("503").to_string())))), None);
+        }
     }
 
     #[test]

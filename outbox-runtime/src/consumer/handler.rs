@@ -1,6 +1,7 @@
 //! Decodes events and calls the application's handlers and middleware.
 
 use std::{
+    collections::BTreeSet,
     mem,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
@@ -229,13 +230,14 @@ pub(super) struct Handlers {
     has_split_effects: bool,
     middleware: Vec<Middleware>,
     external_steps: Vec<ExternalStep>,
-    event_types: Vec<&'static str>,
+    handler_types: Vec<&'static str>,
+    effect_types: Vec<&'static str>,
 }
 
 impl Handlers {
     pub(super) fn add<E: EventSet + Send + 'static>(&mut self, handler: impl Handler<E>) {
         E::required_upcasters(&mut self.external_steps);
-        E::event_types(&mut self.event_types);
+        self.handler_types.extend(types_of::<E>());
         let handler = Arc::new(handler);
         self.on_event.push(prepare(move |event: E| -> HandlerCall {
             let handler = Arc::clone(&handler);
@@ -245,7 +247,7 @@ impl Handlers {
 
     pub(super) fn add_batch<E: EventSet + Send + 'static, H: BatchHandler<E>>(&mut self, handler: H) {
         E::required_upcasters(&mut self.external_steps);
-        E::event_types(&mut self.event_types);
+        self.handler_types.extend(types_of::<E>());
         let (index, handler) = (self.on_event.len(), Arc::new(handler));
         let shared = Arc::clone(&handler);
         self.on_batch.push(Box::new(move || {
@@ -266,7 +268,7 @@ impl Handlers {
         Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
         E::required_upcasters(&mut self.external_steps);
-        E::event_types(&mut self.event_types);
+        self.effect_types.extend(types_of::<E>());
         let closure = Arc::new(closure);
         let prepare = prepare(move |event: E| -> EffectsCall {
             let closure = Arc::clone(&closure);
@@ -280,14 +282,17 @@ impl Handlers {
         self.middleware.push(Arc::new(move |next, delivery, tx| middleware.handle(next, delivery, tx)));
     }
 
-    /// Refuses the combinations in which a batch handler could not receive events together.
+    /// Refuses overlapping sets, and the combinations in which a batch handler could not receive events together.
     pub(super) fn validate(&self) -> Result<(), ConsumerError> {
         let problem = match self.on_batch.len() {
             _ if self.has_split_effects => SPLIT_EFFECTS,
             1 if !self.middleware.is_empty() => {
                 "`middleware` wraps one event and cannot wrap `on_batch`; move its code into the handlers, or use `on`"
             }
-            0 | 1 => return Ok(()),
+            0 | 1 => {
+                return check_distinct(&self.handler_types, "handlers")
+                    .and_then(|()| check_distinct(&self.effect_types, "`effects` closures"));
+            }
             _ => {
                 "`on_batch` was called more than once; combine the events in one `EventSet`, or use separate consumers"
             }
@@ -323,8 +328,8 @@ impl Handlers {
     }
 
     /// Returns the types of all event sets. A manual implementation of [`EventSet`] may list none.
-    pub(super) fn event_types(&self) -> &[&'static str] {
-        &self.event_types
+    pub(super) fn event_types(&self) -> Vec<&'static str> {
+        self.handler_types.iter().chain(&self.effect_types).copied().collect()
     }
 
     /// Returns whether the event's type is in none of the sets. A set that fails or panics counts as containing it.
@@ -401,7 +406,9 @@ impl Handlers {
             interrupted.disarm();
             let mut handling = result?;
             for saga in &instance.sagas {
-                handling = handling.max(saga.handle(event, tx, &instance.status).await?);
+                let is_omitted = instance.config.omits_effects(event) && saga.is_started_by(event);
+                let own = if is_omitted { Handling::Skipped } else { saga.handle(event, tx, &instance.status).await? };
+                handling = handling.max(own);
             }
             Ok(handling)
         };
@@ -431,6 +438,22 @@ impl Handlers {
         }
         Ok(handling)
     }
+}
+
+fn types_of<E: EventSet>() -> BTreeSet<&'static str> {
+    let mut types = Vec::new();
+    E::event_types(&mut types);
+    types.into_iter().collect()
+}
+
+/// Refuses a type that is listed twice. The inbox has one row per event, so it could not tell that an older release
+/// has run only one of the closures.
+fn check_distinct(types: &[&str], closures: &str) -> Result<(), ConsumerError> {
+    let mut seen = BTreeSet::new();
+    let Some(name) = types.iter().find(|name| !seen.insert(**name)) else { return Ok(()) };
+    Err(ConsumerError::InvalidConfig(format!(
+        "two {closures} accept `{name}`; move one to its own consumer, or use `middleware` to wrap a handler"
+    )))
 }
 
 fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Prepare<C> {

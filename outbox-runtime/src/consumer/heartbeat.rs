@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{instance::Instance, poller::MAX_QUOTA_WAIT, retry::with_retry, types::Halt};
+use super::{erasure::scrub_periodically, instance::Instance, poller::MAX_QUOTA_WAIT, retry::with_retry, types::Halt};
 use crate::{
     store::inbox::instances::{ConsumerState, Report},
     telemetry::{chain, quiet},
@@ -40,15 +40,16 @@ impl<'a> Heartbeat<'a> {
         Self { instance, progress: Progress::new(Instant::now()) }
     }
 
-    /// Writes heartbeats until `stop` is cancelled.
+    /// Writes heartbeats and clears erased data until `stop` is cancelled.
     pub(super) fn run(&mut self, stop: CancellationToken) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let limit = async {
                 stop.cancelled().await;
                 sleep(SHUTDOWN_LIMIT).await;
             };
+            let scrubs = scrub_periodically(self.instance, &stop);
             tokio::select! {
-                () = self.repeat(&stop) => {}
+                ((), ()) = join(self.repeat(&stop), scrubs) => {}
                 () = limit => {}
             }
         })
@@ -68,7 +69,8 @@ impl<'a> Heartbeat<'a> {
         let started_at = due_at;
         while timeout(CHECK_INTERVAL, stop.cancelled()).await.is_err() {
             let report = self.report(Instant::now());
-            let summary = Some((report.state, report.problem, report.lag, instance.status.incidents()));
+            let summary =
+                Some((report.state, report.problem, report.lag, report.drained_at, instance.status.incidents()));
             if summary == written && Instant::now() < due_at {
                 continue;
             }
@@ -78,6 +80,12 @@ impl<'a> Heartbeat<'a> {
             (written, due_at) = (summary, Instant::now() + INTERVAL.min(3 * started_at.elapsed()));
             let report = self.report(Instant::now());
             self.write(&report).await;
+            // Limits the drift of the clock that dates lag measurements.
+            if report.drained_at.is_some()
+                && let Ok(entry) = Box::pin(quiet(instance.store.registry.load(&instance.db))).await
+            {
+                instance.status.set_clock(entry.now);
+            }
         }
     }
 
@@ -110,7 +118,8 @@ impl<'a> Heartbeat<'a> {
         };
         let (error_age, last_error) = incidents.error.map(|(at, error)| (now - at, error)).unzip();
         let (progress_age, loss_age) = (self.progress.made_at.map(|at| now - at), incidents.loss.map(|at| now - at));
-        Report { state, problem, last_error, lag: status.lag, progress_age, error_age, loss_age }
+        let drained_at = self.instance.status.drained_at();
+        Report { state, problem, last_error, lag: status.lag, progress_age, error_age, loss_age, drained_at }
     }
 }
 

@@ -57,6 +57,11 @@ impl ReadyEvent {
         if self.event.context.is_foreign() {
             return Continuity::Next;
         }
+        if self.via == ReadyVia::Late {
+            // Starting the sequence here would turn the events that were omitted after this one into a gap.
+            let is_next = self.position > 0 && ordering::is_next(self.position, self.event.context.aggregate_sequence);
+            return if is_next { Continuity::Next } else { Continuity::OutOfOrder };
+        }
         ordering::continuity(
             self.position,
             self.event.context.aggregate_sequence,
@@ -64,20 +69,11 @@ impl ReadyEvent {
         )
     }
 
-    /// Returns whether an erasure's marker can be applied before this event. Otherwise, applying the marker clears the
-    /// event's steps. With ordering, the position can pass an event through a reconciler or a join.
-    pub(super) fn can_be_overtaken(&self, instance: &Instance) -> bool {
-        let config = &instance.config;
-        let accepts_gap = matches!(config.order, OrderPolicy::Reconcile(_))
-            || (instance.turn_for(self.event.context.ordering_key().name).joins_mid_stream && self.position == 0);
-        // A parked event blocks the marker.
-        let can_be_passed = accepts_gap && !matches!(self.via, ReadyVia::Parked);
-        (!config.is_ordered() || can_be_passed) && !self.event.context.is_foreign()
-    }
-
-    /// With ordering, only a reconciler can admit an event that is out of order.
+    /// With ordering, only a reconciler can admit an event that is out of order and not late.
     fn is_reconciled(&self, instance: &Instance) -> bool {
-        instance.config.is_ordered() && self.continuity(instance) == Continuity::OutOfOrder
+        instance.config.is_ordered()
+            && self.via != ReadyVia::Late
+            && self.continuity(instance) == Continuity::OutOfOrder
     }
 }
 
@@ -90,6 +86,8 @@ enum ReadyVia {
         has_blocked_events: bool,
     },
     Parked,
+    /// Parked by an operator after the consumer had missed it.
+    Late,
 }
 
 /// A parked event that is ready for another attempt.
@@ -140,8 +138,9 @@ impl<'a> InboxTx<'a> {
                 WorkItem::Parked(key) => Box::pin(self.plan_parked(key, prior.failed())).await?,
             };
             // No lock was held since the attempt was planned, so another instance may have applied an erasure.
+            // Finding one schedules a scrub for what the attempt has stored.
             if let Some(attempted) = prior.event().filter(|_| matches!(plan, Plan::Commit(_))) {
-                self.store.erasures.clear_attempt(self.tx, attempted).await?;
+                self.store.erasures.erased_copy(self.tx, attempted).await?;
             }
             Ok(plan)
         })
@@ -159,7 +158,9 @@ impl<'a> InboxTx<'a> {
             let Self { instance, store, tx, .. } = self;
             let (key, event_id, sequence) = identify(&ready.event);
             let is_marker = ready.event.event_type == SKIPPED_EVENT;
-            let is_new = if is_mutated(Mutation::SeparateInboxCommit) {
+            let is_new = if ready.via == ReadyVia::Late {
+                self.retry_if_duplicate(store.processed.resolve(tx, event_id, is_marker).await)?
+            } else if is_mutated(Mutation::SeparateInboxCommit) {
                 let separate = Tx::open(&instance.db, default_options(&instance.db)).await?;
                 let is_new = store.processed.insert(&separate, event_id, is_marker).await?;
                 separate.finish().await?;
@@ -167,12 +168,18 @@ impl<'a> InboxTx<'a> {
             } else {
                 self.retry_if_duplicate(store.processed.insert(tx, event_id, is_marker).await)?
             };
-            if matches!(ready.via, ReadyVia::Parked) {
+            if matches!(ready.via, ReadyVia::Parked | ReadyVia::Late) {
+                if is_marker && is_new {
+                    store.processed.mark_skipped(tx, event_id).await?;
+                }
                 store.parked.remove(tx, event_id).await?;
             }
             // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
             // must not set one, because that would prevent rebuilds.
-            if sequence > ready.position && (is_new || !ready.event.context.is_foreign()) {
+            let advances = sequence > ready.position
+                && (is_new || !ready.event.context.is_foreign())
+                && (ready.via != ReadyVia::Late || ready.continuity(instance) == Continuity::Next);
+            if advances {
                 store.positions.advance(tx, &key, sequence).await?;
             }
             if instance.config.is_ordered() && ready.continuity(instance) == Continuity::Joined {
@@ -180,13 +187,30 @@ impl<'a> InboxTx<'a> {
             }
             let more_due = match ready.via {
                 // Without ordering, any other parked event may be due.
-                ReadyVia::Parked if !instance.config.is_key_ordered(&key) => true,
-                ReadyVia::Parked | ReadyVia::Delivered { has_blocked_events: true } => {
-                    store.parked.unblock_head(tx, &key, sequence.max(ready.position)).await?
+                ReadyVia::Parked | ReadyVia::Late if !instance.config.is_key_ordered(&key) => true,
+                ReadyVia::Parked | ReadyVia::Late | ReadyVia::Delivered { has_blocked_events: true } => {
+                    store.parked.unblock_head(tx, &key, if advances { sequence } else { ready.position }).await?
                 }
                 ReadyVia::FastPath | ReadyVia::Delivered { has_blocked_events: false } => false,
             };
             Ok(Recorded { is_duplicate: !is_new, more_due })
+        })
+    }
+
+    /// Records that an event of an erased aggregate is omitted. Without a `rejection`, only its effects are.
+    pub(super) fn omit(
+        self,
+        ready: &'a ReadyEvent,
+        rejection: Option<&'a Failure>,
+    ) -> BoxFuture<'a, Result<(), DbErr>> {
+        Box::pin(async move {
+            if let Some(failure) = rejection {
+                self.record_attempt(ready, failure).await?;
+            }
+            let (consumer, event_id) = (&*self.instance.name, ready.event.context.event_id);
+            let only_effects = rejection.is_none();
+            tracing::warn!(consumer, %event_id, only_effects, "omitting an event of an erased aggregate");
+            self.store.erasures.omit(self.tx, &ready.event, only_effects).await
         })
     }
 
@@ -201,7 +225,7 @@ impl<'a> InboxTx<'a> {
         let state = park_state_after_waiting(failure, info.attempt, age, &self.instance.config);
         Box::pin(async move {
             self.store.parked.update(self.tx, info.event_id, &state).await?;
-            self.clear_late_error(&ready).await?;
+            self.record_attempt(&ready, failure).await?;
             // The attempt's clearing was rolled back, and an operator may now skip the marker.
             if is_erasure(&ready.event) {
                 Box::pin(self.store.erasures.apply(self.tx, &ready.event)).await?;
@@ -296,7 +320,9 @@ impl<'a> InboxTx<'a> {
             && (sequence <= position || head.is_some());
         let erased = if may_be_erased { self.store.erasures.erased_copy(self.tx, event).await? } else { None };
         let copy = erased.map_or_else(|| Arc::clone(event), Arc::new);
-        let ready = ReadyEvent { event: copy, attempt: 1, position, via };
+        // The original's failure says nothing about an erased payload.
+        let failed = failed.filter(|failed| failed.info.event().is_none_or(|tried| tried.payload == copy.payload));
+        let ready = ReadyEvent { event: Arc::clone(&copy), attempt: 1, position, via };
         let reason = match decision {
             DeliveryDecision::Apply if is_postponed && failed.is_none() => {
                 let (reason, retry_after) = (ParkReason::BehindParked, Some(Duration::ZERO));
@@ -311,7 +337,7 @@ impl<'a> InboxTx<'a> {
             DeliveryDecision::MayHaveExpired => ParkReason::Quarantined,
             DeliveryDecision::Conflict => ParkReason::SequenceConflict,
             DeliveryDecision::Blocked => ParkReason::BehindParked,
-            DeliveryDecision::Gap => match self.resolve_gap(AttemptInfo::new(event, 1), position, failed).await? {
+            DeliveryDecision::Gap => match self.resolve_gap(AttemptInfo::new(&copy, 1), position, failed).await? {
                 GapAction::Wait => ParkReason::Gap,
                 GapAction::Apply => return self.first_attempt(ready, failed).await,
                 GapAction::Quarantine => {
@@ -409,17 +435,16 @@ impl<'a> InboxTx<'a> {
         let Some(failed) = failed else { return Ok(Plan::Apply(ready)) };
         let state = park_state_after(&failed.failure, 1, &self.instance.config);
         let outcome = self.park(&ready.event, state).await?;
-        self.clear_late_error(&ready).await?;
+        self.record_attempt(&ready, &failed.failure).await?;
         Ok(Plan::Commit(outcome))
     }
 
-    /// Clears the error that was just stored for an erased event. If the marker has overtaken the event, nothing
-    /// else would.
-    async fn clear_late_error(self, ready: &ReadyEvent) -> Result<(), DbErr> {
-        if !ready.can_be_overtaken(self.instance) {
+    /// Adds a failure to the event's history.
+    async fn record_attempt(self, ready: &ReadyEvent, failure: &Failure) -> Result<(), DbErr> {
+        if failure.needs_upgrade() {
             return Ok(());
         }
-        Box::pin(self.store.erasures.clear_late_error(self.tx, &ready.event)).await
+        Box::pin(self.store.attempts.record(self.tx, &ready.event, ready.attempt, &failure.describe())).await
     }
 
     async fn park(self, event: &Arc<Envelope>, state: ParkState) -> Result<Outcome, StoreError> {
@@ -481,12 +506,14 @@ impl<'a> InboxTx<'a> {
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         let Self { store, tx, .. } = self;
-        if !ordering::is_next(position, head.sequence) && store.processed.contains(tx, head.event_id).await? {
+        // A late event is treated as the next one. Recording it detects a duplicate.
+        let previous = if head.is_late { head.sequence.saturating_sub(1) } else { position };
+        if !ordering::is_next(previous, head.sequence) && store.processed.contains(tx, head.event_id).await? {
             store.parked.remove(tx, head.event_id).await?;
             let more_due = store.parked.unblock_head(tx, key, position).await?;
             return Ok(Plan::Commit(Outcome::Duplicate { more_due }));
         }
-        let outcome = match ordering::on_retry(position, head.sequence, head.reason, head.is_due) {
+        let outcome = match ordering::on_retry(previous, head.sequence, head.reason, head.is_due) {
             RetryDecision::Apply => return self.next_attempt(head, position, failed).await,
             RetryDecision::NotDue => Outcome::Unchanged,
             RetryDecision::Conflict => self.keep_parked(&head, ParkReason::SequenceConflict).await?,
@@ -529,8 +556,9 @@ impl<'a> InboxTx<'a> {
                 return Ok(Plan::Commit(self.quarantine(info, error).await?));
             }
         };
+        let via = if entry.is_late { ReadyVia::Late } else { ReadyVia::Parked };
         let size = envelope.memory_size();
-        let ready = ReadyEvent { event: Arc::new(envelope), attempt, position, via: ReadyVia::Parked };
+        let ready = ReadyEvent { event: Arc::new(envelope), attempt, position, via };
         let is_reconciled = ready.is_reconciled(self.instance);
         let retry = ParkedRetry {
             ready,

@@ -13,7 +13,7 @@ use super::{
     config::Config, memory::MemoryBudget, saga::SagaRunner, status::StatusReporter, suspects::Suspects, types::Halt,
 };
 use crate::{
-    db::{PoolShare, Schemas, StoreError, Tx, default_options},
+    db::{PoolShare, Schemas},
     event::{Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
     store::inbox::{
         Inbox,
@@ -136,15 +136,5 @@ impl Instance {
             () = tokio::time::sleep(delay) => Ok(()),
             () = self.shutdown.cancelled() => Err(Halt::Shutdown),
         }
-    }
-
-    /// Clears the steps that an erasure has missed because they started after it.
-    pub(super) async fn clear_attempt(&self, attempted: &Envelope) -> Result<(), StoreError> {
-        let tx = Tx::open(&self.db, default_options(&self.db)).await?;
-        if let Err(error) = self.store.erasures.clear_attempt(&tx, attempted).await {
-            tx.abort().await;
-            return Err(error.into());
-        }
-        Ok(tx.finish().await?)
     }
 }

@@ -151,7 +151,7 @@ impl<'a> Lifecycle<'a> {
     fn start(&mut self) -> BoxFuture<'_, Result<Entry, Halt>> {
         Box::pin(async move {
             let (instance, has_effects) = (self.instance, self.processor.has_effects());
-            self.inbox_id = startup::check(instance, has_effects).await?;
+            self.inbox_id = startup::check(instance).await?;
             let entry = startup::register(instance).await?;
             crashes::detect(instance).await?;
             heartbeat::register(instance).await?;

@@ -17,6 +17,7 @@
 // | `retry`, `timeout`, `watchdog` | Error classification, backoff and timeouts |
 // | `ordering`, `batching` | Whether to apply or park an event, and the limits of a batch, without I/O |
 // | `effects`, `key`, `delivery`, `handler` | The interface to application code |
+// | `erasure` | Omitting rejected events, and clearing late writes |
 // | `inbox` | The statements before and after a handler call |
 // | `processor` | A delivery from top to bottom |
 // | `crashes` | Isolating and quarantining an event that kills its process |
@@ -36,7 +37,9 @@ mod delivery;
 #[cfg(feature = "testing")]
 mod direct;
 pub mod effects;
+mod erasure;
 mod error;
+mod expiry;
 mod gate;
 mod handler;
 mod heartbeat;
@@ -74,10 +77,10 @@ pub use builder::{Consumer, ConsumerBuilder, Projection, ProjectionBuilder};
 pub use config::{Gap, GapAction, OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};
 pub(crate) use control::{ConsumerControl, ConsumerTask};
 pub use delivery::Delivery;
-pub use error::{ConsumerError, HandlerError, permanent, unavailable, unavailable_for};
+pub use error::{ConsumerError, HandlerError, permanent, safe, unavailable, unavailable_for};
 pub use handler::{BatchHandler, Handled, Handler, Next};
 pub use key::{FromAggregateId, KeyError};
-pub use rebuild::RebuildError;
+pub use rebuild::{RebuildError, Rebuilt};
 pub use settings::ConsumerSettings;
 pub use status::ConsumerStatus;
 #[cfg(feature = "testing")]

@@ -8,7 +8,7 @@
 //!
 //! `process_batch` takes the same steps for the events that `batchable_prefix` accepts.
 
-use std::{mem, pin::pin, sync::Arc};
+use std::{collections::BTreeMap, mem, pin::pin, sync::Arc};
 
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
 use tokio::time::{Instant, timeout};
@@ -19,6 +19,7 @@ use super::{
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
+    erasure::{Rejection, rejection},
     gate::GATE,
     handler::{BatchCall, Decoder, Handlers},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
@@ -31,8 +32,11 @@ use super::{
     watchdog::Watchdog,
 };
 use crate::{
-    db::{PROBE, Session, StoreError, Tx, TxError, default_options, is_outage, without_deadlines},
-    event::{DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
+    db::{
+        ConnectionPermit, ConnectionRef, PROBE, Session, StoreError, Tx, TxError, default_options, is_outage,
+        without_deadlines,
+    },
+    event::{ANY_EVENT_TYPE, DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
     fault::{FaultPoint, reach},
     telemetry::{chain, propagation::without_cause, span},
 };
@@ -43,8 +47,9 @@ enum Rollback {
     EffectsPending {
         info: AttemptInfo,
         delivery: Delivery,
-        can_be_overtaken: bool,
     },
+    /// No handler was reached, so the event has not been rejected.
+    Planning(AttemptError),
     Error(AttemptError),
 }
 
@@ -132,18 +137,20 @@ impl Processor {
                 Err(aborted) => aborted,
             };
             match reason {
-                Rollback::Error(error) => retry.on_attempt_error(error, is_transient, prior, Some(connection)).await?,
-                Rollback::EffectsPending { info, delivery, can_be_overtaken } => {
-                    // Effects run again if their event has changed, for example through an erasure.
-                    if let Some(attempted) = prior.event().cloned()
-                        && let Err(error) = Box::pin(self.instance.clear_attempt(&attempted)).await
-                    {
-                        retry.on_attempt_error(AttemptError::Store(error), false, prior, Some(connection)).await?;
-                        continue;
-                    }
+                Rollback::Error(AttemptError::Failed(failed)) if !is_transient => {
+                    Box::pin(self.on_failure(failed, prior, retry, connection)).await?;
+                }
+                Rollback::Planning(error) | Rollback::Error(error) => {
+                    retry.on_attempt_error(error, is_transient, prior, Some(connection)).await?;
+                }
+                Rollback::EffectsPending { info, delivery } => {
                     drop(connection);
-                    match self.run_effects(info, &delivery, can_be_overtaken).await {
+                    match self.run_effects(info, &delivery).await {
                         Ok(()) => *prior = PriorAttempt::EffectsCompleted(Arc::clone(delivery.event())),
+                        Err(AttemptError::Failed(failed)) => {
+                            let connection = retry.acquire_connection().await;
+                            Box::pin(self.on_failure(failed, prior, retry, connection)).await?;
+                        }
                         Err(error) => retry.on_attempt_error(error, false, prior, None).await?,
                     }
                 }
@@ -151,14 +158,34 @@ impl Processor {
         }
     }
 
-    async fn run_effects(
+    /// Makes the next transaction omit a rejected event of an erased aggregate. Passes other failures to `retry`.
+    async fn on_failure<'a>(
         &self,
-        info: AttemptInfo,
-        delivery: &Delivery,
-        can_be_overtaken: bool,
-    ) -> Result<(), AttemptError> {
+        failed: FailedAttempt,
+        prior: &mut PriorAttempt,
+        retry: &mut Retry<'a>,
+        connection: ConnectionPermit<'a>,
+    ) -> Result<(), ProcessError> {
+        let was_omitting = failed.info.event().and_then(|event| prior.rejection(event, failed.info.attempt)).is_some();
+        let found = rejection(&self.instance, &ConnectionRef::pool(&self.instance.db), &failed).await;
+        let error = match found {
+            Ok(Some(kind)) if !was_omitting => {
+                drop(connection);
+                match retry.next_conflict_delay().filter(|_| kind == Rejection::IfRepeated) {
+                    Some(delay) => self.instance.sleep(delay).await?,
+                    None => *prior = PriorAttempt::Rejected(failed),
+                }
+                return Ok(());
+            }
+            Ok(_) => AttemptError::Failed(failed),
+            Err(error) => error.into(),
+        };
+        retry.on_attempt_error(error, false, prior, Some(connection)).await
+    }
+
+    async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<(), AttemptError> {
         let (instance, event) = (Arc::clone(&self.instance), Arc::clone(delivery.event()));
-        let context = Arc::new(EffectContext::new(instance, event, can_be_overtaken));
+        let context = Arc::new(EffectContext::new(instance, event));
         // Releasing the connection may have woken a task that only this thread can run, and the closure may block it.
         tokio::task::yield_now().await;
         let effects = without_deadlines(self.handlers.run_effects(&self.decoder, delivery, &context));
@@ -192,7 +219,7 @@ impl Processor {
             Ok(Plan::Commit(outcome)) => Ok(outcome),
             Ok(Plan::Apply(ready)) => self.apply(&tx, &ready, prior).await,
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
-            Err(error) => Err(Rollback::Error(error)),
+            Err(error) => Err(Rollback::Planning(error)),
         };
         let mut is_transient = tx.saw_transient_failure();
         let reason = match result {
@@ -202,7 +229,11 @@ impl Processor {
                 Rollback::Error(classify_commit_error(outcome, error, is_transient))
             }
             Err(reason) => {
-                let reason = detect_disconnect(&tx, reason).await;
+                let reason = match reason {
+                    Rollback::Planning(error) => Rollback::Planning(detect_disconnect(&tx, error).await),
+                    Rollback::Error(error) => Rollback::Error(detect_disconnect(&tx, error).await),
+                    pending @ Rollback::EffectsPending { .. } => pending,
+                };
                 tx.abort().await;
                 reason
             }
@@ -233,7 +264,7 @@ impl Processor {
             reason => return Err(reason),
         };
         let is_usable = savepoint.rollback().await.is_ok() && tx.raw().await.is_ok();
-        if !is_usable || retry.is_reconciled {
+        if !is_usable || retry.is_reconciled || rejection(&self.instance, tx, &failed).await?.is_some() {
             // Roll back everything and leave the failure to the next transaction.
             return Err(AttemptError::Failed(failed).into());
         }
@@ -252,6 +283,11 @@ impl Processor {
             return Ok(Outcome::Duplicate { more_due });
         }
         let (event, attempt) = (&ready.event, ready.attempt);
+        if let Some(failure) = prior.rejection(event, attempt) {
+            inbox.omit(ready, Some(failure)).await?;
+            let (info, continuity) = (AttemptInfo::new(event, attempt), ready.continuity(&self.instance));
+            return Ok(Outcome::Applied { info, more_due, continuity });
+        }
         if event.context.is_foreign() && !self.instance.config.accept_foreign_events {
             let problem =
                 "event was not produced by an outbox; set `ConsumerBuilder::accept_foreign_events` and retry it";
@@ -292,14 +328,17 @@ impl Processor {
             let failure = Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() });
             return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
         }
+        if self.ignores(event) {
+            let ids = [event.context.event_id];
+            Box::pin(self.instance.store.processed.mark_unhandled(tx, &event.event_type, &ids)).await?;
+        }
         let mut delivery = Delivery::new(Arc::clone(event), Arc::clone(&self.instance.name), attempt);
-        if has_effects && !prior.has_completed_effects(event) {
-            let can_be_overtaken = ready.can_be_overtaken(&self.instance);
-            return Err(Rollback::EffectsPending {
-                info: AttemptInfo::new(event, attempt),
-                delivery,
-                can_be_overtaken,
-            });
+        if self.instance.config.omits_effects(event) {
+            if has_effects || self.instance.sagas.iter().any(|saga| saga.is_started_by(event)) {
+                inbox.omit(ready, None).await?;
+            }
+        } else if has_effects && !prior.has_completed_effects(event) {
+            return Err(Rollback::EffectsPending { info: AttemptInfo::new(event, attempt), delivery });
         }
         if has_effects {
             delivery.set_responses(self.instance.store.effects(event.context.event_id).responses(tx).await?);
@@ -335,6 +374,7 @@ impl Processor {
     pub(super) fn ignores(&self, event: &Envelope) -> bool {
         self.instance.config.unknown_types == UnknownTypes::Skip
             && !event.event_type.starts_with("outbox.")
+            && !self.instance.config.event_types.contains(ANY_EVENT_TYPE)
             && !self.has_handler(event)
     }
 
@@ -421,6 +461,13 @@ impl Processor {
         InboxTx::new(&self.instance, tx).record_batch(&mut prefixes).await.map_err(|_| BatchError::Failed)?;
         if prefixes.iter().all(Vec::is_empty) {
             return Err(BatchError::Failed);
+        }
+        let mut unhandled = BTreeMap::<&str, Vec<_>>::new();
+        for event in prefixes.iter().flatten().filter(|event| self.ignores(event)) {
+            unhandled.entry(event.event_type.as_str()).or_default().push(event.context.event_id);
+        }
+        for (event_type, ids) in unhandled {
+            Box::pin(self.instance.store.processed.mark_unhandled(tx, event_type, &ids)).await?;
         }
         let session = Session::of(tx).await?;
         let size: usize = prefixes.iter().map(Vec::len).sum();
@@ -518,6 +565,7 @@ impl Processor {
                 && self.instance.config.accepts_producer(&event.context.producer_id)
                 && event.event_type != SKIPPED_EVENT
                 && !is_erasure(event)
+                && !event.is_erased()
                 && !self.is_suspect(event)
                 && matches!(self.handlers.has_effects_for(&self.decoder, event), Ok(false))
         };
@@ -545,13 +593,13 @@ async fn terminate(instance: &Instance, tx: Tx, session: Session) {
 }
 
 /// Probes the connection after a handler error, which is opaque and may have been caused by an outage.
-async fn detect_disconnect(tx: &Tx, reason: Rollback) -> Rollback {
-    match reason {
-        Rollback::Error(AttemptError::Failed(failed @ FailedAttempt { failure: Failure::Handler(_), .. })) => {
-            Rollback::Error(match tx.execute_unprepared(PROBE).await {
+async fn detect_disconnect(tx: &Tx, error: AttemptError) -> AttemptError {
+    match error {
+        AttemptError::Failed(failed @ FailedAttempt { failure: Failure::Handler(_), .. }) => {
+            match tx.execute_unprepared(PROBE).await {
                 Err(error) if is_outage(&error) => AttemptError::Disconnected(failed, error.into()),
                 _ => AttemptError::Failed(failed),
-            })
+            }
         }
         other => other,
     }

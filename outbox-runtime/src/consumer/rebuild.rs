@@ -19,6 +19,7 @@ use crate::{
     fault::{Mutation, is_mutated},
     store::{
         inbox::{
+            erasure::Omission,
             instances::ConsumerState,
             parse_key,
             record::{Record, Stage},
@@ -28,6 +29,14 @@ use crate::{
         stats::coverage,
     },
 };
+
+/// The result of [rebuilding](crate::consumer::ConsumerBuilder::rebuild) a projection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rebuilt {
+    /// The events of erased aggregates that a handler has rejected. Excludes events that are still parked.
+    pub omitted: Vec<Omission>,
+}
 
 /// An error from [rebuilding](crate::consumer::ConsumerBuilder::rebuild) a projection.
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +71,7 @@ pub enum RebuildError {
     Store(#[from] StoreError),
 }
 
-pub(super) async fn run<R>(processor: Processor, reset: R) -> Result<(), RebuildError>
+pub(super) async fn run<R>(processor: Processor, reset: R) -> Result<Rebuilt, RebuildError>
 where
     R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
 {
@@ -81,13 +90,15 @@ where
     }
     commit_reset(instance, &logs, tx).await?;
     let lifecycle = Lifecycle::new(&processor);
-    lifecycle.with_lease(catch_up(instance, &lifecycle, &logs)).await
+    lifecycle.with_lease(catch_up(instance, &lifecycle, &logs)).await?;
+    let omitted = Box::pin(instance.store.erasures.omissions(&instance.db)).await;
+    Ok(Rebuilt { omitted: omitted.map_err(|error| RebuildError::Interrupted(error.into()))? })
 }
 
 fn check(instance: &Instance) -> BoxFuture<'_, Result<Logs, RebuildError>> {
     Box::pin(async move {
         let Instance { name, db, config, .. } = instance;
-        if let Err(Halt::Fatal(error)) = startup::check(instance, false).await {
+        if let Err(Halt::Fatal(error)) = startup::check(instance).await {
             return Err(error.into());
         }
         let is_projection =
@@ -180,6 +191,7 @@ fn begin_reset(instance: &Instance) -> BoxFuture<'_, Result<Tx, StoreError>> {
         store.registry.exclude(&tx).await?;
         if !is_mutated(Mutation::ResetKeepsProgress) {
             store.registry.clear_progress(&tx).await?;
+            store.erasures.undo_omissions(&tx).await?;
         }
         if db.get_database_backend() == DbBackend::Postgres {
             // A policy could hide rows from the callback, and events would be added to them. This makes it fail.

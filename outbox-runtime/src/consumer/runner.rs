@@ -27,6 +27,7 @@ use tracing::Instrument as _;
 use super::{
     crashes,
     error::ConsumerError,
+    expiry::Expiry,
     instance::Instance,
     lag::LagMonitor,
     permits::{Permit, Permits},
@@ -69,6 +70,9 @@ struct Intake<'a> {
     is_open: bool,
     /// Whether the source is the database transport. A broker may withhold events before the buffer is full.
     is_feed: bool,
+    expiry: Expiry,
+    /// Whether the turn is ending only to read the waiting events again.
+    is_expired: bool,
     fatal: Option<ConsumerError>,
 }
 
@@ -84,11 +88,25 @@ impl Intake<'_> {
         self.is_open = matches!(received, Ok(Some(_)));
         match received {
             Ok(Some(incoming)) => {
+                if let Some(read_at) = incoming.read_at {
+                    self.expiry.on_received(read_at);
+                }
                 let memory = self.instance.memory.reserve(incoming.envelope().memory_size());
                 self.unhandled.push(UnackedDelivery::new(incoming, memory), &mut self.scheduler);
             }
             Ok(None) => {}
             Err(error) => self.fail(error.into()),
+        }
+    }
+
+    /// Ends the turn if events of a log have waited so long that they must be read again.
+    fn stop_if_expired(&mut self, stop: &CancellationToken, is_paused: bool) {
+        if self.expiry.check(Instant::now(), is_paused, || self.scheduler.oldest_read())
+            && (self.is_feed || self.instance.turn().is_catch_up)
+            && !stop.is_cancelled()
+        {
+            self.is_expired = true;
+            stop.cancel();
         }
     }
 
@@ -147,7 +165,8 @@ pub(super) async fn work<S: Source>(
     let scheduler = Scheduler::new(config.batch_key.clone(), config.is_serial());
     let is_feed = reader.subscription().is_some();
     let unhandled = Unhandled::new(processor, record.clone(), is_feed);
-    let mut intake = Intake { instance, unhandled, scheduler, is_open: true, is_feed, fatal: None };
+    let (expiry, is_expired) = (Expiry::new(Instant::now()), false);
+    let mut intake = Intake { instance, unhandled, scheduler, is_open: true, is_feed, expiry, is_expired, fatal: None };
     let (mut jobs, mut due) = (JoinSet::new(), Some(poller.next_due(false, 0)));
     let (mut is_paused, mut share) = (status.is_paused(), Share::new(instance));
     let mut deadline = pin!(shutdown_deadline(instance));
@@ -165,7 +184,10 @@ pub(super) async fn work<S: Source>(
         {
             intake.receive(received);
         }
-        let is_stopping = stop.is_cancelled();
+        intake.stop_if_expired(stop, is_paused);
+        // An expiry lets running jobs finish, but not suspended ones, which may wait indefinitely.
+        let (abort, abandoned) = if intake.is_expired { (&instance.shutdown, permits.suspended()) } else { (stop, 0) };
+        let (has_deadline, is_stopping) = (abort.is_cancelled(), stop.is_cancelled());
         let (is_reading, scheduler) = (intake.is_open && !is_stopping, &mut intake.scheduler);
         intake.unhandled.advance(scheduler, is_reading);
         if is_stopping {
@@ -179,7 +201,7 @@ pub(super) async fn work<S: Source>(
         }
         if !is_reading {
             draining.cancel();
-            if jobs.is_empty() && !is_throttled && due.is_none() && intake.unhandled.is_idle() {
+            if jobs.len() <= abandoned && !is_throttled && due.is_none() && intake.unhandled.is_idle() {
                 break;
             }
         }
@@ -214,8 +236,9 @@ pub(super) async fn work<S: Source>(
             () = permits.released() => {}
             _ = async { OptionFuture::from(next_start.map(sleep_until)).await }, if is_throttled => {}
             () = instance.memory.freed(), if !can_read => {}
-            () = stop.cancelled(), if !is_stopping => {}
-            () = &mut deadline, if is_stopping => break,
+            () = sleep_until(intake.expiry.check_at()) => {}
+            () = abort.cancelled(), if !has_deadline => {}
+            () = &mut deadline, if has_deadline => break,
         }
     }
     let _ = timeout(ABORT_TIMEOUT, jobs.shutdown()).await;

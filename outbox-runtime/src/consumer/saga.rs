@@ -115,6 +115,10 @@ impl SagaRunner {
         self.saga.trigger(event).is_some()
     }
 
+    pub(super) fn is_started_by(&self, event: &Envelope) -> bool {
+        matches!(self.saga.trigger(event), Some(Trigger::Start(_)))
+    }
+
     /// Applies a start event or a reply in the transaction that records it as processed.
     pub(super) fn handle<'a>(
         &'a self,

@@ -49,18 +49,27 @@ pub(super) struct UnackedDelivery {
     batch_key: Option<String>,
     /// Whether no application code sees the event, so that it can always share a batch.
     pub(super) is_ignored: bool,
+    read_at: Option<Instant>,
     _memory: Reservation,
 }
 
 impl UnackedDelivery {
     pub(super) fn new(incoming: Incoming, memory: Reservation) -> Self {
-        let Incoming { envelope: mut event, acknowledger } = incoming;
+        let Incoming { envelope: mut event, acknowledger, read_at } = incoming;
         // A custom source may not have validated the key.
         if let Some(problem) = event.context.ordering_key().validation_error() {
             let body = serde_json::to_string(&*event).unwrap_or_default();
             event = Envelope::unreadable(event.context.event_id, json!({ "problem": problem }), body.as_bytes()).into();
         }
-        Self { event, acknowledger, duplicates: Vec::new(), batch_key: None, is_ignored: false, _memory: memory }
+        Self {
+            event,
+            acknowledger,
+            duplicates: Vec::new(),
+            batch_key: None,
+            is_ignored: false,
+            read_at,
+            _memory: memory,
+        }
     }
 
     pub(super) fn event(&self) -> Arc<Envelope> {
@@ -178,6 +187,12 @@ impl Scheduler {
     /// Returns the number of tasks that have not started.
     pub(super) fn queued(&self) -> usize {
         self.queued
+    }
+
+    /// Returns the earliest time at which a waiting delivery was read from a log.
+    pub(super) fn oldest_read(&self) -> Option<Instant> {
+        let tasks = self.ready.iter().map(|(_, task)| task).chain(self.queues.values().flatten());
+        tasks.filter_map(|task| if let Task::Deliver(delivery) = task { delivery.read_at } else { None }).min()
     }
 
     /// Queues a delivery, or attaches it to a queued delivery of the same event.
@@ -372,7 +387,7 @@ impl Scheduler {
         }
     }
 
-    /// Drops all tasks that have not started, without acknowledging them. Only for use during shutdown.
+    /// Drops all tasks that have not started, without acknowledging them. Only for use at the end of a turn.
     pub(super) fn discard_queued(&mut self) {
         self.ready.clear();
         self.due.clear();

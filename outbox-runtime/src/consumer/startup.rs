@@ -10,20 +10,17 @@ use super::{
     retry::{try_with_retry, with_retry},
     types::Halt,
 };
-use crate::{
-    db::dialect::millis,
-    store::{
-        inbox::{
-            record::BEGINNING,
-            registry::{self, Entry},
-        },
-        migrations::{Schema, check_inbox, check_outbox, pin_schemas},
-        stats::{database, doctor},
+use crate::store::{
+    inbox::{
+        record::BEGINNING,
+        registry::{self, Entry},
     },
+    migrations::{Schema, check_inbox, check_outbox, pin_schemas},
+    stats::{database, doctor},
 };
 
 /// Checks the schema, settings and privileges. Returns the inbox ID.
-pub(super) fn check(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<String, Halt>> {
+pub(super) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Halt>> {
     Box::pin(async move {
         let Instance { db, store, .. } = instance;
         let inbox_id = with_retry(instance, || check_inbox(db)).await?;
@@ -31,10 +28,8 @@ pub(super) fn check(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Res
         instance.status.set_database(with_retry(instance, || database::label(db)).await?);
         with_retry(instance, || Schema::Inbox.check_settings(db)).await?;
         with_retry(instance, || doctor::check_consumer_privileges(db)).await?;
-        if has_effects {
-            let journal = store.effects(Uuid::nil());
-            with_retry(instance, || journal.get(db, "")).await?;
-        }
+        let journal = store.effects(Uuid::nil());
+        with_retry(instance, || journal.get(db, "")).await?;
         for saga in &instance.sagas {
             let outbox = try_with_retry(instance, || check_outbox(db)).await?;
             outbox.map_err(|error| Halt::Fatal(ConsumerError::SagaOutbox(error)))?;
@@ -93,8 +88,7 @@ fn merge(config: &Config, entry: &mut Entry) {
     }
     let is_joining = config.join_mid_stream == Some(true);
     record.accepts_partial_history |= config.accept_partial_history || is_joining;
-    let (policy, retention) = (&mut record.policy, config.retention.duration.map(|time| millis(time).max(1)));
+    let policy = &mut record.policy;
     policy.is_unordered |= !config.is_ordered();
     policy.joined_at = policy.joined_at.or(is_joining.then_some(now));
-    policy.retention_ms = policy.retention_ms.into_iter().chain(retention).min();
 }

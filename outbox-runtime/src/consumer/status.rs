@@ -9,6 +9,7 @@ use std::{
     },
 };
 
+use chrono::{DateTime, TimeDelta, Utc};
 use tokio::{sync::watch, time::Instant};
 
 use super::types::{AttemptInfo, Continuity, Outcome};
@@ -141,6 +142,9 @@ pub(super) struct Incidents {
 struct Observed {
     /// The lag in this turn: `None` until it is measured, and 0 if the source cannot measure it.
     lag: Option<u64>,
+    /// A reading of the database clock, and an instant after its reply.
+    clock: Option<(DateTime<Utc>, Instant)>,
+    drained_at: Option<DateTime<Utc>>,
     producers: BTreeSet<String>,
     /// The problem that was logged last.
     problem: Option<String>,
@@ -209,10 +213,10 @@ impl StatusReporter {
         self.lock_incidents().error = Some((Instant::now(), text));
     }
 
-    pub(super) fn set_lag(&self, lag: Option<Lag>) {
+    pub(super) fn set_lag(&self, lag: Option<&Lag>) {
         let events = lag.map(|lag| lag.events);
         self.status.send_if_modified(|status| mem::replace(&mut status.lag, events) != events);
-        let Some(Lag { has_lost_messages, .. }) = lag else { return };
+        let Some(&Lag { has_lost_messages, .. }) = lag else { return };
         let showed_loss = mem::replace(&mut self.lock_incidents().shows_loss, has_lost_messages);
         if has_lost_messages && !showed_loss {
             self.lock_incidents().loss = Some(Instant::now());
@@ -292,6 +296,24 @@ impl StatusReporter {
         self.observed().lag = lag;
     }
 
+    /// Returns a lower bound of the database clock, without a query.
+    pub(super) fn clock(&self) -> DateTime<Utc> {
+        self.observed().clock.map_or(DateTime::UNIX_EPOCH, |(time, read_at)| time + read_at.elapsed())
+    }
+
+    pub(super) fn set_clock(&self, time: DateTime<Utc>) {
+        // SQLite rounds its clock down, and an estimate must not exceed a later reading.
+        self.observed().clock = Some((time - TimeDelta::milliseconds(1), Instant::now()));
+    }
+
+    pub(super) fn drained_at(&self) -> Option<DateTime<Utc>> {
+        self.observed().drained_at
+    }
+
+    pub(super) fn set_drained_at(&self, time: Option<DateTime<Utc>>) {
+        self.observed().drained_at = time;
+    }
+
     /// Returns the producers of the events that were applied or follow a gap.
     pub(super) fn producers(&self) -> BTreeSet<String> {
         self.observed().producers.clone()
@@ -300,6 +322,7 @@ impl StatusReporter {
     /// Reports what this instance does, and the progress of the consumer.
     pub(super) fn set_state(&self, state: ConsumerState, entry: &Entry) {
         let (consumer, progress, record) = (&*self.consumer, entry.progress(), &entry.record);
+        self.set_clock(entry.now);
         // While deliveries run, the poller must be the one to notice a pause, because it wakes their loop.
         if matches!(state, ConsumerState::Standby | ConsumerState::Waiting) {
             self.set_paused(entry.is_paused);

@@ -5,7 +5,7 @@ use std::{any::Any, sync::Arc, time::Duration};
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use super::error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay};
+use super::error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay, safe_text};
 use crate::{
     db::StoreError,
     event::{BoxError, DecodeError, Envelope},
@@ -91,6 +91,11 @@ impl AttemptInfo {
             occurred_at: context.map(|context| context.occurred_at),
             event: None,
         }
+    }
+
+    /// Returns the event as application code has received it.
+    pub(super) fn event(&self) -> Option<&Envelope> {
+        self.event.as_deref()
     }
 
     /// Returns the type of the event if it was passed to application code, and otherwise an empty string.
@@ -240,7 +245,7 @@ impl Failure {
             Self::Decode(error) => chain(error),
             Self::Unreadable(message) | Self::NeedsUpgrade { reason: message } => message.clone(),
             Self::Handler(error) if self.is_timeout() => chain(&**error),
-            Self::Handler(error) => handler_error(chain(&**error)),
+            Self::Handler(error) => handler_error(chain(&**error), safe_text(&**error).as_deref()),
         }
     }
 }
@@ -259,6 +264,8 @@ pub(super) enum PriorAttempt {
     None,
     /// The next transaction records this failure instead of calling the handlers again.
     Failed(FailedAttempt),
+    /// The next transaction omits this event of an erased aggregate instead of calling the handlers again.
+    Rejected(FailedAttempt),
     /// The external effects of this event have completed.
     EffectsCompleted(Arc<Envelope>),
 }
@@ -272,9 +279,15 @@ impl PriorAttempt {
     pub(super) fn event(&self) -> Option<&Envelope> {
         match self {
             Self::None => None,
-            Self::Failed(failed) => failed.info.event.as_deref(),
+            Self::Failed(failed) | Self::Rejected(failed) => failed.info.event(),
             Self::EffectsCompleted(event) => Some(&**event),
         }
+    }
+
+    /// Returns the failure for which this attempt omits `event`.
+    pub(super) fn rejection(&self, event: &Envelope, attempt: u32) -> Option<&Failure> {
+        let Self::Rejected(failed) = self else { return None };
+        failed.info.matches(event, attempt).then_some(&failed.failure)
     }
 
     pub(super) fn has_completed_effects(&self, event: &Envelope) -> bool {

@@ -55,6 +55,9 @@ pub const REDELIVERY_HEADER: &str = "outbox-redelivery";
 /// message without processing or recording it.
 pub const RECIPIENT_HEADER: &str = "outbox-recipient";
 
+/// The header, with the value `true`, on events from whose payload an erasure has cleared a value.
+pub const ERASED_HEADER: &str = "outbox-erased";
+
 /// The header on events from a router that may send the events of one aggregate to different destinations.
 pub(crate) const SPLIT_HEADER: &str = "outbox-split";
 
@@ -204,6 +207,14 @@ impl Envelope {
     pub fn compatible_version(&self) -> u16 {
         let declared = self.context.headers.get(COMPATIBLE_VERSION_HEADER).and_then(|value| value.parse::<u16>().ok());
         declared.filter(|version| (1..self.schema_version).contains(version)).unwrap_or(self.schema_version)
+    }
+
+    /// Returns whether an erasure has cleared a value in the payload. Removing only custom headers does not count.
+    pub fn is_erased(&self) -> bool {
+        // A skip marker has the headers of the event that it replaces.
+        self.context.headers.get(ERASED_HEADER).is_some_and(|value| value == "true")
+            && self.event_type != SKIPPED_EVENT
+            && !self.context.is_foreign()
     }
 
     /// Returns the ID to use for broker-side deduplication.

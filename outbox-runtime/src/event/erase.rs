@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use super::{
     descriptor::{EventDescriptor, Redaction},
     emitted::emits,
-    envelope::{Envelope, Headers, SKIPPED_EVENT},
+    envelope::{ERASED_HEADER, Envelope, Headers, SKIPPED_EVENT},
     erased::{Erased, Rule},
     error::DecodeError,
     headers::is_reserved,
@@ -70,6 +70,7 @@ pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Resul
     if erase_library_event(event) {
         return Ok(());
     }
+    let original = event.payload.clone();
     let index = marker.rules.iter().position(|rule| covers(rule, event));
     let mut rule = match index {
         Some(index) => marker.rules.remove(index),
@@ -89,7 +90,28 @@ pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Resul
         marker.undecodable.insert(event.context.event_id);
     }
     marker.rules.push(rule);
+    mark_if_changed(event, &original);
     Ok(())
+}
+
+fn mark_if_changed(event: &mut Envelope, original: &Value) {
+    if event.payload != *original {
+        event.context.headers.insert(ERASED_HEADER.to_owned(), "true".to_owned());
+    }
+}
+
+/// Returns the fields that an erased event has lost, or all its sensitive fields if `original` was already erased.
+/// `*` stands for the keys that no `redact` list names, because they may be data.
+pub(crate) fn cleared_fields(event: &Envelope, original: &Value) -> BTreeSet<String> {
+    let declared = declared_rule(&event.event_type, event.schema_version).fields;
+    let is_repeated = event.payload == *original;
+    let mut fields = BTreeSet::new();
+    for (key, value) in original.as_object().into_iter().flatten() {
+        if event.payload.get(key) != Some(value) || (is_repeated && declared.contains(key)) {
+            fields.insert(declared.get(key).map_or("*", String::as_str).to_owned());
+        }
+    }
+    if fields.is_empty() { BTreeSet::from(["*".to_owned()]) } else { fields }
 }
 
 /// Sets the keys that no struct declares to null, unless a decoder needs them. Only the producer does this, because a
@@ -134,6 +156,7 @@ pub(crate) fn erase_copy(event: &mut Envelope, marker: &Erased) {
     if erase_library_event(event) {
         return;
     }
+    let original = event.payload.clone();
     // A copy that decodes may be the consumer's own replacement.
     let is_undecodable = marker.undecodable.contains(&event.context.event_id) && Eraser::of(event).checks.is_empty();
     let rule = marker.rules.iter().find(|rule| covers(rule, event));
@@ -149,6 +172,7 @@ pub(crate) fn erase_copy(event: &mut Envelope, marker: &Erased) {
     if is_undecodable {
         clear_all(&mut event.payload);
     }
+    mark_if_changed(event, &original);
 }
 
 /// Clears the sensitive fields for which `rule` has no value.

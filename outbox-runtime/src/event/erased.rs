@@ -17,16 +17,9 @@ use super::{decode::parse, envelope::Envelope, error::DecodeError, payload::Payl
 /// A consumer clears its own stored copies of the earlier events when this one arrives. Add a handler to clean a read
 /// model too; the delivery names the aggregate. The event needs no handler, even if unknown types are parked.
 ///
-/// A parked event keeps its place, and its handlers see the erased values. If one of its effects had already succeeded,
-/// the call is not repeated. Unless its response is `()` or an `Option`, the step returns
-/// `EffectError::ResponseNotStored`. A closure that returns this error ends there with a warning, and the event is
-/// applied. If another step has failed or has no outcome, the event fails instead, so that the call is not dropped
-/// unnoticed. Handle the error in the closure, or skip the event.
-///
-/// A call that is made after this event has arrived has its outcome cleared when this event is applied. A consumer
-/// without ordering never stores that outcome: only the closure that makes the call receives it, and any error of the
-/// call's event is stored as `[erased]`. The same holds for the live delivery of an event that was applied as history,
-/// and for the first attempt at an event that a reconciler or `join_mid_stream` could pass over.
+/// An earlier event that has not been applied keeps its place. If it has [lost a value](Envelope::is_erased), its
+/// handlers see the erased values, and by default it runs no effects and starts no saga. If a handler rejects it, the
+/// consumer omits it and records that, so that it cannot block this event.
 ///
 /// The payload tells a consumer which fields to clear, for each type that the aggregate emits, that is retired or that
 /// was in the log. The consumer also applies its own `redact` lists. If neither side declares the type and version of a

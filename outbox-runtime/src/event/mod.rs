@@ -42,12 +42,14 @@ pub(crate) use emitted::emitters;
 #[cfg(feature = "transport")]
 pub(crate) use envelope::SPLIT_HEADER;
 pub use envelope::{
-    COMPATIBLE_VERSION_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
-    MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
+    COMPATIBLE_VERSION_HEADER, ERASED_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE,
+    MAX_EVENT_TYPE, MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
 };
 pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
 #[cfg(feature = "_database")]
-pub(crate) use erase::{ERASED_TEXT, declared_rules, erase_copy, erase_headers, erase_original, is_erasure};
+pub(crate) use erase::{
+    ERASED_TEXT, cleared_fields, declared_rules, erase_copy, erase_headers, erase_original, is_erasure,
+};
 pub use erased::Erased;
 pub(crate) use error::chain;
 pub use error::{BoxError, DecodeError};

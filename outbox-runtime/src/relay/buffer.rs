@@ -3,7 +3,7 @@
 //! Queues are bounded in length, so that one busy aggregate cannot take every slot. A queue that overflowed is refilled
 //! by prefetching its next sequence numbers, which is cheaper than scanning its lane again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use hashbrown::{HashMap, HashSet};
 use uuid::Uuid;
@@ -148,6 +148,11 @@ impl Buffer {
             .iter()
             .filter(move |(_, queue)| queue.route() == Some(route))
             .map(|(key, queue)| (key, queue.events.len()))
+    }
+
+    /// Returns the lanes in which a queued event matches `predicate`.
+    pub(super) fn lanes_with(&self, predicate: impl Fn(&BufferedEvent) -> bool) -> BTreeSet<i16> {
+        self.queues.iter().filter(|(_, queue)| queue.events.iter().any(&predicate)).map(|(key, _)| key.lane).collect()
     }
 
     pub(super) fn queue_info(&self, key: &SequenceKey) -> QueueInfo {

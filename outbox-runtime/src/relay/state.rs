@@ -37,6 +37,7 @@ use crate::{
     event::SKIPPED_EVENT,
     fault::{Mutation, is_mutated},
     store::{
+        MAX_BUFFER_AGE,
         outbox::{
             completion::LeasedEvent,
             holds::{DueHold, Head, HoldState, NewHold, ReleaseProgress, SequenceKey, WriteResult, content_hash},
@@ -158,7 +159,10 @@ impl RelayState {
                 self.evict_lanes(self.leases.all().iter().map(|lease| lease.lane), now);
             }
             Input::Published(batch, acknowledged, result) => self.on_published(batch, acknowledged, result, now),
-            Input::Renewed(result) => self.on_renewed(result, now),
+            Input::Renewed(result) => {
+                self.on_renewed(result, now);
+                self.evict_expired(now);
+            }
             Input::Claimed(result) => self.on_claimed(result, now),
             Input::LanesReleased(leases, result) => self.on_lanes_released(&leases, result, now),
             Input::Scanned(scan, Ok(rows)) => self.on_scanned(scan, rows, now),
@@ -450,6 +454,15 @@ impl RelayState {
         }
     }
 
+    /// Reads events again that have been queued for long, because they may have been erased meanwhile.
+    fn evict_expired(&mut self, now: Instant) {
+        let lanes = self.buffer.lanes_with(|event| event.read_at + MAX_BUFFER_AGE <= now);
+        if !lanes.is_empty() {
+            self.evict_lanes(lanes, now);
+            self.expect_events(now);
+        }
+    }
+
     /// Drops the queued events of `lanes` from memory. They remain pending in the database.
     fn evict_lanes(&mut self, lanes: impl IntoIterator<Item = i16>, now: Instant) {
         for lane in lanes {
@@ -563,7 +576,7 @@ impl RelayState {
             self.probe_search_reads = 0;
         }
         self.buffer.reset_lane_overflows();
-        let admission = self.admit(page.rows, &out_of_order);
+        let admission = self.admit(page.rows, &out_of_order, now);
         self.scanner.finish_scan(progress, admission.admitted, now);
         if !self.is_stopping() {
             self.status.caught_up = admission.deferred == 0 && self.scanner.has_seen_everything();
@@ -582,7 +595,7 @@ impl RelayState {
             !row.is_held && row.event.as_ref().is_ok_and(|event| event.context.aggregate_sequence == *sequence)
         });
         rows.truncate(consecutive.count());
-        let admitted = self.admit(rows, &HashSet::new()).admitted;
+        let admitted = self.admit(rows, &HashSet::new(), now).admitted;
         self.scanner.finish_prefetch(key.lane, admitted);
         if admitted == limit {
             self.buffer.expect_more(key);
@@ -592,7 +605,7 @@ impl RelayState {
     }
 
     /// Buffers the rows of one read. Once a row is deferred, so are the later rows of its aggregate.
-    fn admit(&mut self, rows: Vec<Routed<PendingRow>>, out_of_order: &HashSet<Uuid>) -> Admission {
+    fn admit(&mut self, rows: Vec<Routed<PendingRow>>, out_of_order: &HashSet<Uuid>, now: Instant) -> Admission {
         let mut capacities = self.route_capacities();
         let mut admission = Admission::default();
         let mut deferred = HashSet::new();
@@ -609,7 +622,7 @@ impl RelayState {
                 }
             };
             let key = SequenceKey::of(lane, &envelope.context);
-            let event = BufferedEvent { envelope, route, hold: None };
+            let event = BufferedEvent { envelope, route, hold: None, read_at: now };
             let is_out_of_order = out_of_order.contains(&event_id);
             if is_out_of_order && !self.is_unavailable(event.route()) {
                 self.buffer.record_gap(&key);
@@ -860,6 +873,10 @@ impl RelayState {
             self.scanner.on_evicted(key.lane, &last.envelope.context);
             self.scanner.invalidate(key);
         }
+        if outage == Outage::ProbeFailed {
+            // A slow probe can be in flight at every renewal.
+            self.evict_expired(now);
+        }
         if self.must_evict(route, outage) {
             self.evict_lanes(self.buffer.waiting_for(route).map(|(key, _)| key.lane).collect::<BTreeSet<_>>(), now);
             self.scanner.wake(now);
@@ -1002,7 +1019,7 @@ impl RelayState {
                 Some(Err(corrupt)) => self.report_corrupt_event(event_id, &corrupt.problem),
                 Some(Ok(envelope)) => {
                     let hold = Some(HoldInfo { attempts, version: retry_at });
-                    let event = BufferedEvent { envelope, route, hold };
+                    let event = BufferedEvent { envelope, route, hold, read_at: now };
                     let is_next_probe = event.envelope.event_type == SKIPPED_EVENT
                         && self.breakers.get_mut(event.route()).is_some_and(|breaker| breaker.record_skip(&key));
                     if self.buffer.contains(&event_id) {
@@ -1076,7 +1093,21 @@ impl RelayState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{db::Dialect, store::outbox::lanes::Peers};
+    use crate::{db::Dialect, event::Envelope, store::outbox::lanes::Peers};
+
+    #[test]
+    fn queued_events_expire_even_while_the_database_is_unavailable() {
+        let read_at = Instant::now();
+        let topology = Topology { dialect: Dialect::MySql, lanes: 1, routes: 1, max_batch_size: 1 };
+        let mut state = RelayState::new("relay".into(), RelayConfig::default(), topology, read_at);
+        let envelope = Envelope::new("card.charged", 1, serde_json::json!({}));
+        let key = SequenceKey::of(0, &envelope.context);
+        state.buffer.insert(key, BufferedEvent { envelope, route: Some(0), hold: None, read_at });
+        for (age, expected) in [(MAX_BUFFER_AGE / 2, 1), (MAX_BUFFER_AGE, 0)] {
+            state.handle(Input::Renewed(Err(StoreError::TimedOut(Duration::ZERO))), read_at + age);
+            assert_eq!(state.buffered_events(), expected);
+        }
+    }
 
     #[test]
     fn hold_operations_wait_for_the_retry_of_a_failed_renewal() {

@@ -118,6 +118,7 @@ pub(super) struct BufferedEvent {
     pub(super) route: Option<usize>,
     /// Set if the event is the head of a hold.
     pub(super) hold: Option<HoldInfo>,
+    pub(super) read_at: Instant,
 }
 
 impl BufferedEvent {

@@ -36,12 +36,6 @@ impl Selection {
         Self(ReplaySpec { aggregate_type: Some(aggregate_type.into()), ..ReplaySpec::default() })
     }
 
-    /// Selects ranges of the sequences named `name`, each as an ID with a first and last number. `ranges` must not be
-    /// empty, and the replay must accept gaps.
-    pub(crate) fn ranges(name: &str, ranges: Vec<(String, i64, i64)>) -> Self {
-        Self(ReplaySpec { sequence_name: Some(name.to_owned()), ranges, ..ReplaySpec::default() })
-    }
-
     /// Selects one aggregate's sequence, by the ID in its [`OrderingKey`](crate::event::OrderingKey).
     pub fn aggregate(mut self, id: impl Into<String>) -> Self {
         self.0.sequence_id = Some(id.into());

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::event::Envelope;
+use crate::event::{ERASED_TEXT, Envelope};
 
 pub(super) const CORRUPT: &str = "the instance's `record` cannot be decoded; end it with `outbox saga abandon`";
 
@@ -138,7 +138,7 @@ pub enum HistoryChange {
     Ignored {
         /// The ID of the reply.
         event_id: Uuid,
-        /// `late_reply`, `unrelated_reply`, or `step_not_reached` for a kept event that was never applied.
+        /// `late_reply`, `unrelated_reply`, or `step_not_reached` or `erased` for a kept event that was never applied.
         reason: String,
     },
     /// No reply arrived in time.
@@ -359,6 +359,18 @@ impl Progress {
             self.record(at, HistoryChange::Ignored { event_id, reason: STEP_NOT_REACHED.to_owned() });
         }
         self.record(at, HistoryChange::Finished);
+    }
+
+    /// Drops the early events and free text of a pending or finished instance. Neither has a state.
+    pub(crate) fn erase(&mut self, at: DateTime<Utc>) {
+        for event in std::mem::take(&mut self.early) {
+            self.record(at, HistoryChange::Ignored { event_id: event.context.event_id, reason: "erased".to_owned() });
+        }
+        for entry in &mut self.history {
+            if let HistoryChange::Stuck(reason) | HistoryChange::RepairRequested { reason, .. } = &mut entry.change {
+                ERASED_TEXT.clone_into(reason);
+            }
+        }
     }
 
     /// Returns the IDs of the early events that the instance dropped when it finished.

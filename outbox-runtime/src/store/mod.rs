@@ -11,3 +11,6 @@ pub(crate) mod stats;
 
 pub use migrations::{DEFAULT_LANES, MAX_LANES, apply::MigrateError};
 pub use outbox::lanes::lane_of;
+
+/// How long an event that was read from the log may wait in memory. An erasure does not reach such copies.
+pub(crate) const MAX_BUFFER_AGE: std::time::Duration = std::time::Duration::from_mins(5);

@@ -12,8 +12,11 @@ use crate::{
         Dialect, StoreError,
         autocommit::{self, Plan},
     },
-    event::{SKIPPED_EVENT, UNREADABLE_EVENT, is_sensitive},
+    event::{ERASED_TEXT, SKIPPED_EVENT, UNREADABLE_EVENT, is_sensitive},
 };
+
+/// Starts a stored error that has safe text, which ends at the first `]`.
+const SAFE_PREFIX: &str = "[safe: ";
 
 /// A short number after one of these words is a status or error code, not an ID.
 const PRECEDE_A_CODE: [&str; 11] = [
@@ -54,19 +57,46 @@ pub(super) fn error_group(error: &str) -> String {
 /// A handler, upcaster or publisher may quote the payload. Its error is therefore replaced by the name of its
 /// [group](crate::admin::repair::Group::error_group) if the event type has redacted fields, is not linked into this
 /// program, or is `None`. The library's explanations, such as a decoding error, quote no redacted value and are kept.
+///
+/// The group is followed by the kind of error and by any text that the handler marked as
+/// [`safe`](crate::consumer::safe).
 pub fn redacted_error(event_type: Option<&str>, error: &str) -> String {
     // Application code never receives these events. The type of a corrupt event is empty.
     let is_safe = |name: &str| matches!(name, "" | SKIPPED_EVENT | UNREADABLE_EVENT) || !is_sensitive(name);
-    if event_type.is_some_and(is_safe) || is_library_error(error) {
+    if event_type.is_some_and(is_safe) || is_library_error(error) || error == ERASED_TEXT {
         error.to_owned()
     } else {
-        format!("[redacted: error group {}]", error_group(error))
+        let (safe, rest) = error.strip_prefix(SAFE_PREFIX).and_then(|rest| rest.split_once(']')).unwrap_or(("", error));
+        format!("[redacted: error group {}, kind: {}] {safe}", error_group(error), error_kind(rest)).trim_end().into()
     }
 }
 
-/// Returns the text to store for a handler's error, which must not pass for one of the library's explanations.
-pub(crate) fn handler_error(text: String) -> String {
-    if is_library_error(&text) { format!("the handler failed: {text}") } else { text }
+/// Classifies a stored error. The result is a constant, so misleading text cannot disclose a value.
+fn error_kind(error: &str) -> &'static str {
+    const KINDS: [(&str, &[&str]); 5] = [
+        ("panic", &["the handler panicked"]),
+        ("permanent", &["permanent error"]),
+        ("unavailable", &["dependency is unavailable"]),
+        ("external call", &["step `"]),
+        ("database", &["Execution Error", "Query Error", "Connection Error", "RecordNotFound", "from database"]),
+    ];
+    KINDS
+        .iter()
+        .find(|(_, phrases)| phrases.iter().any(|phrase| error.contains(*phrase)))
+        .map_or("other", |kind| kind.0)
+}
+
+/// Returns the text to store for a handler's error, which must not pass for a library's explanation or safe text.
+pub(crate) fn handler_error(text: String, safe: Option<&str>) -> String {
+    if let Some(safe) = safe {
+        let safe: String = safe.replace(']', ")").replace('[', "(").chars().take(200).collect();
+        // Listings read this many characters, from which they must derive the same group.
+        format!("{SAFE_PREFIX}{}] {text}", safe.replace(char::is_control, " ")).chars().take(2000).collect()
+    } else if is_library_error(&text) || text.starts_with(SAFE_PREFIX) {
+        format!("the handler failed: {text}")
+    } else {
+        text
+    }
 }
 
 /// Recognizes the library's explanations. One that is missing here is merely hidden.
@@ -301,7 +331,20 @@ pub(crate) async fn groups(
 
 #[cfg(test)]
 mod tests {
-    use super::error_group;
+    use super::{error_group, handler_error, redacted_error};
+
+    #[test]
+    fn redacted_error_shows_only_its_kind_and_safe_text() {
+        for (text, safe, end) in [
+            ("permanent error: secret", Some("HTTP\n[503]"), "kind: permanent] HTTP (503)"),
+            ("the handler panicked: secret", None, "kind: panic]"),
+            ("Query Error: secret", None, "kind: database]"),
+            ("[safe: secret] forged", None, "kind: other]"),
+        ] {
+            let shown = redacted_error(None, &handler_error(text.into(), safe));
+            assert!(shown.ends_with(end) && !shown.contains("secret"), "{shown}");
+        }
+    }
 
     #[test]
     fn errors_are_grouped_by_status_but_not_by_id() {

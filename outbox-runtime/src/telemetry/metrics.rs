@@ -214,9 +214,13 @@ define_metrics! {
     OLDEST_PARKED_SECONDS: Gauge("outbox_consumer_oldest_parked_seconds", ["database", "consumer", "reason"]),
         "Time that the oldest parked event has been waiting.";
 
-    /// Set by [`Verify`](crate::admin::verify::Verify) instead of by a sampler.
-    VERIFY_EVENTS: Gauge("outbox_verify_events", ["database", "consumer", "state"]),
-        "Events that the last verification did not find applied.";
+    /// NaN if the consumer has never been verified.
+    VERIFY_RESULT: Gauge("outbox_verify_result", ["database", "consumer"]),
+        "Result of the last verification: 0 if complete, 1 if unknown, 2 if events are lost.";
+
+    /// NaN if the consumer has never been verified.
+    VERIFY_AGE_SECONDS: Gauge("outbox_verify_age_seconds", ["database", "consumer"]),
+        "Time since the start of the last verification whose result was stored.";
 
     STUCK_SAGAS: Gauge("outbox_stuck_sagas", ["database", "saga"]),
         "Saga instances that cannot continue on their own.";
@@ -318,18 +322,6 @@ pub(crate) fn count_saga_ignored(database: &Arc<str>, saga: &'static str, reason
         .increment(1);
     #[cfg(not(feature = "metrics"))]
     let _ = (database, saga, reason);
-}
-
-#[allow(clippy::cast_precision_loss, reason = "gauges are approximate")]
-pub(crate) fn set_verified(database: &str, consumer: &str, state: &str, events: u64) {
-    #[cfg(feature = "metrics")]
-    ::metrics::gauge!(
-        VERIFY_EVENTS,
-        "database" => database.to_owned(), "consumer" => consumer.to_owned(), "state" => state.to_owned()
-    )
-    .set(events as f64);
-    #[cfg(not(feature = "metrics"))]
-    let _ = (database, consumer, state, events);
 }
 
 pub(crate) fn record_duration_in(database: &Arc<str>, name: &'static str, duration: Duration) {

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 11] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 12] = [
     ("outbox_events", &["recorded_at"]),
     ("outbox_feed", &["oldest_at"]),
     ("outbox_expired", &["expired_until"]),
@@ -24,7 +24,8 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 11] = [
     ("outbox_idempotency_keys", &["recorded_at"]),
     ("consumer_processed", &["processed_at"]),
     ("consumer_parked", &["retry_at", "since"]),
-    ("consumer_effects", &["started_at", "ended_at"]),
+    ("consumer_effects", &["started_at", "ended_at", "expires_at"]),
+    ("consumer_repairs", &["scrub_at"]),
     ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
 ];
 
@@ -82,7 +83,7 @@ pub async fn advance_clock(db: &DatabaseConnection, duration: Duration) -> Resul
         // These times are compared with `recorded_at`.
         let shift = |Entry { record, .. }: &mut Entry| {
             let added = record.event_types.values_mut().chain(record.added_aggregates.values_mut());
-            for time in added.chain(&mut record.policy.joined_at) {
+            for time in added.chain(&mut record.policy.joined_at).chain(record.settled.values_mut()) {
                 *time = time.checked_sub_signed(TimeDelta::microseconds(micros)).unwrap_or_default();
             }
         };

@@ -72,7 +72,7 @@ impl DeliveryBuilder {
         self
     }
 
-    /// Adds a header.
+    /// Adds a header. Set [`ERASED_HEADER`](crate::event::ERASED_HEADER) to `true` for an erased event.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.event.context.headers.insert(name.into(), value.into());
         self

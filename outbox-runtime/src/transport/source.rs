@@ -1,6 +1,6 @@
 //! The interface between a consumer and a broker.
 
-use std::{fmt, future::Future, pin::Pin, sync::Arc};
+use std::{collections::BTreeMap, fmt, future::Future, ops::Range, pin::Pin, sync::Arc};
 
 use chrono::{DateTime, Utc};
 use tokio::sync::mpsc;
@@ -96,7 +96,7 @@ pub trait Source: Send {
 }
 
 /// How far a consumer is behind its broker. See [`Source::lag`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Lag {
     /// The approximate number of messages that the consumer has not acknowledged. Excludes parked events.
@@ -104,12 +104,25 @@ pub struct Lag {
     /// Whether the broker has deleted messages that the consumer had yet to read. A broker may show this only until the
     /// next read, or not at all.
     pub has_lost_messages: bool,
+    /// For each partition, the range from the position up to which the whole group has acknowledged every message, to
+    /// the partition's end. A range is empty if no message is unread or unacknowledged.
+    ///
+    /// Verification uses these to distinguish lost events from late ones. Report all of the group's partitions or none,
+    /// and never use estimates or cached ends.
+    pub partitions: BTreeMap<String, Range<u128>>,
 }
 
 impl Lag {
-    /// Creates a measurement.
+    /// Creates a measurement without partitions.
     pub fn new(events: u64, has_lost_messages: bool) -> Self {
-        Self { events, has_lost_messages }
+        Self { events, has_lost_messages, partitions: BTreeMap::new() }
+    }
+
+    /// Adds one of the [`partitions`](Self::partitions).
+    #[must_use]
+    pub fn with_partition(mut self, name: impl Into<String>, unacknowledged: Range<u128>) -> Self {
+        self.partitions.insert(name.into(), unacknowledged);
+        self
     }
 }
 
@@ -257,12 +270,15 @@ where
 pub struct Incoming {
     pub(crate) envelope: Arc<Envelope>,
     pub(crate) acknowledger: Box<dyn Acknowledge>,
+    /// When the event was read from a log. `None` for a broker's message, which an erasure does not change.
+    #[cfg_attr(not(feature = "_database"), allow(dead_code))]
+    pub(crate) read_at: Option<tokio::time::Instant>,
 }
 
 impl Incoming {
     /// Creates a delivery.
     pub fn new(envelope: Envelope, acknowledger: impl Acknowledge) -> Self {
-        Self { envelope: Arc::new(envelope), acknowledger: Box::new(acknowledger) }
+        Self { envelope: Arc::new(envelope), acknowledger: Box::new(acknowledger), read_at: None }
     }
 
     /// Returns the delivered event.

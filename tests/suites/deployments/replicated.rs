@@ -77,7 +77,7 @@ async fn deploy(directory: &str, mut kafka: Option<Kafka>) -> Result<()> {
     ensure!(timeline >= 3, "the database has had fewer than three leaders");
     for consumer in [revenue::NAME, loyalty::NAME, tiers::NAME] {
         let mut verify = Command::new(program.with_file_name("outbox"));
-        verify.args(["--database-url", &url, "verify", "--consumer", consumer, "--grace", "0s"]);
+        verify.args(["--database-url", &url, "verify", "--consumer", consumer]);
         // A consumer may still be recording events that it has no handler for.
         println!("{}", retry(async || output(&mut verify).await).await?);
     }

@@ -209,7 +209,7 @@ impl Cluster {
                     verify = verify.outbox(db.clone());
                 }
                 let report = verify.run().await?;
-                ensure!(report.verdict() != Verdict::Problems && Instant::now() < deadline, "{consumer}: {report:?}");
+                ensure!(report.verdict() != Verdict::Lost && Instant::now() < deadline, "{consumer}: {report:?}");
                 if report.verdict() == Verdict::Complete && report.events.is_empty() {
                     ensure!(report.sequences > 0, "{consumer}: nothing was verified");
                     break;

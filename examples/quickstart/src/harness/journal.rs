@@ -3,15 +3,14 @@
 //! The table deliberately has no unique constraint on events, so that [`super::check`] can detect duplicates.
 
 use anyhow::Result;
-use outbox_runtime::{Delivery, Tx, consumer::ConsumerBuilder};
+use outbox_runtime::{
+    Delivery, Payload as _, Tx,
+    consumer::{ConsumerBuilder, Handled, Next},
+};
 use sea_orm::{ActiveValue::NotSet, DatabaseConnection, QueryOrder as _, Set, entity::prelude::*};
 
 use super::check::{EventKind, EventRecord, Journal};
-use crate::domain::{
-    customer::{CustomerEvent, PurchaseMade},
-    loyalty::{LoyaltyAccountEvent, TierRaised},
-    tiers,
-};
+use crate::domain::{customer::PurchaseMade, loyalty::TierRaised, tiers};
 
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
@@ -27,21 +26,22 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// Adds a second handler that writes the journal. All handlers of an event run in one transaction.
+/// Adds middleware that writes the journal.
 pub fn attach(consumer: ConsumerBuilder) -> ConsumerBuilder {
-    if consumer.name() == tiers::NAME { consumer.on(record_tier_raised) } else { consumer.on(record_purchase) }
+    consumer.middleware(record_event)
 }
 
-async fn record_purchase(event: CustomerEvent, delivery: Delivery, tx: &Tx) -> Result<()> {
-    let CustomerEvent::PurchaseMade(PurchaseMade { number, customer, cents, .. }) = event;
-    append(tx, delivery.consumer(), EventRecord::purchase(customer, number, cents)).await?;
-    Ok(())
-}
-
-async fn record_tier_raised(event: LoyaltyAccountEvent, delivery: Delivery, tx: &Tx) -> Result<()> {
-    let LoyaltyAccountEvent::TierRaised(TierRaised { customer, tier, spent_cents }) = event;
-    append(tx, delivery.consumer(), EventRecord::tier_raised(customer, tier, spent_cents)).await?;
-    Ok(())
+async fn record_event(next: Next, delivery: Delivery, tx: &Tx) -> Result<Handled> {
+    let handled = next.run(tx).await?;
+    let record = if delivery.consumer() == tiers::NAME {
+        let TierRaised { customer, tier, spent_cents } = TierRaised::load(delivery.envelope())?;
+        EventRecord::tier_raised(customer, tier, spent_cents)
+    } else {
+        let PurchaseMade { number, customer, cents, .. } = PurchaseMade::load(delivery.envelope())?;
+        EventRecord::purchase(customer, number, cents)
+    };
+    append(tx, delivery.consumer(), record).await?;
+    Ok(handled)
 }
 
 /// Records that `consumer` applied an event.

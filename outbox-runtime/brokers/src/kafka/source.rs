@@ -406,6 +406,17 @@ impl Client {
             lag.events += u64::try_from(end - next.max(start)).unwrap_or(0);
             // Claiming a new group commits offset 0.
             lag.has_lost_messages |= (1..start).contains(&next);
+            // An offset that was beyond the end before that was read predates a truncation, and will be reset.
+            let is_stale = matches!(find(&partitions), Some(Offset::Offset(earlier)) if earlier > end);
+            let acknowledged = if is_stale || start == end { start } else { next.min(end) };
+            let range = u128::from(acknowledged.unsigned_abs())..u128::from(end.unsigned_abs());
+            lag = lag.with_partition(format!("{}/{}", element.topic(), element.partition()), range);
+        }
+        // Neither a pattern nor a topic whose metadata is unavailable is listed.
+        let is_whole_group = matches!(selection, Selection::Topics(_))
+            && selection.topics().iter().all(|topic| committed.find_partition(topic, 0).is_some());
+        if !is_whole_group || lag.partitions.len() < committed.count() {
+            lag.partitions.clear();
         }
         Ok(lag)
     }

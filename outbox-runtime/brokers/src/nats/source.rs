@@ -344,7 +344,14 @@ async fn measure_lag(config: SubscriptionConfig, consumers: Vec<PullConsumer>) -
     let info = stream.cached_info();
     let is_exclusive =
         !info.config.subjects.is_empty() && info.config.subjects.iter().all(|subject| own.contains(subject));
-    Ok(Lag::new(events, is_exclusive && info.state.first_sequence > delivered + 1))
+    let mut lag = Lag::new(events, is_exclusive && info.state.first_sequence > delivered + 1);
+    let end = info.state.last_sequence;
+    for partition in &infos {
+        let is_drained = partition.num_pending == 0 && partition.num_ack_pending == 0;
+        let acknowledged = if is_drained { end } else { partition.ack_floor.stream_sequence.min(end) };
+        lag = lag.with_partition(partition.name.as_str(), u128::from(acknowledged)..u128::from(end));
+    }
+    Ok(lag)
 }
 
 /// Creates or updates a durable consumer. Refuses to change its filter, because the consumer would keep its position

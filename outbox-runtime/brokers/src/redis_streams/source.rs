@@ -193,10 +193,22 @@ async fn measure_lag(keys: GroupKeys, mut connection: Connection) -> Result<Lag,
         invocation.key(keys.stream_key(partition));
     }
     invocation.arg(keys.group.name());
-    let (events, lost): (i64, i64) =
+    let (events, lost, ids): (i64, i64, Vec<String>) =
         invocation.invoke_async(&mut connection).await.map_err(SourceError::unavailable)?;
     let events = u64::try_from(events).map_err(|_| SourceError::unavailable("Redis does not know the group's lag"))?;
-    Ok(Lag::new(events, lost == 1))
+    let mut lag = Lag::new(events, lost == 1);
+    for (partition, [pending, delivered, last]) in ids.as_chunks::<3>().0.iter().enumerate() {
+        let acknowledged = if pending.is_empty() { parse_id(delivered)? } else { parse_id(pending)?.saturating_sub(1) };
+        lag = lag.with_partition(partition.to_string(), acknowledged..parse_id(last)?);
+    }
+    Ok(lag)
+}
+
+/// Converts an entry ID to a number with the same order.
+fn parse_id(id: &str) -> Result<u128, SourceError> {
+    let (millis, index) = id.split_once('-').unwrap_or((id, "0"));
+    let parse = |part: &str| part.parse::<u64>().map(u128::from).map_err(SourceError::unavailable);
+    Ok((parse(millis)? << 64) | parse(index)?)
 }
 
 /// Converts an entry to a delivery. Returns `None` if the entry was trimmed while pending.

@@ -37,7 +37,7 @@ pub(super) async fn apply(
         Change::Replace(replacement) => replace(tx, replacement, audit).await,
         Change::Skip => skip(tx, audit).await,
         Change::AcceptGap => Ok(tx.accept_gap(audit.actor, audit.reason).await?),
-        Change::Discard => Ok(tx.discard("discard", audit.actor, audit.reason).await?),
+        Change::Discard => Ok(tx.discard("discard", false, audit.actor, audit.reason).await?),
     }
 }
 
@@ -53,12 +53,17 @@ async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) 
 
 async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
     let marker = skip_marker(tx.row(), audit.reason);
+    let (row, is_foreign) = (tx.row(), marker.context.is_foreign());
+    let has_rival = !is_foreign && tx.has_duplicate_sequence().await?;
     // A foreign event has no sequence to fill.
-    if marker.context.is_foreign()
-        || tx.row().aggregate_sequence <= tx.position()
-        || tx.has_duplicate_sequence().await?
-    {
-        return Ok(tx.discard("skip", audit.actor, audit.reason).await?);
+    if is_foreign || has_rival || row.aggregate_sequence <= tx.position() {
+        let is_missed = match Reason::from_stored(&row.reason) {
+            Reason::SequenceConflict => false,
+            // This may be a duplicate whose inbox row has expired.
+            Reason::Quarantined if row.attempts == 0 && row.envelope.is_ok() => false,
+            _ => !has_rival,
+        };
+        return Ok(tx.discard("skip", is_missed, audit.actor, audit.reason).await?);
     }
     Ok(tx.replace("skip", &marker, audit.actor, audit.reason).await?)
 }

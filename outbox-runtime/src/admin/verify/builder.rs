@@ -1,35 +1,33 @@
 //! The public API for configuring and running a verification.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fmt, time::Duration};
 
-use chrono::TimeDelta;
+use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 
 use super::{
-    classify::Transit,
+    barrier::Barrier,
+    classify::Reader,
     error::VerifyError,
-    report::{EventState, Report, VerifyProgress},
-    scan::{Origin, Prefix, Scan, Subject},
+    missed,
+    report::{Action, EventState, MAX_CANDIDATES, Report, VerifyProgress},
+    resolve,
+    scan::Scan,
+    sides::{Origin, Prefix, Subject},
+    wait,
 };
 use crate::{
-    db::{StoreError, dialect::millis},
-    event::FOREIGN_PRODUCER,
+    admin::repair::Audit,
+    db::StoreError,
+    event::{ANY_EVENT_TYPE, FOREIGN_PRODUCER},
     store::{
-        inbox::registry::{self, Entry},
-        migrations::Schema,
-        outbox::{completion::LATE_AFTER_MS, debezium, names, producer},
-        stats::{
-            database,
-            slots::{self, SlotState},
-            verify as store,
+        inbox::{
+            record::{Verdict, Verification},
+            registry::{Entry, Registry},
         },
+        outbox::names,
+        stats::verify as store,
     },
-    telemetry::metrics,
-    transport::{BoxPublisher, Publisher},
 };
 
 type ProgressCallback = Box<dyn Fn(VerifyProgress) + Send + Sync>;
@@ -43,9 +41,11 @@ type ProgressCallback = Box<dyn Fn(VerifyProgress) + Send + Sync>;
 pub struct Verify {
     db: DatabaseConnection,
     consumer: String,
-    outboxes: Vec<(DatabaseConnection, Option<BoxPublisher>)>,
+    outboxes: Vec<DatabaseConnection>,
     aggregate_types: BTreeSet<String>,
-    grace: Duration,
+    wait: Duration,
+    assumes_drained: bool,
+    since: Option<DateTime<Utc>>,
     on_progress: Option<ProgressCallback>,
 }
 
@@ -57,7 +57,9 @@ impl Verify {
             consumer: consumer.into(),
             outboxes: Vec::new(),
             aggregate_types: BTreeSet::new(),
-            grace: Duration::from_mins(10),
+            wait: Duration::from_mins(1),
+            assumes_drained: false,
+            since: None,
             on_progress: None,
         }
     }
@@ -66,34 +68,44 @@ impl Verify {
     ///
     /// If aggregates have moved between shards, add all of those shards.
     pub fn outbox(mut self, db: DatabaseConnection) -> Self {
-        self.outboxes.push((db, None));
-        self
-    }
-
-    /// Adds an outbox, and sends its [missing](EventState::Missing) events to `publisher` as a
-    /// [redelivery](crate::replay::Replay::publish), which other consumers ignore.
-    pub fn repair_outbox(mut self, db: DatabaseConnection, publisher: impl Publisher) -> Self {
-        self.outboxes.push((db, Some(publisher.boxed())));
+        self.outboxes.push(db);
         self
     }
 
     /// Adds an aggregate type that the consumer reads, by any of its names. Only the added types are verified. A member
     /// of a shared sequence selects the whole sequence.
     ///
-    /// By default, all types of which the consumer has received an event are verified. The others are listed in
-    /// [`Report::unread_types`], because a topic that it does not read looks like one that was lost completely.
+    /// By default, all types are verified. But a topic that the consumer does not read looks like one that was lost
+    /// completely, so add the types if the outbox has several destinations or [`Report::unread_types`] lists some.
     /// Aggregates that the consumer [omits](crate::consumer::ConsumerBuilder::aggregates) are never verified or listed.
     pub fn aggregate_type(mut self, name: impl Into<String>) -> Self {
         self.aggregate_types.insert(name.into());
         self
     }
 
-    /// Sets how long an event may take to reach the consumer before it is missing. Defaults to 10 minutes.
+    /// Sets how long to wait, after the comparison, for [pending](EventState::Pending) events to be applied or to prove
+    /// lost. Defaults to 60 seconds and is capped at one day. With a broker, a proof takes about 20 seconds.
     ///
-    /// This must exceed the lag of a broker's consumer and of Debezium by five minutes, because a publication within
-    /// that time of the save is not recorded. The backlog of the database transport is known and needs no allowance.
-    pub fn grace(mut self, grace: Duration) -> Self {
-        self.grace = grace;
+    /// The wait ends early if the consumer is stopped or paused, or if only quarantined events remain. If the events
+    /// are unpublished or the broker reports no progress, it ends after 10 seconds without a change.
+    pub fn wait(mut self, limit: Duration) -> Self {
+        self.wait = limit.min(Duration::from_hours(24));
+        self
+    }
+
+    /// States that no published event is still in a broker, so that every absent one is lost.
+    ///
+    /// RabbitMQ and SQS cannot prove that, so check that the queue is empty first. The unread events of a subscription
+    /// to the database transport stay pending.
+    pub fn assume_drained(mut self) -> Self {
+        self.assumes_drained = true;
+        self
+    }
+
+    /// Ignores the unhandled and skipped events that were recorded before `time`. For an event that the log has
+    /// deleted, the time of its inbox row counts.
+    pub fn since(mut self, time: DateTime<Utc>) -> Self {
+        self.since = Some(time);
         self
     }
 
@@ -103,34 +115,76 @@ impl Verify {
         self
     }
 
-    /// Runs the verification in bounded memory, and sets the gauge `outbox_verify_events`.
+    /// Runs the verification in bounded memory, and stores its result as the consumer's last [`Verification`].
+    ///
+    /// An unknown result never replaces a loss. With [`aggregate_type`](Self::aggregate_type), only a loss is stored.
+    /// Nothing is stored with [`since`](Self::since), or without the privilege to update `consumer_registry`.
     ///
     /// # Cancellation
-    /// Cancel safe without a repair. Otherwise see [`Replay::run`](crate::replay::Replay::run).
+    /// Cancel safe.
     ///
     /// # Errors
-    /// Returns [`VerifyError`] if a name is unknown, a query fails, or a repair cannot send an event.
-    pub async fn run(self) -> Result<Report, VerifyError> {
+    /// Returns [`VerifyError`] if a name is unknown or a query fails.
+    pub async fn run(&self) -> Result<Report, VerifyError> {
         // Box the large futures so that they do not inflate the caller's.
-        let subject = Box::pin(self.subject()).await?;
-        let report = Box::pin(self.run_inner(&subject)).await?;
-        // A rebuild must not clear an alert.
-        if report.progress.is_none() {
-            let label = Box::pin(database::label(&self.db)).await?;
-            for state in EventState::ALL {
-                metrics::set_verified(&label, &subject.name, &state.to_string(), report.count(state));
-            }
+        let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
+        let report = Box::pin(self.compare(&subject)).await?;
+        if self.since.is_none() {
+            let verdict = report.verdict();
+            let change = |entry: &mut Entry| {
+                if verdict == Verdict::Complete {
+                    entry.record.settle(&report.candidates.clocks);
+                }
+                if verdict == Verdict::Lost || self.aggregate_types.is_empty() {
+                    entry.record.set_verification(Verification { verdict, as_of: report.as_of, lost: report.lost() });
+                }
+            };
+            let registry = Registry::of(&self.db, &subject.name)?;
+            StoreError::unless_denied(registry.update(&self.db, &change).await)?;
         }
         Ok(report)
     }
 
-    async fn run_inner(&self, subject: &Subject) -> Result<Report, VerifyError> {
-        let origins = self.origins(&subject.name).await?;
-        if let progress @ Some(_) = subject.obstacle().await? {
-            return Ok(Report { progress, ..Report::default() });
+    /// Applies `action` to the events that `report` has found, and records this in the audit log unless there are none.
+    ///
+    /// Returns the number of changed events. That is less than [`Report::affected`] if some have arrived or expired
+    /// since, or if a gap follows an event that has yet to be applied. Does not wait for the consumer to apply queued
+    /// events: [run](Self::run) the verification again.
+    ///
+    /// # Cancellation
+    /// Some events may have been changed. Repeating the action runs no event twice.
+    ///
+    /// # Errors
+    /// Returns [`VerifyError::RebuildRequired`] or [`VerifyError::StartRequired`] if missed events cannot be run,
+    /// [`VerifyError::OutdatedReport`], [`VerifyError::InvalidAudit`], or an error of [`run`](Self::run).
+    pub async fn resolve(&self, report: &Report, action: Action, audit: Audit<'_>) -> Result<u64, VerifyError> {
+        audit.validate().map_err(|_| VerifyError::InvalidAudit)?;
+        let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
+        let found = &report.candidates;
+        if action == Action::RunMissed && subject.record.is_projection {
+            Err(VerifyError::RebuildRequired)
+        } else if action == Action::RunMissed && self.since.is_none() {
+            Err(VerifyError::StartRequired)
+        } else if action == Action::Acknowledge && found.expired > 0 && found.missing.len() + found.missed.len() > 0 {
+            Err(VerifyError::UnresolvedEvents)
+        } else if self.outboxes.is_empty() {
+            Err(VerifyError::NoOutbox)
+        } else if report.affected(action) == 0 {
+            Ok(0)
+        } else if found.owner == (subject.name.clone(), subject.record.generation) {
+            Ok(Box::pin(resolve::apply(&subject, &self.outboxes, report, action, audit)).await?)
+        } else {
+            Err(VerifyError::OutdatedReport)
         }
-        let mut report = Report::default();
-        let mut selected = self.select(subject, &origins, &mut report).await?;
+    }
+
+    async fn compare(&self, subject: &Subject) -> Result<Report, VerifyError> {
+        let (origins, mut report) = (self.origins().await?, subject.empty_report());
+        if let progress @ Some(_) = subject.obstacle(&origins).await? {
+            return Ok(Report { progress, ..report });
+        }
+        let received = store::received_names(&self.db, &subject.name).await?;
+        let mut selected = self.select(subject, &origins, &received, &mut report).await?;
         selected.retain(|(_, name)| subject.record.reads(name));
         let mut total = 0;
         for prefix in &selected {
@@ -141,66 +195,42 @@ impl Verify {
                 callback(VerifyProgress { sequences, total });
             }
         };
+        let (mut scans, mut capacity, selects_all) = (Vec::new(), MAX_CANDIDATES, self.aggregate_types.is_empty());
         for prefix in &selected {
-            Box::pin(Scan::new(subject, &origins, prefix, &mut report).run(&on_page)).await?;
+            let is_routed = selects_all
+                && origins.iter().any(|origin| origin.has_several_destinations && origin.stored.contains_key(prefix));
+            let reader = Reader::new(&subject.record, prefix, received.contains(prefix), is_routed);
+            let mut scan = Scan::new(subject, &origins, prefix, reader, capacity);
+            Box::pin(scan.run(&mut report, &on_page)).await?;
+            capacity -= scan.undecided().len();
+            scans.push(scan);
         }
-        if let progress @ Some(_) = subject.obstacle().await? {
-            return Ok(Report { progress, redelivered: report.redelivered, ..Report::default() });
+        let mut barriers: Vec<_> =
+            origins.iter().map(|origin| Barrier::new(subject, &origin.db, self.assumes_drained)).collect();
+        Box::pin(wait::until_decided(subject, &mut scans, &mut barriers, self.wait, &mut report)).await?;
+        report.add_count(EventState::Pending, scans.iter().map(|scan| scan.undecided().len() as u64).sum());
+        // This comes last, because an event that has arrived meanwhile may have been marked.
+        let is_selected = |key: &str| selects_all || scans.iter().any(|scan| scan.contains(key));
+        Box::pin(missed::collect(subject, &origins, &is_selected, &mut report)).await?;
+        if let progress @ Some(_) = subject.obstacle(&origins).await? {
+            return Ok(Report { progress, ..subject.empty_report() });
+        }
+        if report.verdict() == Verdict::Complete {
+            report.candidates.clocks = scans.iter().filter_map(Scan::clock).collect();
         }
         Ok(report)
     }
 
-    async fn origins(&self, consumer: &str) -> Result<Vec<Origin>, VerifyError> {
+    async fn origins(&self) -> Result<Vec<Origin>, VerifyError> {
         let mut origins: Vec<Origin> = Vec::new();
-        for (db, publisher) in &self.outboxes {
-            Schema::Outbox.check(db).await?;
-            Schema::Outbox.check_settings(db).await?;
-            let producer_id = producer::id(db).await?;
-            if origins.iter().any(|origin| origin.producer_id == producer_id) {
-                return Err(VerifyError::DuplicateProducer(producer_id));
+        for db in &self.outboxes {
+            let origin = Box::pin(Origin::load(db)).await?;
+            if origins.iter().any(|other| other.producer_id == origin.producer_id) {
+                return Err(VerifyError::DuplicateProducer(origin.producer_id));
             }
-            let transit = self.transit(db, consumer).await?;
-            let mut stored = BTreeMap::new();
-            for name in names::sequence_names(db).await? {
-                let mut counts = store::count_sequences(db, &name).await?;
-                // The name is only in the log.
-                if counts.is_empty() {
-                    counts.insert(producer_id.clone(), 0);
-                }
-                stored.extend(counts.into_iter().map(|(id, count)| ((id, name.clone()), count)));
-            }
-            origins.push(Origin { db: db.clone(), producer_id, publisher: publisher.clone(), transit, stored });
+            origins.push(origin);
         }
         if origins.is_empty() { Err(VerifyError::NoOutbox) } else { Ok(origins) }
-    }
-
-    /// Must precede all reads of positions: an event that is acknowledged by now has been committed there.
-    async fn transit(&self, db: &DatabaseConnection, consumer: &str) -> Result<Transit, StoreError> {
-        let now = store::now(db).await?;
-        let unread_ms = store::unread_millis(db, consumer).await?;
-        let uses_broker = unread_ms.is_none();
-        // An open transaction may have recorded an older event.
-        let transit_ms = millis(self.grace).max(unread_ms.map_or(0, |age| age + LATE_AFTER_MS));
-        let mut is_interrupted = uses_broker && store::is_held_back(&self.db, consumer).await?;
-        if let Some(name) = debezium::slot(db).await? {
-            let slots = slots::list(db, Some(&name)).await?;
-            is_interrupted |= !slots.iter().any(|slot| slot.name == name && slot.state == SlotState::Active);
-        }
-        Ok(Transit {
-            uses_broker,
-            horizon: now.checked_sub_signed(TimeDelta::milliseconds(transit_ms)).unwrap_or_default(),
-            outlasts_log: uses_broker && store::has_retention_below(db, transit_ms).await?,
-            is_interrupted,
-        })
-    }
-
-    async fn subject(&self) -> Result<Subject, VerifyError> {
-        let Self { db, consumer, .. } = self;
-        Schema::Inbox.check(db).await?;
-        Schema::Inbox.check_settings(db).await?;
-        let found = registry::find(db, consumer).await?;
-        let Entry { name, record, .. } = found.ok_or_else(|| VerifyError::UnknownConsumer(consumer.clone()))?;
-        Ok(Subject { db: db.clone(), name, record })
     }
 
     /// Returns the producer IDs and sequence names to verify, and reports what that omits.
@@ -208,13 +238,14 @@ impl Verify {
         &self,
         subject: &Subject,
         origins: &[Origin],
+        received: &BTreeSet<Prefix>,
         report: &mut Report,
     ) -> Result<BTreeSet<Prefix>, VerifyError> {
-        let Subject { name: consumer, record, .. } = subject;
+        let record = &subject.record;
         let stored: BTreeSet<Prefix> = origins.iter().flat_map(|origin| origin.stored.keys().cloned()).collect();
         // A restored outbox may lack a name that the consumer has.
         let (mut read, mut others) = (BTreeSet::new(), BTreeSet::new());
-        for (id, name) in store::received_names(&self.db, consumer).await? {
+        for (id, name) in received.iter().cloned() {
             if origins.iter().any(|origin| origin.producer_id == id) || stored.iter().any(|(known, _)| *known == id) {
                 read.insert((id, name));
             } else if id != FOREIGN_PRODUCER {
@@ -223,11 +254,10 @@ impl Verify {
         }
         if self.aggregate_types.is_empty() {
             report.other_producers = others;
+            // A handler for every type does not show which of a broker's topics the consumer reads.
+            let has_known_topics = !record.handles(ANY_EVENT_TYPE) || record.subscription.is_some_and(|id| id != 0);
             for prefix @ (id, name) in stored.iter().filter(|(_, name)| record.reads(name)) {
-                // An added aggregate may have had no event since. A broker may not deliver those that have no handler.
-                let is_added = record.added_aggregates.contains_key(name)
-                    || (!record.has_always_read(name) && origins.iter().all(|origin| !origin.transit.uses_broker));
-                if is_added {
+                if has_known_topics || record.added_aggregates.contains_key(name) {
                     read.insert(prefix.clone());
                 } else if !read.contains(prefix) {
                     report.unread_types.insert(format!("{id}/{name}"));

@@ -1,106 +1,189 @@
-//! Decides whether a consumer has applied an event, without I/O.
+//! Decides what the absence of an event from the inbox means, without I/O.
+
+use std::collections::BTreeMap;
 
 use chrono::{DateTime, TimeDelta, Utc};
 
-use super::report::EventState;
-use crate::store::{inbox::record::Record, stats::verify::Logged};
+use super::sides::Prefix;
+use crate::{
+    event::ANY_EVENT_TYPE,
+    store::{
+        inbox::record::{BEGINNING, Record},
+        stats::verify::Logged,
+    },
+};
 
 /// The time that a new consumer gets to subscribe, including any difference between the databases' clocks.
 const START_MARGIN: TimeDelta = TimeDelta::minutes(1);
 
-/// The weakest guarantees that a consumer has run with, for the sequences of one name.
+/// The records of an event that is neither parked nor in the inbox.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Evidence<'a> {
+    pub(super) sequence: i64,
+    pub(super) position: i64,
+    /// The number at which the consumer has joined the sequence, or 1.
+    pub(super) first: i64,
+    pub(super) logged: Option<&'a Logged>,
+    /// Whether the consumer has passed a barrier that followed the event's publication.
+    pub(super) is_drained: bool,
+    /// Inbox rows from before this time may have been deleted.
+    pub(super) inbox_cutoff: Option<DateTime<Utc>>,
+    /// See [`Reader::log_cutoff`].
+    pub(super) log_cutoff: Option<DateTime<Utc>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Finding {
+    /// The event may still arrive.
+    Undecided,
+    /// The consumer needs the event, which can no longer arrive.
+    Lost,
+    /// The consumer has omitted the event, or has joined after it.
+    Unhandled,
+    /// The evidence has been deleted.
+    Expired,
+    /// The event may have gone to a destination that the consumer does not read.
+    Elsewhere,
+}
+
+/// The weakest guarantees that a consumer has run with, for the sequences of one producer and name.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reader {
-    pub(super) is_ordered: bool,
-    /// Whether it may begin an aggregate after its first event.
-    pub(super) may_join: bool,
-    start: Option<DateTime<Utc>>,
+pub(super) struct Reader<'a> {
+    record: &'a Record,
+    /// Whether it has received any of these events, or handles every type. Otherwise it needs only handled ones.
+    needs_all_types: bool,
+    /// Whether it may read only some of their destinations.
+    is_routed: bool,
     /// It does not need the events that were published before this time, even if they follow its start.
     joined_at: Option<DateTime<Utc>>,
     /// It has omitted these sequences until this time.
     added_at: Option<DateTime<Utc>>,
-    pub(super) retention_ms: Option<i64>,
+    settled: Option<DateTime<Utc>>,
 }
 
-impl Reader {
-    pub(super) fn new(record: &Record, name: &str) -> Self {
+impl<'a> Reader<'a> {
+    pub(super) fn new(record: &'a Record, (producer_id, name): &Prefix, is_received: bool, is_routed: bool) -> Self {
         let added_at = record.reads_since(name).filter(|_| !record.has_always_read(name));
         let Record { policy, start, created_at, .. } = *record;
         let is_partial = record.accepts_partial_history || (record.is_projection && record.catch_up.logs.is_empty());
         // A join that a catch-up has caused is dated at the start.
         let joined_at = policy.joined_at.map(|at| if Some(at) == start { at.max(created_at) } else { at });
-        Self {
-            is_ordered: !policy.is_unordered,
-            may_join: policy.joined_at.is_some() || added_at.is_some(),
-            start,
-            joined_at: joined_at.filter(|_| is_partial),
-            added_at,
-            retention_ms: policy.retention_ms,
+        let settled = record.settled.get(&format!("{producer_id}/{name}")).copied();
+        let needs_all_types = is_received || record.handles(ANY_EVENT_TYPE);
+        Self { record, needs_all_types, is_routed, joined_at: joined_at.filter(|_| is_partial), added_at, settled }
+    }
+
+    /// Returns whether a position accounts for all earlier events of its sequence.
+    pub(super) fn has_exact_positions(&self) -> bool {
+        !self.record.policy.is_unordered && !self.may_join()
+    }
+
+    fn may_join(&self) -> bool {
+        self.record.policy.joined_at.is_some() || self.added_at.is_some()
+    }
+
+    /// Returns the time up to which a log may have deleted handled events, or `None` if it has recorded no deletion.
+    pub(super) fn log_cutoff(&self, expired: &BTreeMap<String, DateTime<Utc>>) -> Option<DateTime<Utc>> {
+        let is_handled = |name: &str| name == ANY_EVENT_TYPE || self.record.handles(name);
+        expired.iter().map(|(name, until)| if is_handled(name) { *until } else { BEGINNING }).max()
+    }
+
+    /// Returns `None` if the event was applied or is not needed.
+    pub(super) fn classify(&self, evidence: &Evidence<'_>) -> Option<Finding> {
+        let Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff } = *evidence;
+        let (is_ordered, is_passed) = (!self.record.policy.is_unordered, sequence <= position);
+        let after_barrier = |finding| Some(if is_drained { finding } else { Finding::Undecided });
+        // The inbox row has expired, or an operator or a reconciler has accepted the gap.
+        if is_ordered && is_passed && (sequence >= first || !self.may_join()) {
+            return None;
+        }
+        // An ordered consumer needs every event after its first one of the aggregate, of any age or type.
+        if is_ordered && !is_passed && (position > 0 || (self.needs_all_types && !self.is_routed && !self.may_join())) {
+            return after_barrier(Finding::Lost);
+        }
+        let excused_until = self.record.start.max(self.joined_at).max(self.settled).unwrap_or(BEGINNING);
+        let Some(event) = logged else {
+            return if log_cutoff.map_or(self.settled.is_some(), |cutoff| cutoff <= excused_until) {
+                None
+            } else if is_passed {
+                Some(Finding::Expired)
+            } else {
+                after_barrier(Finding::Expired)
+            };
+        };
+        let is_early = self.record.start.is_some_and(|start| event.occurred_at < start)
+            || self.joined_at.is_some_and(|at| !event.is_pending && event.published_at - at < START_MARGIN);
+        let is_omitted = self.added_at.is_some_and(|at| event.recorded_at <= at);
+        let fills_gap = is_ordered && self.needs_all_types && !is_passed && !is_omitted;
+        let may_have_expired = !event.is_pending && inbox_cutoff.is_some_and(|cutoff| event.recorded_at < cutoff);
+        if is_early || !(fills_gap || self.record.handles(&event.event_type)) {
+            None
+        } else if may_have_expired && (is_passed || is_omitted) {
+            (event.recorded_at > excused_until).then_some(Finding::Expired)
+        } else if is_ordered && is_passed {
+            Some(Finding::Unhandled)
+        } else if self.is_routed {
+            after_barrier(Finding::Elsewhere)
+        } else {
+            after_barrier(if is_omitted { Finding::Unhandled } else { Finding::Lost })
         }
     }
 }
 
-/// The events that may still be in transit from an outbox to the consumer.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Transit {
-    /// Whether they pass through a broker instead of the feed.
-    pub(super) uses_broker: bool,
-    /// Events that were published after this time.
-    pub(super) horizon: DateTime<Utc>,
-    /// Whether the log may lack events that are still on their way.
-    pub(super) outlasts_log: bool,
-    /// Whether events of any age may be on their way, because Debezium or the consumer is not reading them.
-    pub(super) is_interrupted: bool,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// The outbox's and the consumer's records of an event that is not parked.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Evidence {
-    pub(super) sequence: i64,
-    pub(super) position: i64,
-    pub(super) logged: Option<Logged>,
-    pub(super) is_processed: bool,
-    /// The number at which the consumer has joined the sequence, or 1.
-    pub(super) first: i64,
-    /// Inbox rows from before this time may have been deleted.
-    pub(super) inbox_cutoff: Option<DateTime<Utc>>,
-}
-
-/// Returns `None` if the event counts as applied.
-pub(super) fn classify(reader: &Reader, transit: &Transit, evidence: &Evidence) -> Option<EventState> {
-    let Evidence { sequence, position, logged, is_processed, first, inbox_cutoff } = *evidence;
-    let is_passed = sequence <= position;
-    // An ordered consumer needs every event after its first one of the aggregate, however old.
-    let may_skip = reader.may_join && (position == 0 || is_passed || !reader.is_ordered);
-    let Some(event) = logged else {
-        return if is_passed {
-            (!reader.is_ordered).then_some(EventState::Unverified)
-        } else if may_skip || transit.outlasts_log || transit.is_interrupted {
-            Some(EventState::Unverified)
-        } else {
-            Some(EventState::Unrecoverable)
-        };
-    };
-    // Without an inbox row, the row has expired, or an operator or a reconciler has accepted the gap.
-    if is_processed || (is_passed && reader.is_ordered && (sequence >= first || !may_skip)) {
-        return None;
+    fn day(number: i64) -> DateTime<Utc> {
+        BEGINNING + TimeDelta::days(number)
     }
-    let is_early = reader.start.is_some_and(|start| event.occurred_at < start)
-        || reader.added_at.is_some_and(|at| event.recorded_at <= at)
-        || reader.joined_at.is_some_and(|at| event.published_at - at < START_MARGIN);
-    let may_have_expired = is_passed && inbox_cutoff.is_some_and(|cutoff| event.recorded_at < cutoff);
-    let is_in_transit = event.is_pending || event.published_at > transit.horizon;
-    Some(if may_skip && is_early {
-        EventState::BeforeStart
-    } else if may_have_expired {
-        EventState::Unverified
-    } else if is_passed && reader.is_ordered {
-        EventState::Passed
-    } else if is_in_transit {
-        EventState::Waiting
-    } else if transit.is_interrupted {
-        EventState::Unverified
-    } else {
-        EventState::Missing
-    })
+
+    fn billing() -> Record {
+        Record { event_types: [("paid".to_owned(), BEGINNING)].into(), ..Record::default() }
+    }
+
+    fn reader(record: &Record) -> Reader<'_> {
+        Reader::new(record, &("shop".to_owned(), "order".to_owned()), true, false)
+    }
+
+    fn logged(event_type: &str) -> Logged {
+        Logged { event_type: event_type.to_owned(), recorded_at: day(1), ..Logged::default() }
+    }
+
+    fn absent(event: &Logged) -> Evidence<'_> {
+        Evidence { sequence: 2, first: 1, logged: Some(event), is_drained: true, ..Evidence::default() }
+    }
+
+    #[test]
+    fn absence_is_a_loss_only_after_a_barrier_and_on_a_known_route() {
+        let (record, paid) = (billing(), logged("paid"));
+        let (direct, evidence) = (reader(&record), absent(&paid));
+        assert_eq!(direct.classify(&evidence), Some(Finding::Lost));
+        assert_eq!(direct.classify(&Evidence { is_drained: false, ..evidence }), Some(Finding::Undecided));
+        let routed = Reader { is_routed: true, ..direct };
+        assert_eq!(routed.classify(&evidence), Some(Finding::Elsewhere));
+        assert_eq!(routed.classify(&Evidence { position: 1, ..evidence }), Some(Finding::Lost));
+    }
+
+    #[test]
+    fn omitted_events_are_owed_only_if_handled_and_certainly_not_applied() {
+        let (record, paid) = (billing(), logged("paid"));
+        let added = Reader { added_at: Some(day(2)), ..reader(&record) };
+        assert_eq!(added.classify(&absent(&paid)), Some(Finding::Unhandled));
+        assert_eq!(added.classify(&absent(&logged("placed"))), None);
+        assert_eq!(added.classify(&Evidence { inbox_cutoff: Some(day(2)), ..absent(&paid) }), Some(Finding::Expired));
+    }
+
+    #[test]
+    fn settling_excuses_only_earlier_evidence() {
+        let (mut record, paid) = (billing(), logged("paid"));
+        record.policy.is_unordered = true;
+        let rowless = Evidence { position: 3, inbox_cutoff: Some(day(2)), ..absent(&paid) };
+        assert_eq!(reader(&record).classify(&rowless), Some(Finding::Expired));
+        record.settle(&[("shop/order".to_owned(), day(2))].into());
+        assert_eq!(reader(&record).classify(&rowless), None);
+        let unlogged = |number| Evidence { logged: None, log_cutoff: Some(day(number)), ..rowless };
+        assert_eq!(reader(&record).classify(&unlogged(2)), None);
+        assert_eq!(reader(&record).classify(&unlogged(3)), Some(Finding::Expired));
+    }
 }

@@ -1,8 +1,8 @@
 //! Verification errors.
 
-use crate::{db::StoreError, replay::ReplayError};
+use crate::db::StoreError;
 
-/// An error that prevented a verification from completing. A repair may have sent some events, and can be repeated.
+/// An error that ended a verification or an action. An action may have changed some events, and can be repeated.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum VerifyError {
@@ -18,13 +18,24 @@ pub enum VerifyError {
     /// Neither an outbox nor the consumer knows this aggregate type.
     #[error("no outbox has events of the aggregate type `{0}`; check its name")]
     UnknownAggregateType(String),
-    /// A repair could not send an event.
-    #[error("failed to redeliver the missing events")]
-    Repair(#[source] Box<ReplayError>),
-    /// A repair made no progress for five minutes.
-    #[error("failed to redeliver the missing events: no progress for five minutes; check the broker")]
-    RepairStalled,
-    /// Reading an outbox or the inbox failed.
-    #[error("failed to read the outbox or the inbox")]
+    /// [`Action::RunMissed`](super::Action::RunMissed) was requested without [`Verify::since`](super::Verify::since).
+    #[error("cannot run missed events without a start time; set one with `Verify::since`")]
+    StartRequired,
+    /// [`Action::RunMissed`](super::Action::RunMissed) was requested for a projection.
+    #[error("cannot run a projection's missed events out of order; rebuild the projection")]
+    RebuildRequired,
+    /// Acknowledging expired evidence would also excuse the report's other events, once their evidence has expired.
+    #[error(
+        "cannot acknowledge expired evidence while other events are recoverable; repair, run or dismiss them first"
+    )]
+    UnresolvedEvents,
+    /// The report belongs to another consumer, or the projection has been reset or taken over since.
+    #[error("cannot resolve a report that is outdated or belongs to another consumer; verify again")]
+    OutdatedReport,
+    /// The actor or reason is blank or contains U+0000.
+    #[error("actor and reason must not be blank or contain U+0000")]
+    InvalidAudit,
+    /// A statement on an outbox or the inbox failed.
+    #[error("failed to access the outbox or the inbox")]
     Store(#[from] StoreError),
 }

@@ -1,7 +1,8 @@
-//! Checks that a consumer has applied every event that its producers have published, and redelivers lost ones.
+//! Checks that a consumer has processed every event that its producers have committed, and resolves losses.
 //!
 //! A consumer notices a lost event only if a later one of its aggregate arrives. [`Verify`] also finds the others, by
-//! comparing each sequence of an outbox with the consumer's position. It needs no broker and takes no locks.
+//! comparing each sequence of an outbox with the consumer's position. An absent event is lost only once the consumer
+//! has recorded that it has read past the event's publication. A verification needs no broker and blocks no delivery.
 //!
 //! ```
 //! use outbox_runtime::admin::verify::{Verify, VerifyError};
@@ -16,13 +17,19 @@
 //! }
 //! ```
 
+mod barrier;
 mod builder;
 mod classify;
 mod error;
-mod repair;
+mod missed;
 mod report;
+mod resolve;
 mod scan;
+mod sides;
+mod wait;
 
 pub use builder::Verify;
 pub use error::VerifyError;
-pub use report::{EventRange, EventState, Report, Verdict, VerifyProgress};
+pub use report::{Action, EventRange, EventState, Report, VerifyProgress};
+
+pub use crate::store::inbox::record::{Verdict, Verification};

@@ -5,7 +5,16 @@ use std::{
     fmt,
 };
 
-use crate::store::inbox::record::ConsumerProgress;
+use chrono::{DateTime, Utc};
+use uuid::Uuid;
+
+use crate::store::{
+    inbox::record::{ConsumerProgress, Verdict},
+    stats::verify::Located,
+};
+
+/// The maximum number of undecided events, and the maximum length of each list in [`Candidates`].
+pub(super) const MAX_CANDIDATES: usize = 100_000;
 
 /// The maximum length of [`Report::ranges`].
 const MAX_RANGES: usize = 1_000;
@@ -14,43 +23,28 @@ const MAX_RANGES: usize = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum EventState {
-    /// It was published, but the consumer has not received it. A repair sends it.
+    /// The consumer has read past its publication without receiving it. See [`Action::Repair`].
     Missing,
-    /// It is missing, and has been deleted from the log.
+    /// The consumer now handles its type, but had no handler, omitted its aggregate, or joined the aggregate at a later
+    /// event. See [`Action::RunMissed`] and [`Action::Dismiss`].
+    Unhandled,
+    /// An operator has skipped it. See [`Action::RunMissed`] and [`Action::Dismiss`].
+    Skipped,
+    /// It is missing and has been deleted from the log; see [`Action::Acknowledge`]. Or a restored outbox lacks or has
+    /// reused its number; see [`reset_positions`](crate::admin::reset_positions).
     Unrecoverable,
-    /// It was lost, and the consumer has joined its aggregate at a later event. A projection needs a rebuild.
-    Passed,
-    /// The consumer has applied a sequence number that the outbox has not assigned, usually because of a restore.
-    Ahead,
-    /// The consumer has parked it because another event has used its sequence number.
-    Conflict,
-    /// The log or the inbox no longer shows whether it was applied. Or it may still arrive, because Debezium is not
-    /// running, or a broker's consumer is stopped, paused or stalled.
-    Unverified,
-    /// The consumer has parked it.
-    Parked,
-    /// It is unpublished or recent, or may be unread in the feed of the database transport.
-    Waiting,
-    /// It precedes the consumer's start, or the time since which it joins mid-stream or reads the aggregate.
-    BeforeStart,
+    /// It is unpublished, is parked, or may still arrive. A run examines 100,000 absent events further, and counts the
+    /// others as pending.
+    Pending,
+    /// The log or the inbox no longer shows whether it was applied; see [`Action::Acknowledge`]. Or it may have gone to
+    /// a destination that the consumer does not read; see [`Verify::aggregate_type`](super::Verify::aggregate_type).
+    Unknown,
 }
 
 impl EventState {
-    pub(super) const ALL: [Self; 9] = [
-        Self::Missing,
-        Self::Unrecoverable,
-        Self::Passed,
-        Self::Ahead,
-        Self::Conflict,
-        Self::Unverified,
-        Self::Parked,
-        Self::Waiting,
-        Self::BeforeStart,
-    ];
-
-    /// Returns whether the state shows that the consumer and the outbox disagree.
+    /// Returns whether the state makes the verdict [`Verdict::Lost`].
     pub fn is_problem(self) -> bool {
-        matches!(self, Self::Missing | Self::Unrecoverable | Self::Passed | Self::Ahead | Self::Conflict)
+        matches!(self, Self::Missing | Self::Unhandled | Self::Skipped | Self::Unrecoverable)
     }
 }
 
@@ -58,14 +52,11 @@ impl fmt::Display for EventState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Missing => "missing",
+            Self::Unhandled => "unhandled",
+            Self::Skipped => "skipped",
             Self::Unrecoverable => "unrecoverable",
-            Self::Passed => "passed",
-            Self::Ahead => "ahead",
-            Self::Conflict => "conflict",
-            Self::Unverified => "unverified",
-            Self::Parked => "parked",
-            Self::Waiting => "waiting",
-            Self::BeforeStart => "before_start",
+            Self::Pending => "pending",
+            Self::Unknown => "unknown",
         })
     }
 }
@@ -84,40 +75,82 @@ pub struct EventRange {
     pub last: i64,
 }
 
-/// The summary of a [`Report`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Verdict {
-    /// Nothing is lost. Events may still be waiting or parked.
-    Complete,
-    /// No problem was found, but some events, aggregate types or producers could not be verified.
-    Inconclusive,
-    /// Some events have a [problem](EventState::is_problem).
-    Problems,
+impl EventRange {
+    pub(super) fn count(&self) -> u64 {
+        self.last.abs_diff(self.first).saturating_add(1)
+    }
+
+    /// Extends the last of `ranges`, or adds this one unless there are `limit`.
+    fn append_to(self, ranges: &mut Vec<Self>, limit: usize) {
+        if let Some(range) = ranges.last_mut()
+            && (range.state, &range.ordering_key, range.last) == (self.state, &self.ordering_key, self.first - 1)
+        {
+            range.last = self.last;
+        } else if ranges.len() < limit {
+            ranges.push(self);
+        }
+    }
 }
 
-/// The result of a verification. It describes the state before any repair.
+/// A way to [resolve](super::Verify::resolve) the findings of a [`Report`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Copies the missing events from the log to the consumer's queue. They run in order, with their effects.
+    Repair,
+    /// Queues the unhandled and skipped events that are still in the log. They run **out of order**, after later events
+    /// of their aggregates, and with their effects. Requires [`Verify::since`](super::Verify::since).
+    RunMissed,
+    /// Records that the unhandled and skipped events will never run.
+    Dismiss,
+    /// Moves the consumer past missing events that the log has deleted, and stops reporting expired evidence.
+    Acknowledge,
+}
+
+/// The findings that an [`Action`] can resolve.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Candidates {
+    /// The consumer's first name and generation.
+    pub(super) owner: (String, i64),
+    pub(super) missing: Vec<Located>,
+    /// The unhandled and skipped events that are in a log.
+    pub(super) missed: Vec<Located>,
+    /// Those that are in none, each with the time at which it was processed.
+    pub(super) unlogged: Vec<(Uuid, DateTime<Utc>)>,
+    /// The missing events that are in no log.
+    pub(super) gaps: Vec<EventRange>,
+    /// The number of events whose evidence has expired.
+    pub(super) expired: u64,
+    /// The entries of `Record::settled` that excuse those events, or that cover all events of a complete run.
+    pub(super) clocks: BTreeMap<String, DateTime<Utc>>,
+}
+
+/// The result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use = "the report may contain problems"]
 pub struct Report {
+    /// When the verification began, by the clock of the consumer's database. It covers the events committed by then.
+    pub as_of: DateTime<Utc>,
+    /// Whether the consumer is a projection, which needs a rebuild instead of [`Action::RunMissed`].
+    pub is_projection: bool,
     /// The number of sequences that were compared.
     pub sequences: u64,
-    /// The number of events in each state that occurred. Applied events are not counted.
+    /// The number of events in each state that occurred. Applied events and those before the start are not counted.
     pub events: BTreeMap<EventState, u64>,
-    /// The first 1,000 ranges of events with a problem. Conflicts are not listed.
+    /// The first 1,000 ranges of events with a problem. Reused numbers are not listed, nor are unhandled and skipped
+    /// events that the log has deleted.
     pub ranges: Vec<EventRange>,
-    /// The aggregate types, as `<producer ID>/<name>`, that were not verified because the consumer has received none
-    /// of their events. See [`Verify::aggregate_type`](super::Verify::aggregate_type).
+    /// The aggregate types, as `<producer ID>/<name>`, that were not verified because a broker's consumer handles
+    /// every event type but has received none of their events. See
+    /// [`Verify::aggregate_type`](super::Verify::aggregate_type).
     pub unread_types: BTreeSet<String>,
     /// The producers whose events the consumer has received, but whose outboxes were not added. Empty if aggregate
     /// types were added, because they define what to verify.
     pub other_producers: BTreeSet<String>,
     /// The consumer's progress, if nothing was verified because it is waiting, needs a rebuild, or was catching up
-    /// during the verification.
+    /// during the verification, or because a database has failed over.
     pub progress: Option<ConsumerProgress>,
-    /// The number of events that a repair has sent.
-    pub redelivered: u64,
+    pub(super) candidates: Box<Candidates>,
 }
 
 impl Report {
@@ -128,17 +161,34 @@ impl Report {
 
     /// Summarizes the report.
     pub fn verdict(&self) -> Verdict {
-        if self.events.keys().any(|state| state.is_problem()) {
-            Verdict::Problems
+        if self.lost() > 0 || matches!(self.progress, Some(ConsumerProgress::NeedsRebuild { .. })) {
+            Verdict::Lost
         } else if self.progress.is_some()
             || !self.unread_types.is_empty()
             || !self.other_producers.is_empty()
-            || self.count(EventState::Unverified) > 0
+            || !self.events.is_empty()
         {
-            Verdict::Inconclusive
+            Verdict::Unknown
         } else {
             Verdict::Complete
         }
+    }
+
+    /// Returns the number of events to which `action` applies.
+    ///
+    /// A report keeps 100,000 events of each kind. If there are more, verify and resolve again.
+    pub fn affected(&self, action: Action) -> u64 {
+        let found = &self.candidates;
+        match action {
+            Action::Repair => found.missing.len() as u64,
+            Action::RunMissed => found.missed.len() as u64,
+            Action::Dismiss => (found.missed.len() + found.unlogged.len()) as u64,
+            Action::Acknowledge => found.expired + found.gaps.iter().map(EventRange::count).sum::<u64>(),
+        }
+    }
+
+    pub(super) fn lost(&self) -> u64 {
+        self.events.iter().filter(|(state, _)| state.is_problem()).map(|(_, count)| count).sum()
     }
 
     pub(super) fn add_count(&mut self, state: EventState, events: u64) {
@@ -148,20 +198,27 @@ impl Report {
         }
     }
 
-    pub(super) fn add(&mut self, state: EventState, key: &str, first: i64, last: i64) {
-        self.add_count(state, last.abs_diff(first).saturating_add(1));
-        if !state.is_problem() {
-            return;
+    pub(super) fn add_range(&mut self, state: EventState, key: &str, first: i64, last: i64) {
+        let range = EventRange { state, ordering_key: key.to_owned(), first, last };
+        self.add_count(state, range.count());
+        range.append_to(&mut self.ranges, MAX_RANGES);
+    }
+
+    /// Adds a missing, unhandled or skipped event that is in a log.
+    pub(super) fn add_logged(&mut self, state: EventState, event: Located) {
+        self.add_range(state, &event.key, event.sequence, event.sequence);
+        let found = &mut self.candidates;
+        let list = if state == EventState::Missing { &mut found.missing } else { &mut found.missed };
+        if list.len() < MAX_CANDIDATES {
+            list.push(event);
         }
-        if let Some(range) = self.ranges.last_mut()
-            && range.state == state
-            && range.ordering_key == key
-            && range.last == first - 1
-        {
-            range.last = last;
-        } else if self.ranges.len() < MAX_RANGES {
-            self.ranges.push(EventRange { state, ordering_key: key.to_owned(), first, last });
-        }
+    }
+
+    /// Adds a missing event that is in no log.
+    pub(super) fn add_gap(&mut self, ordering_key: String, sequence: i64) {
+        let range = EventRange { state: EventState::Unrecoverable, ordering_key, first: sequence, last: sequence };
+        self.add_range(range.state, &range.ordering_key, sequence, sequence);
+        range.append_to(&mut self.candidates.gaps, MAX_CANDIDATES);
     }
 }
 

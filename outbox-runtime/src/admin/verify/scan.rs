@@ -3,98 +3,106 @@
 //! A sequence that was moved has a row in several outboxes. The highest number counts, and each outbox has some events.
 //!
 //! The sides share no snapshot, so the order of reads prevents false reports. Each side only advances: an event is
-//! missing only if the consumer lacks it after the outbox has shown it, and a position is ahead only if the outbox
-//! lacks its number afterwards.
+//! missing only if the consumer lacks it after a barrier that followed its publication, and a position is ahead only if
+//! the outbox lacks its number afterwards.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    mem,
-};
+use std::{collections::HashMap, mem, time::Instant};
 
-use chrono::TimeDelta;
-use sea_orm::DatabaseConnection;
+use chrono::{DateTime, Utc};
 
 use super::{
-    classify::{Evidence, Reader, Transit, classify},
+    barrier::Barrier,
+    classify::{Evidence, Finding, Reader},
     error::VerifyError,
-    repair,
     report::{EventState, Report},
+    sides::{Origin, Prefix, Subject},
 };
-use crate::{
-    store::{
-        inbox::{
-            record::{ConsumerProgress, Record, Stage},
-            registry::Registry,
-        },
-        stats::verify::{self as store, Logged, Numbered, PAGE_ROWS},
-    },
-    transport::BoxPublisher,
+use crate::store::{
+    inbox::record::BEGINNING,
+    outbox::history,
+    stats::verify::{self as store, Located, Logged, Numbered, PAGE_ROWS},
 };
 
 /// The number of events that are looked up together.
 const EVENTS_PER_LOOKUP: usize = 1_000;
 
-/// The consumer's side of a verification.
-pub(super) struct Subject {
-    pub(super) db: DatabaseConnection,
-    pub(super) name: String,
-    /// The record when the verification began.
-    pub(super) record: Record,
+/// The next step of an undecided event.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Awaited {
+    Publication,
+    /// The event's arrival, or a barrier.
+    Barrier,
+    /// The event's arrival, because no barrier is expected to pass.
+    Arrival,
+    Retry,
 }
 
-impl Subject {
-    /// Returns the consumer's progress if that prevents a verification, or if it has had another catch-up.
-    pub(super) async fn obstacle(&self) -> Result<Option<ConsumerProgress>, VerifyError> {
-        let entry = Registry::of(&self.db, &self.name)?.load(&self.db).await?;
-        let record = &entry.record;
-        // A consumer that only runs in `deliver_pending` never subscribes.
-        let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.subscription.is_some())
-            || record.waiting.is_some()
-            || !record.needs_rebuild.is_empty()
-            || record.catch_up.finished_at != self.record.catch_up.finished_at;
-        Ok(is_blocked.then(|| entry.progress()))
-    }
+/// An event that the consumer may lack.
+pub(super) struct Undecided {
+    event: Numbered,
+    /// When it was first seen to be published or deleted.
+    seen_at: Option<Instant>,
+    pub(super) awaited: Awaited,
 }
-
-/// The producer's side of a verification.
-pub(super) struct Origin {
-    pub(super) db: DatabaseConnection,
-    pub(super) producer_id: String,
-    pub(super) publisher: Option<BoxPublisher>,
-    pub(super) transit: Transit,
-    /// The number of sequences by producer ID and name.
-    pub(super) stored: BTreeMap<Prefix, u64>,
-}
-
-/// A producer ID and a sequence name.
-pub(super) type Prefix = (String, String);
 
 pub(super) struct Scan<'a> {
     subject: &'a Subject,
-    reader: Reader,
+    reader: Reader<'a>,
     origins: &'a [Origin],
     /// The outboxes that had such sequences at the start.
     holders: Vec<&'a Origin>,
     producer_id: &'a str,
     name: &'a str,
-    report: &'a mut Report,
     /// Precedes the sequence ID in each ordering key.
     prefix: String,
-    /// The ranges that a repair has yet to send, by the index of their outbox.
-    missing: BTreeMap<usize, Vec<(String, i64, i64)>>,
+    undecided: Vec<Undecided>,
+    /// The maximum length of `undecided`.
+    capacity: usize,
 }
 
 impl<'a> Scan<'a> {
-    pub(super) fn new(subject: &'a Subject, origins: &'a [Origin], prefix: &'a Prefix, report: &'a mut Report) -> Self {
+    pub(super) fn new(
+        subject: &'a Subject,
+        origins: &'a [Origin],
+        prefix: &'a Prefix,
+        reader: Reader<'a>,
+        capacity: usize,
+    ) -> Self {
         let holders = origins.iter().filter(|origin| origin.stored.contains_key(prefix)).collect();
         let (producer_id, name) = (prefix.0.as_str(), prefix.1.as_str());
         let prefix = format!("{producer_id}/{name}/");
-        let reader = Reader::new(&subject.record, name);
-        Self { subject, reader, origins, holders, producer_id, name, report, prefix, missing: BTreeMap::new() }
+        Self { subject, reader, origins, holders, producer_id, name, prefix, undecided: Vec::new(), capacity }
+    }
+
+    pub(super) fn undecided(&self) -> &[Undecided] {
+        &self.undecided
+    }
+
+    pub(super) fn contains(&self, key: &str) -> bool {
+        key.starts_with(&self.prefix)
+    }
+
+    /// Returns the entry of `Record::settled` that covers the scanned events.
+    pub(super) fn clock(&self) -> Option<(String, DateTime<Utc>)> {
+        let clock = self.holders.iter().map(|holder| holder.clock).min()?;
+        Some((format!("{}/{}", self.producer_id, self.name), clock))
+    }
+
+    /// Examines the undecided events again. `barriers` has one element per outbox.
+    pub(super) async fn recheck(&mut self, barriers: &[Barrier<'_>], report: &mut Report) -> Result<(), VerifyError> {
+        let undecided = mem::take(&mut self.undecided);
+        for chunk in undecided.chunks(EVENTS_PER_LOOKUP) {
+            self.examine(chunk, barriers, report).await?;
+        }
+        Ok(())
     }
 
     /// Calls `on_page` with the number of sequences in the report.
-    pub(super) async fn run(mut self, on_page: &(dyn Fn(u64) + Send + Sync)) -> Result<(), VerifyError> {
+    pub(super) async fn run(
+        &mut self,
+        report: &mut Report,
+        on_page: &(dyn Fn(u64) + Send + Sync),
+    ) -> Result<(), VerifyError> {
         let (holders, mut matched) = (self.holders.clone(), 0_u64);
         for (index, holder) in holders.iter().enumerate() {
             let mut after: Option<String> = None;
@@ -102,25 +110,24 @@ impl<'a> Scan<'a> {
                 let page = store::sequences(&holder.db, self.producer_id, self.name, after.as_deref()).await?;
                 after = page.last().filter(|_| page.len() == PAGE_ROWS).map(|(id, _)| id.clone());
                 let page = self.merge_copies(index, page).await?;
-                matched += self.compare(&page).await?;
-                self.report.sequences += page.len() as u64;
-                on_page(self.report.sequences);
+                matched += self.compare(&page, report).await?;
+                report.sequences += page.len() as u64;
+                on_page(report.sequences);
                 if after.is_none() {
                     break;
                 }
             }
         }
-        self.repair().await?;
 
         let Subject { db, name: consumer, .. } = self.subject;
         // `0` is the character after `/`.
         let end = format!("{}/{}0", self.producer_id, self.name);
         // Positions are never deleted, so equal counts show that each one has been compared and none is ahead.
         if store::count_positions(db, consumer, &self.prefix, &end).await? != matched {
-            self.find_ahead(&end).await?;
+            self.find_ahead(&end, report).await?;
         }
         let conflicts = store::count_conflicts(db, consumer, &self.prefix, &end).await?;
-        self.report.add_count(EventState::Conflict, conflicts);
+        report.add_count(EventState::Unrecoverable, conflicts);
         Ok(())
     }
 
@@ -153,35 +160,31 @@ impl<'a> Scan<'a> {
             }
             let logged = store::logged(&origin.db, self.producer_id, self.name, events).await?;
             for (slot, event) in found.iter_mut().zip(logged) {
-                *slot = slot.or(event.map(|event| (index, event)));
+                *slot = slot.take().or(event.map(|event| (index, event)));
             }
         }
         Ok(found)
     }
 
-    /// Returns the outbox that can best explain an event that is in no log.
-    fn weakest_holder(&self) -> Option<&'a Origin> {
-        self.holders.iter().copied().max_by_key(|holder| holder.transit.outlasts_log || holder.transit.is_interrupted)
-    }
-
     /// Examines the events that the positions do not account for. Returns the number of positions that are above 0 and
     /// not ahead.
-    async fn compare(&mut self, page: &[Numbered]) -> Result<u64, VerifyError> {
+    async fn compare(&mut self, page: &[Numbered], report: &mut Report) -> Result<u64, VerifyError> {
         let positions = self.read_positions(page).await?;
         let (mut matched, mut events) = (0, Vec::new());
         for ((id, last), position) in page.iter().zip(positions) {
             matched += u64::from((1..=*last).contains(&position));
-            let proven = if self.reader.is_ordered && !self.reader.may_join { position } else { 0 };
+            let proven = if self.reader.has_exact_positions() { position } else { 0 };
             for previous in proven..*last {
-                events.push((id.clone(), previous + 1));
+                let event = (id.clone(), previous + 1);
+                events.push(Undecided { event, seen_at: None, awaited: Awaited::Publication });
                 if events.len() == EVENTS_PER_LOOKUP {
-                    self.examine(&events).await?;
+                    self.examine(&events, &[], report).await?;
                     events.clear();
                 }
             }
         }
         if !events.is_empty() {
-            self.examine(&events).await?;
+            self.examine(&events, &[], report).await?;
         }
         Ok(matched)
     }
@@ -209,71 +212,95 @@ impl<'a> Scan<'a> {
         Ok(found.into_iter().map(|position| position.or_else(|| looked_up.next().flatten()).unwrap_or(0)).collect())
     }
 
-    /// Classifies events, which must be in order within each sequence.
-    async fn examine(&mut self, events: &[Numbered]) -> Result<(), VerifyError> {
+    /// Reports the events that can be decided, and keeps the others. They must be in order within each sequence.
+    async fn examine(
+        &mut self,
+        candidates: &[Undecided],
+        barriers: &[Barrier<'_>],
+        report: &mut Report,
+    ) -> Result<(), VerifyError> {
         let Subject { db, name: consumer, .. } = self.subject;
-        let reader = self.reader;
+        let events: Vec<Numbered> = candidates.iter().map(|candidate| candidate.event.clone()).collect();
         let keys: Vec<Numbered> = events.iter().map(|(id, sequence)| (self.key(id), *sequence)).collect();
-        // These reads follow the path of an event, so that it cannot slip between them.
-        let logged = self.find_logged(events).await?;
+        // These reads follow the path of an event, so that it cannot slip between them. Cleanup records each cutoff
+        // before it deletes.
+        let logged = self.find_logged(&events).await?;
+        let now = Instant::now();
         let parked = store::parked(db, consumer, &keys).await?;
         let spans = store::spans(db, consumer, &keys).await?;
         let ids: Vec<_> = logged.iter().flatten().map(|(_, event)| event.event_id).collect();
         let processed = store::processed(db, consumer, &ids).await?;
-        let inbox_cutoff = match reader.retention_ms.and_then(TimeDelta::try_milliseconds) {
-            Some(retention) => store::now(db).await?.checked_sub_signed(retention),
-            None => None,
-        };
-        let found = logged.into_iter().zip(parked).zip(spans);
-        for (((id, _), (key, sequence)), ((logged, is_parked), span)) in events.iter().zip(keys).zip(found) {
-            let (index, logged) = logged.unzip();
-            let (origins, weakest) = (self.origins, self.weakest_holder());
-            let Some(origin) = index.and_then(|index| origins.get(index)).or(weakest) else { continue };
-            let is_processed = logged.is_some_and(|event| processed.contains(&event.event_id));
+        let (inbox_cutoff, mut log_cutoff) = (store::expired_before(db, consumer).await?, None);
+        if ids.len() < events.len() {
+            for holder in &self.holders {
+                let expired = history::expired(&holder.db, BEGINNING).await?;
+                log_cutoff = self.reader.log_cutoff(&expired).max(log_cutoff);
+            }
+        }
+        let found = logged.iter().zip(parked).zip(spans);
+        for ((candidate, (key, sequence)), ((logged, is_late), span)) in candidates.iter().zip(keys).zip(found) {
+            let (index, logged) = logged.as_ref().map(|(index, event)| (*index, event)).unzip();
+            // Late events and marked inbox rows are counted separately, because positions can hide them.
+            if is_late == Some(true) || logged.is_some_and(|event| processed.contains(&event.event_id)) {
+                continue;
+            }
+            let seen_at = logged.is_none_or(|event| !event.is_pending).then_some(candidate.seen_at.unwrap_or(now));
+            let is_drained = seen_at.is_some_and(|at| self.all_barriers(barriers, index, |barrier| barrier.covers(at)));
             let (first, position) = span.unwrap_or((1, 0));
-            let evidence = Evidence { sequence, position, logged, is_processed, first, inbox_cutoff };
-            let state =
-                if is_parked { Some(EventState::Parked) } else { classify(&reader, &origin.transit, &evidence) };
-            let Some(state) = state else { continue };
-            self.report.add(state, &key, sequence, sequence);
-            if let Some(index) = index.filter(|_| state == EventState::Missing && origin.publisher.is_some()) {
-                self.queue_repair(index, id, sequence).await?;
+            let evidence = Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff };
+            match if is_late.is_some() { Some(Finding::Undecided) } else { self.reader.classify(&evidence) } {
+                Some(Finding::Undecided) if self.undecided.len() < self.capacity => {
+                    let awaited = match seen_at {
+                        _ if is_late.is_some() => Awaited::Retry,
+                        None => Awaited::Publication,
+                        Some(_) if self.all_barriers(barriers, index, Barrier::can_pass) => Awaited::Barrier,
+                        Some(_) => Awaited::Arrival,
+                    };
+                    self.undecided.push(Undecided { event: candidate.event.clone(), seen_at, awaited });
+                }
+                Some(finding) => self.add(finding, (key, sequence), logged, report),
+                None => {}
             }
         }
         Ok(())
     }
 
-    async fn queue_repair(&mut self, origin: usize, id: &str, sequence: i64) -> Result<(), VerifyError> {
-        let ranges = self.missing.entry(origin).or_default();
-        if let Some((last_id, _, last)) = ranges.last_mut()
-            && last_id.as_str() == id
-            && *last == sequence - 1
-        {
-            *last = sequence;
-            return Ok(());
-        }
-        if ranges.len() == repair::MAX_RANGES {
-            self.repair().await?;
-        }
-        self.missing.entry(origin).or_default().push((id.to_owned(), sequence, sequence));
-        Ok(())
+    /// Tests the barrier of the outbox at `index`. Any holder may have published an event that is in no log.
+    fn all_barriers<'b>(
+        &self,
+        barriers: &[Barrier<'b>],
+        index: Option<usize>,
+        test: impl Fn(&Barrier<'b>) -> bool,
+    ) -> bool {
+        self.origins.iter().enumerate().all(|(other, origin)| {
+            let is_holder = || self.holders.iter().any(|holder| holder.producer_id == origin.producer_id);
+            !index.map_or_else(is_holder, |index| index == other) || barriers.get(other).is_some_and(&test)
+        })
     }
 
-    async fn repair(&mut self) -> Result<(), VerifyError> {
-        let origins = self.origins;
-        for (index, ranges) in mem::take(&mut self.missing) {
-            let Some(Origin { db, publisher: Some(publisher), .. }) = origins.get(index) else { continue };
-            // A rebuild clears the positions, after which every event appears to be missing.
-            if !ranges.is_empty() && self.subject.obstacle().await?.is_none() {
-                let sent = Box::pin(repair::redeliver(db, publisher, &self.subject.name, self.name, ranges)).await?;
-                self.report.redelivered += sent;
+    fn add(&self, finding: Finding, (key, sequence): Numbered, logged: Option<&Logged>, report: &mut Report) {
+        match (finding, logged) {
+            (Finding::Undecided, _) => report.add_count(EventState::Pending, 1),
+            (Finding::Elsewhere, _) => report.add_count(EventState::Unknown, 1),
+            (Finding::Expired, _) => {
+                report.add_count(EventState::Unknown, 1);
+                report.candidates.expired += 1;
+                report.candidates.clocks.extend(self.clock());
+            }
+            (Finding::Lost | Finding::Unhandled, None) => report.add_gap(key, sequence),
+            (Finding::Lost | Finding::Unhandled, Some(&Logged { event_id, recorded_at, .. })) => {
+                let event = Located { key, sequence, event_id, recorded_at };
+                if finding == Finding::Lost {
+                    report.add_logged(EventState::Missing, event);
+                } else if self.subject.selects(recorded_at) {
+                    report.add_logged(EventState::Unhandled, event);
+                }
             }
         }
-        Ok(())
     }
 
     /// Compares each position up to the key `end` with its sequence, which may not exist.
-    async fn find_ahead(&mut self, end: &str) -> Result<(), VerifyError> {
+    async fn find_ahead(&self, end: &str, report: &mut Report) -> Result<(), VerifyError> {
         let Subject { db, name: consumer, .. } = self.subject;
         let mut from = self.prefix.clone();
         loop {
@@ -296,7 +323,7 @@ impl<'a> Scan<'a> {
                 let last = last.unwrap_or(0);
                 if position > last {
                     let key = self.key(&id);
-                    self.report.add(EventState::Ahead, &key, last + 1, position);
+                    report.add_range(EventState::Unrecoverable, &key, last + 1, position);
                 }
             }
             let Some((key, _)) = next else { return Ok(()) };

@@ -6,14 +6,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
-use sea_orm::DbErr;
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
-use tokio_util::task::AbortOnDropHandle;
-use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::error::{CallError, EffectError};
@@ -24,7 +20,7 @@ use crate::{
         retry::{rejection_backoff, try_with_retry},
         types::{AttemptError, key_of},
     },
-    db::{StoreError, Tx, is_invalid_data, read_committed, with_deadlines},
+    db::{StoreError, is_invalid_data},
     event::{ERASED_TEXT, Envelope},
     store::inbox::effects::{EffectJournal, EffectState, NewCall, StoredResponse},
     telemetry::chain,
@@ -75,8 +71,6 @@ pub(in crate::consumer) struct EffectContext {
     instance: Arc<Instance>,
     #[debug(skip)]
     event: Arc<Envelope>,
-    /// Whether an erasure's marker can be applied before the event, so that each step has to look for one.
-    can_be_overtaken: bool,
     journal: EffectJournal,
     used_names: Mutex<HashSet<String>>,
     running_steps: watch::Sender<usize>,
@@ -85,18 +79,10 @@ pub(in crate::consumer) struct EffectContext {
 }
 
 impl EffectContext {
-    pub(in crate::consumer) fn new(instance: Arc<Instance>, event: Arc<Envelope>, can_be_overtaken: bool) -> Self {
+    pub(in crate::consumer) fn new(instance: Arc<Instance>, event: Arc<Envelope>) -> Self {
         let journal = instance.store.effects(event.context.event_id);
         let running_steps = watch::Sender::new(0);
-        Self {
-            instance,
-            event,
-            can_be_overtaken,
-            journal,
-            used_names: Mutex::default(),
-            running_steps,
-            interruption: Mutex::default(),
-        }
+        Self { instance, event, journal, used_names: Mutex::default(), running_steps, interruption: Mutex::default() }
     }
 
     /// Completes when the time spent outside steps reaches the handler timeout.
@@ -139,35 +125,24 @@ impl EffectContext {
     ) -> Result<StepStart, EffectError> {
         self.reserve_name(step)?;
         let call = NewCall { id: Uuid::now_v7(), timeout };
-        let start = Box::pin(self.claim(step, call, overlap, self.can_be_overtaken)).await?;
-        if let StepStart::Claimed(claim) = &start {
-            if !self.can_be_overtaken {
-                self.with_retry(step, || self.erase_if_late(step)).await?;
-            }
-            // Releasing the connection may have woken a task that only this thread can run, and the call may block it.
-            tokio::task::yield_now().await;
-            // If the claim has expired meanwhile, as in an outage, another instance can have made the call.
-            if !self.can_be_overtaken && claim.deadline <= Instant::now() {
-                return Box::pin(self.claim(step, call, overlap, true)).await;
-            }
-        }
+        let start = Box::pin(self.claim(step, call, overlap)).await?;
+        // Releasing the connection may have woken a task that only this thread can run, and the call may block it.
+        tokio::task::yield_now().await;
         Ok(start)
     }
 
-    async fn claim(
-        &self,
-        step: &str,
-        call: NewCall,
-        overlap: Overlap,
-        stays_erased: bool,
-    ) -> Result<StepStart, EffectError> {
+    async fn claim(&self, step: &str, call: NewCall, overlap: Overlap) -> Result<StepStart, EffectError> {
         let (db, journal) = (&self.instance.db, &self.journal);
         let NewCall { id: call_id, timeout, .. } = call;
         let arrived_at = Instant::now();
         // Each write computes a new deadline, because an outage may outlast the timeout. It does so before the database
         // reads its clock, so that the call is cancelled before other instances see the claim expire.
         loop {
-            if let Some(deadline) = self.with_retry(step, || self.insert_step(step, call)).await? {
+            let insert = || async move {
+                let deadline = Instant::now() + timeout;
+                Ok(journal.start(db, step, call, &self.event.context).await?.then_some(deadline))
+            };
+            if let Some(deadline) = self.with_retry(step, insert).await? {
                 return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: false }));
             }
             let queried_at = Instant::now();
@@ -193,80 +168,13 @@ impl EffectContext {
             }
             let restart = || async move {
                 let deadline = Instant::now() + timeout;
-                Ok(journal.restart(db, step, call, row.call_id, stays_erased).await?.then_some(deadline))
+                Ok(journal.restart(db, step, call, row.call_id).await?.then_some(deadline))
             };
             if let Some(deadline) = self.with_retry(step, restart).await? {
                 let is_in_doubt = row.state != EffectState::Failed;
                 return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt }));
             }
         }
-    }
-
-    /// Journals a step's first call and returns its deadline, or `None` if the step was started before.
-    ///
-    /// A marker also takes the position lock, so either it finds the step or the step finds it. The outcome is then
-    /// recorded without waiting for that lock, because a delay could repeat the call.
-    fn insert_step<'a>(&'a self, step: &'a str, call: NewCall) -> BoxFuture<'a, Result<Option<Instant>, StoreError>> {
-        Box::pin(async move {
-            if !self.can_be_overtaken {
-                let deadline = Instant::now() + call.timeout;
-                let is_new = self.journal.start(&self.instance.db, step, call, &self.event.context).await?;
-                return Ok(is_new.then_some(deadline));
-            }
-            let (journal, event) = (self.journal.clone(), Arc::clone(&self.event));
-            let name = step.to_owned();
-            self.with_position_lock(move |tx, is_erased| {
-                Box::pin(async move {
-                    let (step, deadline) = (name.as_str(), Instant::now() + call.timeout);
-                    let is_new = journal.start_locked(tx, step, call, &event.context, is_erased).await?;
-                    Ok(is_new.then_some(deadline))
-                })
-            })
-            .await
-        })
-    }
-
-    /// Keeps a step from storing its outcome if other instances have applied both the event and a later erasure while
-    /// this one was stalled. If the event is still pending, the marker will find the step.
-    fn erase_if_late<'a>(&'a self, step: &'a str) -> BoxFuture<'a, Result<(), StoreError>> {
-        Box::pin(async move {
-            let Instance { db, store, .. } = &*self.instance;
-            let context = &self.event.context;
-            if context.is_foreign()
-                || !store.positions.has_reached(db, &key_of(&self.event), context.aggregate_sequence).await?
-            {
-                return Ok(());
-            }
-            let (journal, name) = (self.journal.clone(), step.to_owned());
-            self.with_position_lock(move |tx, is_erased| {
-                Box::pin(async move { if is_erased { journal.erase(tx, &name).await } else { Ok(()) } })
-            })
-            .await
-        })
-    }
-
-    /// Runs `write` in a transaction that holds the position lock, and tells it whether the event was erased.
-    async fn with_position_lock<T: Send + 'static>(
-        &self,
-        write: impl for<'t> FnOnce(&'t Tx, bool) -> BoxFuture<'t, Result<T, DbErr>> + Send + 'static,
-    ) -> Result<T, StoreError> {
-        let (instance, event) = (Arc::clone(&self.instance), Arc::clone(&self.event));
-        let transaction: BoxFuture<'static, Result<T, StoreError>> = Box::pin(async move {
-            let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
-            let written = match lock_and_find_erasure(&instance, &tx, &event).await {
-                Ok(is_erased) => write(&tx, is_erased).await.map_err(StoreError::from),
-                Err(error) => Err(error),
-            };
-            if written.is_ok() {
-                tx.finish().await?;
-            } else {
-                tx.abort().await;
-            }
-            written
-        });
-        // The closure may stop polling this step while it awaits another one, which needs the same lock.
-        let task = AbortOnDropHandle::new(tokio::spawn(with_deadlines(transaction).in_current_span()));
-        task.await.map_err(|error| DbErr::Custom(format!("failed to journal a step: {error}")))?
     }
 
     /// Records a successful call and returns the response as stored.
@@ -351,14 +259,6 @@ impl EffectContext {
         self.interruption.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(cause);
         EffectError::Interrupted { step: step.to_owned() }
     }
-}
-
-/// Takes the position lock, and returns whether `event` precedes a recorded erasure.
-async fn lock_and_find_erasure(instance: &Instance, tx: &Tx, event: &Envelope) -> Result<bool, StoreError> {
-    let store = &instance.store;
-    store.set_timeouts(tx).await?;
-    store.positions.lock(tx, &key_of(event)).await?;
-    Ok(store.erasures.erased_copy(tx, event).await?.is_some())
 }
 
 /// Returns the name of the step whose erased response has caused `error`.

@@ -2,6 +2,8 @@
 //!
 //! In every statement `$1` is the consumer, which also names the cleanup task, and `$2` the retention in milliseconds.
 
+use std::collections::HashMap;
+
 use sea_orm::{ConnectionTrait as _, Value};
 use uuid::Uuid;
 
@@ -9,7 +11,10 @@ use super::{
     lease::CleanupLease,
     scan::{Cursor, ExpiredBatch, event_ids},
 };
-use crate::db::{Dialect, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed};
+use crate::{
+    db::{Dialect, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
+    store::inbox::registry::Registry,
+};
 
 /// Does not lock the row, which a waiting deletion would keep from the consumer's instances and from a rebuild.
 const HAS_LEASE: &str =
@@ -23,7 +28,7 @@ fn cutoff(dialect: Dialect) -> String {
     format!("{} - {}", dialect.now(), dialect.interval("$2"))
 }
 
-/// Reads up to `limit` expired rows after `cursor`.
+/// Reads up to `limit` expired rows after `cursor`. Missed events stay while their type has a handler.
 pub(crate) async fn scan(
     lease: &CleanupLease<'_>,
     retention_ms: i64,
@@ -36,27 +41,28 @@ pub(crate) async fn scan(
         // The clock is volatile, so it only bounds the index scan from inside a subquery. The index does not order
         // the events of a batch, which share a time, so the scan reads the last batch completely.
         Dialect::Postgres => format!(
-            "SELECT event_id, processed_at FROM (
-               SELECT event_id, processed_at FROM consumer_processed
+            "SELECT event_id, missed_type, processed_at FROM (
+               SELECT event_id, missed_type, processed_at FROM consumer_processed
                WHERE consumer_name = $1 AND processed_at < (SELECT {cutoff}) AND (processed_at, event_id) > ($3, $4)
                ORDER BY processed_at FETCH FIRST ($5) ROWS WITH TIES) oldest
              ORDER BY processed_at, event_id LIMIT $5"
         ),
         Dialect::MySql => format!(
-            "SELECT event_id, processed_at FROM consumer_processed FORCE INDEX (consumer_processed_age)
+            "SELECT event_id, missed_type, processed_at FROM consumer_processed FORCE INDEX (consumer_processed_age)
              WHERE consumer_name = $1 AND processed_at < {cutoff}
                AND (processed_at > $3 OR (processed_at = $3 AND event_id > $4))
              ORDER BY processed_at, event_id LIMIT $5"
         ),
         Dialect::Sqlite => format!(
-            "SELECT event_id, processed_at, rowid AS row_id FROM consumer_processed
+            "SELECT event_id, missed_type, processed_at, rowid AS row_id FROM consumer_processed
              WHERE consumer_name = $1 AND processed_at < {cutoff} AND (processed_at, rowid) > ($3, $4)
              ORDER BY processed_at, rowid LIMIT $5"
         ),
     };
     let tiebreaker = if dialect == Dialect::Sqlite { "e.row_id" } else { "e.event_id" };
     let sql = format!(
-        "SELECT e.event_id, e.processed_at AS stored_at, {tiebreaker} AS tiebreaker, {NOT_PARKED} AS deletable
+        "SELECT e.event_id, e.processed_at AS stored_at, {tiebreaker} AS tiebreaker, {NOT_PARKED} AS deletable,
+           e.missed_type
          FROM ({expired}) e ORDER BY e.processed_at, {tiebreaker}"
     );
     let [after_time, after_id] = cursor.values(dialect);
@@ -64,7 +70,17 @@ pub(crate) async fn scan(
         [lease.task_name().into(), retention_ms.into(), after_time, after_id, i64::from(limit).into()];
     let statement = dialect.statement(sql, values);
     let rows = autocommit::query_all(lease.db(), || statement.clone()).await?;
-    Ok(ExpiredBatch::decode(dialect, &rows, limit)?)
+    let (mut batch, mut missed) = (ExpiredBatch::decode(dialect, &rows, limit)?, HashMap::new());
+    for row in rows {
+        if let Some(event_type) = row.try_get::<Option<String>>("", "missed_type")? {
+            missed.insert(dialect.get_uuid(&row, "event_id")?, event_type);
+        }
+    }
+    if !missed.is_empty() {
+        let record = Registry::of(lease.db(), lease.task_name())?.load(lease.db()).await?.record;
+        batch.deletable.retain(|id| missed.get(id).is_none_or(|event_type| !record.handles(event_type)));
+    }
+    Ok(batch)
 }
 
 /// Deletes the rows in `ids` that are still deletable and returns their number.

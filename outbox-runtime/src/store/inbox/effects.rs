@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::scope::{ConsumerScope, aggregate_key_of};
 use crate::{
-    db::{Dialect, StoreError, Tx, autocommit, dialect::millis},
+    db::{Dialect, StoreError, autocommit, dialect::millis},
     event::{ERASED_TEXT, EventContext},
 };
 
@@ -86,7 +86,7 @@ impl EffectJournal {
         call: NewCall,
         event: &EventContext,
     ) -> Result<bool, StoreError> {
-        let statement = self.insert_statement(step, call, event, false);
+        let statement = self.insert_statement(step, call, event);
         match autocommit::execute(db, &statement).await {
             // On MySQL, two instances can both pass the `NOT EXISTS` check.
             Err(StoreError::Db(error)) if matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))) => {
@@ -96,22 +96,9 @@ impl EffectJournal {
         }
     }
 
-    /// Like [`start`](Self::start), in a transaction that holds the position lock.
-    pub(crate) async fn start_locked(
-        &self,
-        tx: &Tx,
-        step: &str,
-        call: NewCall,
-        event: &EventContext,
-        is_erased: bool,
-    ) -> Result<bool, DbErr> {
-        let statement = self.insert_statement(step, call, event, is_erased);
-        Ok(tx.execute_raw(statement).await?.rows_affected() == 1)
-    }
-
-    fn insert_statement(&self, step: &str, call: NewCall, event: &EventContext, is_erased: bool) -> Statement {
+    fn insert_statement(&self, step: &str, call: NewCall, event: &EventContext) -> Statement {
         let dialect = self.scope.dialect();
-        let row = format!("$1, $2, $3, 'started', $4, {} + {}, $6, $7, $8", dialect.now(), dialect.interval("$5"));
+        let row = format!("$1, $2, $3, 'started', $4, {} + {}, $6, $7", dialect.now(), dialect.interval("$5"));
         let source = match dialect {
             Dialect::Postgres | Dialect::Sqlite => format!("VALUES ({row}) ON CONFLICT DO NOTHING"),
             Dialect::MySql => format!(
@@ -121,42 +108,32 @@ impl EffectJournal {
         };
         let sql = format!(
             "INSERT INTO consumer_effects (consumer_name, event_id, step, state, call_id, busy_until,
-               aggregate_key, aggregate_sequence, last_error) {source}"
+               aggregate_key, aggregate_sequence) {source}"
         );
         let (key, sequence) = (aggregate_key_of(event), event.aggregate_sequence);
-        let error: Option<String> = is_erased.then(|| ERASED_TEXT.to_owned());
-        let values: [Value; 5] =
-            [dialect.uuid(call.id), millis(call.timeout).into(), key.into(), sequence.into(), error.into()];
+        let values: [Value; 4] = [dialect.uuid(call.id), millis(call.timeout).into(), key.into(), sequence.into()];
         self.step_statement(sql, step, values)
     }
 
     /// Records that another call is about to be made. Returns `false` if the step has succeeded or `previous_call_id`
-    /// is no longer its latest call. An erased step stores the new call's outcome unless `stays_erased` is set.
+    /// is no longer its latest call. An erased step stores the new call's outcome until the next scrub.
     pub(crate) async fn restart(
         &self,
         db: &DatabaseConnection,
         step: &str,
         call: NewCall,
         previous_call_id: Uuid,
-        stays_erased: bool,
     ) -> Result<bool, StoreError> {
         let dialect = self.scope.dialect();
         let (now, interval) = (dialect.now(), dialect.interval("$5"));
-        let error = if stays_erased { "last_error".to_owned() } else { format!("NULLIF(last_error, '{ERASED_TEXT}')") };
         let sql = format!(
             "UPDATE consumer_effects
              SET state = 'started', attempt_count = attempt_count + 1, call_id = $4, busy_until = {now} + {interval},
-               last_error = {error}
+               last_error = NULLIF(last_error, '{ERASED_TEXT}')
              WHERE {MATCH_STEP} AND call_id = $6 AND state <> 'succeeded'"
         );
         let values = [dialect.uuid(call.id), millis(call.timeout).into(), dialect.uuid(previous_call_id)];
         Ok(autocommit::execute(db, &self.step_statement(sql, step, values)).await? == 1)
-    }
-
-    /// Clears a step's outcome, and keeps a running call from storing another.
-    pub(crate) async fn erase(&self, tx: &Tx, step: &str) -> Result<(), DbErr> {
-        let sql = format!("UPDATE consumer_effects SET response = NULL, last_error = $4 WHERE {MATCH_STEP}");
-        tx.execute_raw(self.step_statement(sql, step, [ERASED_TEXT.into()])).await.map(drop)
     }
 
     /// Records a success, even if another call has started since. The first recorded response is kept. No
@@ -221,7 +198,8 @@ impl EffectJournal {
 
     /// Returns whether every step that has started has succeeded.
     pub(crate) async fn is_complete(&self, db: &DatabaseConnection) -> Result<bool, StoreError> {
-        let sql = "SELECT 1 FROM consumer_effects WHERE consumer_name = $1 AND event_id = $2 AND state <> 'succeeded'";
+        let sql = "SELECT 1 FROM consumer_effects
+                   WHERE consumer_name = $1 AND event_id = $2 AND state NOT IN ('succeeded', 'attempt')";
         Ok(autocommit::query_one(db, &self.scope.event_statement(sql, self.event_id, [])).await?.is_none())
     }
 

@@ -1,8 +1,10 @@
 //! Clears a consumer's copies of an erased aggregate's events.
 //!
-//! Each erasure is also kept in `consumer_repairs`, so that it applies to an original that arrives later.
+//! Each erasure is also kept in `consumer_repairs`, so that it applies to an original that arrives later. A
+//! running attempt can still store a response or an error, so the scrub is repeated at that row's `scrub_at`.
 
-use sea_orm::{ConnectionTrait as _, DbErr, QueryResult, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
+use serde::Serialize;
 use serde_json::json;
 use uuid::Uuid;
 
@@ -11,10 +13,78 @@ use super::{
     scope::{ConsumerScope, aggregate_key_of, parked_for},
 };
 use crate::{
-    db::{Dialect, Tx},
+    db::{Dialect, StoreError, Tx, autocommit},
     event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy, is_erasure, is_shared_sequence},
     store::quarantine::error_group,
 };
+
+const SCRUB_DELAY_MILLIS: &str = "300000";
+
+/// Selects the omissions that no rebuild has undone.
+const OMISSIONS: &str = "SELECT event_id, kind, original FROM consumer_repairs
+                         WHERE kind IN ('omit', 'omit_effects') AND reason = 'erased'";
+
+/// An event of an erased aggregate that a consumer has not fully applied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Omission {
+    /// The event's ID.
+    pub event_id: Uuid,
+    /// The event's type.
+    pub event_type: String,
+    /// Whether the handlers ran, and only the remaining effects or the start of a saga were omitted.
+    pub only_effects: bool,
+    /// Whether an earlier external call for the event has an unknown outcome.
+    pub in_doubt: bool,
+}
+
+/// How far a consumer has processed an erasure. Ordered from least to most advanced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ErasureState {
+    /// The [`Erased`] event has not arrived.
+    NotReceived,
+    /// The [`Erased`] event is parked, so its handler has not succeeded.
+    Blocked,
+    /// An operator has skipped or discarded the [`Erased`] event.
+    Skipped,
+    /// The [`Erased`] event is applied, and a final check for late writes is scheduled.
+    Scrubbing,
+    /// The [`Erased`] event is applied, and the inbox is cleared.
+    Finished,
+}
+
+/// Returns the state of the erasure with this marker, and the omissions that precede it.
+pub(crate) async fn progress(
+    db: &DatabaseConnection,
+    consumer: &str,
+    marker: Uuid,
+) -> Result<(ErasureState, Vec<Omission>), StoreError> {
+    let erasures = Erasures::new(ConsumerScope::new(db, consumer)?);
+    let event = "WHERE consumer_name = $1 AND event_id = $2";
+    let sql = format!(
+        "SELECT aggregate_key, aggregate_sequence, scrub_at IS NOT NULL AS is_scrubbing,
+           EXISTS (SELECT 1 FROM consumer_parked {event}) AS is_parked,
+           EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind IN ('skip', 'discard')) AS is_skipped
+         FROM consumer_repairs {event} AND kind = 'erase'"
+    );
+    let Some(row) = autocommit::query_one(db, &erasures.scope.event_statement(sql, marker, [])).await? else {
+        return Ok((ErasureState::NotReceived, Vec::new()));
+    };
+    let state = if row.try_get::<bool>("", "is_parked")? {
+        ErasureState::Blocked
+    } else if row.try_get::<bool>("", "is_skipped")? {
+        ErasureState::Skipped
+    } else if row.try_get::<bool>("", "is_scrubbing")? {
+        ErasureState::Scrubbing
+    } else {
+        ErasureState::Finished
+    };
+    let (key, sequence): (String, i64) = (row.try_get("", "aggregate_key")?, row.try_get("", "aggregate_sequence")?);
+    let sql = format!("{OMISSIONS} AND {} AND aggregate_sequence < $3 ORDER BY repair_id", erasures.of_aggregate());
+    let statement = erasures.scope.key_statement(sql, &key, [sequence.into()]);
+    Ok((state, erasures.fetch_omissions(db, &statement).await?))
+}
 
 /// The erasures that one consumer has received.
 #[derive(Debug)]
@@ -30,68 +100,163 @@ impl Erasures {
     /// Records an [`Erased`] event, and clears what is stored for the earlier events of its aggregate. Requires the
     /// position lock. Can be repeated.
     pub(crate) async fn apply(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
-        let erased = Erased::load(marker).unwrap_or_default();
-        let (key, sequence) = (aggregate_key_of(&marker.context), marker.context.aggregate_sequence);
-        self.record(tx, marker, &key).await?;
-        self.erase_parked(tx, marker, &erased).await?;
-        self.erase_repairs(tx, &key, sequence, &erased).await?;
-        let sql = format!(
-            "UPDATE consumer_effects SET response = NULL, last_error = $4 WHERE {} AND aggregate_sequence < $3",
-            self.of_aggregate()
-        );
-        let values: [Value; 2] = [sequence.into(), ERASED_TEXT.into()];
-        tx.execute_raw(self.scope.key_statement(sql, &key, values)).await.map(drop)
+        Box::pin(self.scrub(tx, marker)).await.map(drop)
     }
 
-    /// Returns an erased copy of `event` if it precedes a recorded erasure of its aggregate.
+    /// Like [`apply`](Self::apply), but schedules no further scrub unless an earlier event is parked or making a call.
+    pub(crate) async fn repeat(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
+        let has_parked = Box::pin(self.scrub(tx, marker)).await?;
+        let calls = format!(
+            "SELECT 1 FROM consumer_effects
+             WHERE {} AND aggregate_sequence < $3 AND state = 'started' AND busy_until > {} LIMIT 1",
+            self.of_aggregate(),
+            self.scope.dialect().now()
+        );
+        if !has_parked
+            && tx.query_one_raw(self.aggregate_statement(calls, marker, [])).await?.is_none()
+            && let Some(repair_id) = self.find(tx, marker, "erase").await?
+        {
+            self.schedule(tx, repair_id, "NULL").await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether an earlier event is parked.
+    async fn scrub(&self, tx: &Tx, marker: &Envelope) -> Result<bool, DbErr> {
+        let erased = Erased::load(marker).unwrap_or_default();
+        let recorded = self.find(tx, marker, "erase").await?;
+        let repair_id = match recorded {
+            Some(repair_id) => repair_id,
+            None => self.insert(tx, marker, "erase", envelope::encode(marker)?).await?,
+        };
+        self.schedule(tx, repair_id, &self.next_scrub()).await?;
+        let (has_parked, intact) = self.erase_parked(tx, marker, &erased, recorded.is_none()).await?;
+        self.erase_repairs(tx, marker, &erased).await?;
+        // The effects of an intact event still run, and need the responses of their earlier steps.
+        let intact: Vec<String> = intact.iter().map(ToString::to_string).collect();
+        let spare = if intact.is_empty() {
+            String::new()
+        } else {
+            format!("AND NOT (state IN ('started', 'succeeded') AND aggregate_sequence IN ({}))", intact.join(", "))
+        };
+        let sql = format!(
+            "UPDATE consumer_effects SET response = NULL, last_error = $4 WHERE {} AND aggregate_sequence < $3 {spare}",
+            self.of_aggregate()
+        );
+        tx.execute_raw(self.aggregate_statement(sql, marker, [Value::from(ERASED_TEXT)])).await?;
+        Ok(has_parked)
+    }
+
+    /// Returns the IDs of the markers whose scrub is due.
+    pub(crate) async fn due(&self, db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
+        let (dialect, now) = (self.scope.dialect(), self.scope.dialect().now());
+        let sql = format!("SELECT event_id FROM consumer_repairs WHERE consumer_name = $1 AND scrub_at <= {now}");
+        let rows = autocommit::query_all(db, || self.scope.statement(&sql, [])).await?;
+        rows.iter().map(|row| Ok(dialect.get_uuid(row, "event_id")?)).collect()
+    }
+
+    /// Returns a marker if its scrub is due.
+    pub(crate) async fn due_marker(&self, tx: &Tx, event_id: Uuid) -> Result<Option<Envelope>, StoreError> {
+        let sql = format!(
+            "SELECT original AS envelope FROM consumer_repairs
+             WHERE consumer_name = $1 AND event_id = $2 AND scrub_at <= {}",
+            self.scope.dialect().now()
+        );
+        let row = tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?;
+        let marker = row.as_ref().map(envelope::from_row).transpose();
+        marker.map_err(|found| StoreError::Corrupt { table: "consumer_repairs", found })
+    }
+
+    /// Returns an erased copy of `event` if it precedes a recorded erasure of its aggregate. In that case it also
+    /// schedules a scrub, because an attempt of the event can store responses and errors.
     pub(crate) async fn erased_copy(&self, tx: &Tx, event: &Envelope) -> Result<Option<Envelope>, DbErr> {
         if event.context.is_foreign() || is_erasure(event) {
             return Ok(None);
         }
         let sql = format!(
-            "SELECT original AS envelope FROM consumer_repairs WHERE {} AND aggregate_sequence > $3 AND kind = 'erase'
-             ORDER BY aggregate_sequence LIMIT 1",
+            "SELECT repair_id, original AS envelope FROM consumer_repairs
+             WHERE {} AND aggregate_sequence > $3 AND kind = 'erase' ORDER BY aggregate_sequence LIMIT 1",
             self.of_aggregate()
         );
-        let (key, sequence) = (aggregate_key_of(&event.context), event.context.aggregate_sequence);
-        let Some(row) = tx.query_one_raw(self.scope.key_statement(sql, &key, [sequence.into()])).await? else {
-            return Ok(None);
-        };
+        let Some(row) = tx.query_one_raw(self.aggregate_statement(sql, event, [])).await? else { return Ok(None) };
+        // Unlike a filter, `COALESCE` waits for a concurrent last scrub.
+        let time = format!("COALESCE(scrub_at, {})", self.next_scrub());
+        self.schedule(tx, self.scope.dialect().get_uuid(&row, "repair_id")?, &time).await?;
         let erased = envelope::from_row(&row).ok().and_then(|marker| Erased::load(&marker).ok()).unwrap_or_default();
         let mut copy = event.clone();
         erase_copy(&mut copy, &erased);
         Ok(Some(copy))
     }
 
-    /// Clears the error and the responses of an attempt, if `attempted` has data that an erasure has since removed.
-    pub(crate) async fn clear_attempt(&self, tx: &Tx, attempted: &Envelope) -> Result<(), DbErr> {
-        if self.erased_copy(tx, attempted).await?.is_none_or(|copy| copy == *attempted) {
-            return Ok(());
+    /// Returns whether `event` is erased, or lies between an omitted event and a marker. Such an event may need a row
+    /// that the omitted one would have inserted, and must not block the marker.
+    pub(crate) async fn is_omittable(&self, db: &impl ConnectionTrait, event: &Envelope) -> Result<bool, DbErr> {
+        if event.context.is_foreign() || is_erasure(event) {
+            return Ok(false);
         }
-        let event_id = attempted.context.event_id;
-        self.clear_error(tx, event_id, "").await?;
-        let effects =
-            "UPDATE consumer_effects SET response = NULL, last_error = $3 WHERE consumer_name = $1 AND event_id = $2";
-        tx.execute_raw(self.scope.event_statement(effects, event_id, [Value::from(ERASED_TEXT)])).await.map(drop)
-    }
-
-    /// Clears the error of a parked event that precedes a recorded erasure, if it has steps whose outcomes the error
-    /// may quote. Requires the position lock.
-    pub(crate) async fn clear_late_error(&self, tx: &Tx, event: &Envelope) -> Result<(), DbErr> {
-        if self.erased_copy(tx, event).await?.is_none() {
-            return Ok(());
-        }
-        let has_steps = "AND EXISTS (SELECT 1 FROM consumer_effects e WHERE e.consumer_name = $1 AND e.event_id = $2)";
-        self.clear_error(tx, event.context.event_id, has_steps).await
-    }
-
-    async fn clear_error(&self, tx: &Tx, event_id: Uuid, filter: &str) -> Result<(), DbErr> {
+        let own = self.of_aggregate();
         let sql = format!(
-            "UPDATE consumer_parked SET last_error = $3, error_group = $4
-             WHERE consumer_name = $1 AND event_id = $2 AND last_error IS NOT NULL {filter}"
+            "{OMISSIONS} AND {own} AND kind = 'omit' AND aggregate_sequence < $3 AND EXISTS (
+               SELECT 1 FROM consumer_repairs WHERE {own} AND kind = 'erase' AND aggregate_sequence > $3) LIMIT 1"
         );
-        let values: [Value; 2] = [ERASED_TEXT.into(), error_group(ERASED_TEXT).into()];
-        tx.execute_raw(self.scope.event_statement(sql, event_id, values)).await.map(drop)
+        Ok(event.is_erased() || db.query_one_raw(self.aggregate_statement(sql, event, [])).await?.is_some())
+    }
+
+    /// Records an [`Omission`]. Requires the position lock.
+    pub(crate) async fn omit(&self, tx: &Tx, event: &Envelope, only_effects: bool) -> Result<(), DbErr> {
+        let kind = if only_effects { "omit_effects" } else { "omit" };
+        if self.find(tx, event, kind).await?.is_some() {
+            return Ok(());
+        }
+        let sql = "SELECT 1 FROM consumer_effects
+                   WHERE consumer_name = $1 AND event_id = $2 AND state IN ('started', 'unknown') LIMIT 1";
+        let in_doubt = tx.query_one_raw(self.scope.event_statement(sql, event.context.event_id, [])).await?.is_some();
+        let details = json!({ "event_type": event.event_type, "in_doubt": in_doubt });
+        self.insert(tx, event, kind, details).await.map(drop)
+    }
+
+    /// Marks a projection's omissions as undone. The rows stay, because no role may delete from the audit log.
+    pub(crate) async fn undo_omissions(&self, tx: &Tx) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_repairs SET reason = 'undone by a rebuild'
+                   WHERE consumer_name = $1 AND kind = 'omit' AND reason = 'erased'";
+        tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
+    }
+
+    /// Returns all omissions of the consumer, oldest first.
+    pub(crate) async fn omissions(&self, db: &DatabaseConnection) -> Result<Vec<Omission>, StoreError> {
+        let sql = format!("{OMISSIONS} AND consumer_name = $1 ORDER BY repair_id");
+        self.fetch_omissions(db, &self.scope.statement(sql, [])).await
+    }
+
+    async fn fetch_omissions(&self, db: &DatabaseConnection, query: &Statement) -> Result<Vec<Omission>, StoreError> {
+        let mut omissions = Vec::new();
+        for row in autocommit::query_all(db, || query.clone()).await? {
+            let details: serde_json::Value = row.try_get("", "original")?;
+            omissions.push(Omission {
+                event_id: self.scope.dialect().get_uuid(&row, "event_id")?,
+                event_type: details.get("event_type").and_then(serde_json::Value::as_str).unwrap_or_default().into(),
+                only_effects: row.try_get::<String>("", "kind")? == "omit_effects",
+                in_doubt: details.get("in_doubt").and_then(serde_json::Value::as_bool).unwrap_or_default(),
+            });
+        }
+        Ok(omissions)
+    }
+
+    fn next_scrub(&self) -> String {
+        format!("{} + {}", self.scope.dialect().now(), self.scope.dialect().interval(SCRUB_DELAY_MILLIS))
+    }
+
+    /// Sets a marker's `scrub_at` to an SQL expression, which locks its row.
+    async fn schedule(&self, tx: &Tx, repair_id: Uuid, time: &str) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        let sql = format!("UPDATE consumer_repairs SET scrub_at = {time} WHERE repair_id = $1");
+        tx.execute_raw(dialect.statement(sql, [dialect.uuid(repair_id)])).await.map(drop)
+    }
+
+    /// Binds the event's aggregate key to `$2`, its sequence to `$3`, and `values` from `$4` onwards.
+    fn aggregate_statement(&self, sql: String, event: &Envelope, values: impl IntoIterator<Item = Value>) -> Statement {
+        let values = [Value::from(event.context.aggregate_sequence)].into_iter().chain(values);
+        self.scope.key_statement(sql, &aggregate_key_of(&event.context), values)
     }
 
     /// Returns the condition for the aggregate key `$2`. On PostgreSQL, the collation excludes the other indexes.
@@ -103,22 +268,33 @@ impl Erasures {
         }
     }
 
-    async fn record(&self, tx: &Tx, marker: &Envelope, key: &str) -> Result<(), DbErr> {
-        let context = &marker.context;
-        let find = "SELECT 1 FROM consumer_repairs WHERE consumer_name = $1 AND event_id = $2 AND kind = 'erase'";
-        if tx.query_one_raw(self.scope.event_statement(find, context.event_id, [])).await?.is_some() {
-            return Ok(());
-        }
-        let sql = "INSERT INTO consumer_repairs (consumer_name, event_id, repair_id, kind, original, actor, reason,
-                     aggregate_key, aggregate_sequence)
-                   VALUES ($1, $2, $3, 'erase', $4, 'producer', 'erased', $5, $6)";
-        let repair_id = self.scope.dialect().uuid(Uuid::now_v7());
-        let values: [Value; 4] =
-            [repair_id, envelope::encode(marker)?.into(), key.into(), context.aggregate_sequence.into()];
-        tx.execute_raw(self.scope.event_statement(sql, context.event_id, values)).await.map(drop)
+    async fn find(&self, tx: &Tx, event: &Envelope, kind: &str) -> Result<Option<Uuid>, DbErr> {
+        let sql = "SELECT repair_id FROM consumer_repairs
+                   WHERE consumer_name = $1 AND event_id = $2 AND kind = $3 AND reason = 'erased'";
+        let row = tx.query_one_raw(self.scope.event_statement(sql, event.context.event_id, [kind.into()])).await?;
+        row.map(|row| self.scope.dialect().get_uuid(&row, "repair_id")).transpose()
     }
 
-    async fn erase_parked(&self, tx: &Tx, marker: &Envelope, erased: &Erased) -> Result<(), DbErr> {
+    async fn insert(&self, tx: &Tx, event: &Envelope, kind: &str, original: serde_json::Value) -> Result<Uuid, DbErr> {
+        let sql = "INSERT INTO consumer_repairs (consumer_name, aggregate_key, aggregate_sequence, event_id, repair_id,
+                     kind, original, actor, reason)
+                   VALUES ($1, $2, $3, $4, $5, $6, $7, 'producer', 'erased')";
+        let (dialect, repair_id) = (self.scope.dialect(), Uuid::now_v7());
+        let values = [dialect.uuid(event.context.event_id), dialect.uuid(repair_id), kind.into(), original.into()];
+        tx.execute_raw(self.aggregate_statement(sql.to_owned(), event, values)).await?;
+        Ok(repair_id)
+    }
+
+    /// Erases the parked events that precede `marker`. If it `is_new`, failed events that can be omitted become due.
+    ///
+    /// Returns whether there are any, and the sequences of those whose payload is intact.
+    async fn erase_parked(
+        &self,
+        tx: &Tx,
+        marker: &Envelope,
+        erased: &Erased,
+        is_new: bool,
+    ) -> Result<(bool, Vec<i64>), DbErr> {
         let (dialect, context) = (self.scope.dialect(), &marker.context);
         let mut values = vec![Value::from(context.aggregate_sequence)];
         let filter = if is_shared_sequence(context.ordering_key().name) {
@@ -136,6 +312,13 @@ impl Erasures {
                         last_error = CASE WHEN last_error IS NOT NULL THEN $4 END
                       WHERE consumer_name = $1 AND event_id = $2";
         let key = context.ordering_key().to_string();
+        // An event that was quarantined without an attempt may be an expired duplicate.
+        let retry = format!(
+            "UPDATE consumer_parked SET reason = 'failing', attempt_count = 0, retry_at = {now}, changed_at = {now}
+             WHERE consumer_name = $1 AND event_id = $2 AND reason IN ('failing', 'quarantined') AND attempt_count > 0",
+            now = dialect.now()
+        );
+        let (mut has_parked, mut intact) = (false, Vec::new());
         // Envelopes are read one at a time, because there may be many large ones.
         for listed in tx.query_all_raw(self.scope.key_statement(list, &key, values)).await? {
             let event_id = dialect.get_uuid(&listed, "event_id")?;
@@ -146,21 +329,28 @@ impl Erasures {
                 continue;
             }
             let envelope = erase_column(&row, "envelope", erased)?;
+            let copy = envelope.clone().and_then(|json| envelope::decode(json).ok());
             let values: [Value; 3] = [envelope.into(), ERASED_TEXT.into(), error_group(ERASED_TEXT).into()];
             tx.execute_raw(self.scope.event_statement(update, event_id, values)).await?;
+            has_parked = true;
+            let Some(copy) = copy else { continue };
+            intact.extend((!copy.is_erased()).then_some(copy.context.aggregate_sequence));
+            if is_new && self.is_omittable(tx, &copy).await? {
+                tx.execute_raw(self.scope.event_statement(&retry, event_id, [])).await?;
+            }
         }
-        Ok(())
+        Ok((has_parked, intact))
     }
 
-    async fn erase_repairs(&self, tx: &Tx, key: &str, sequence: i64, erased: &Erased) -> Result<(), DbErr> {
+    async fn erase_repairs(&self, tx: &Tx, marker: &Envelope, erased: &Erased) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let select = format!(
             "SELECT repair_id, original, replacement FROM consumer_repairs
-             WHERE {} AND aggregate_sequence < $3 AND kind <> 'erase'",
+             WHERE {} AND aggregate_sequence < $3 AND kind NOT IN ('erase', 'omit', 'omit_effects')",
             self.of_aggregate()
         );
         let update = "UPDATE consumer_repairs SET original = $2, replacement = $3, reason = $4 WHERE repair_id = $1";
-        for row in tx.query_all_raw(self.scope.key_statement(select, key, [sequence.into()])).await? {
+        for row in tx.query_all_raw(self.aggregate_statement(select, marker, [])).await? {
             let values: [Value; 4] = [
                 dialect.uuid(dialect.get_uuid(&row, "repair_id")?),
                 erase_column(&row, "original", erased)?.into(),

@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::LazyLock, time::Duration};
 
+use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, Value};
 use uuid::Uuid;
 
@@ -71,7 +72,7 @@ impl fmt::Display for ConsumerState {
     }
 }
 
-/// The contents of a heartbeat. It has ages instead of times, so that the row uses only the database clock.
+/// The contents of a heartbeat. It has ages instead of local times, so that the row uses only the database clock.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) state: ConsumerState,
@@ -81,6 +82,26 @@ pub(crate) struct Report {
     pub(crate) progress_age: Option<Duration>,
     pub(crate) error_age: Option<Duration>,
     pub(crate) loss_age: Option<Duration>,
+    /// See [`drained_at`]. This is a time, because a slow statement would move an age forward.
+    pub(crate) drained_at: Option<DateTime<Utc>>,
+}
+
+/// Returns a time on the database clock such that the broker will deliver no message that it stored earlier. This is
+/// the Unix epoch while the consumer works through its first backlog.
+///
+/// Returns `None` if no instance is running, or if the source of one reports no partitions.
+pub(crate) async fn drained_at(db: &DatabaseConnection, consumer: &str) -> Result<Option<DateTime<Utc>>, StoreError> {
+    let scope = ConsumerScope::new(db, consumer)?;
+    let dialect = scope.dialect();
+    let (now, timeout) = (dialect.now(), dialect.interval("$2"));
+    let sql = format!(
+        "SELECT drained_at FROM consumer_instances
+         WHERE consumer_name = $1 AND state IN ('running', 'stalled') AND heartbeat_at > {now} - {timeout}"
+    );
+    let statement = scope.statement(sql, [millis(HEARTBEAT_TIMEOUT).into()]);
+    let rows = autocommit::query_all(db, || statement.clone()).await?;
+    // `None` is less than any time.
+    Ok(rows.iter().map(|row| dialect.get_timestamp(row, "drained_at").ok()).min().flatten())
 }
 
 /// An instance in another process that has not recorded a shutdown.
@@ -117,10 +138,14 @@ impl InstanceRow {
         Self { scope, id: Uuid::from_u64_pair(*PROCESS, Uuid::now_v7().as_u64_pair().1) }
     }
 
+    pub(super) fn id(&self) -> Uuid {
+        self.id
+    }
+
     /// Creates or updates the row.
     pub(crate) async fn write(&self, db: &DatabaseConnection, report: &Report) -> Result<(), StoreError> {
-        const UPDATED: [&str; 7] =
-            ["state", "problem", "last_error", "lag_events", "progress_at", "error_at", "loss_at"];
+        const UPDATED: [&str; 8] =
+            ["state", "problem", "last_error", "lag_events", "progress_at", "error_at", "loss_at", "drained_at"];
 
         let dialect = self.scope.dialect();
         let (now, columns) = (dialect.now(), UPDATED.join(", "));
@@ -128,9 +153,10 @@ impl InstanceRow {
         let upsert = dialect.upsert("consumer_name, instance_id", &UPDATED);
         let sql = format!(
             "INSERT INTO consumer_instances (consumer_name, instance_id, {columns}, heartbeat_at, started_at)
-             VALUES ($1, $2, $3, $4, $5, $6, {ages}, {now}, {now}) {upsert}, heartbeat_at = {now}"
+             VALUES ($1, $2, $3, $4, $5, $6, {ages}, $10, {now}, {now}) {upsert}, heartbeat_at = {now}"
         );
-        let values: [Value; 8] = [
+        let drained_at = dialect.timestamp(report.drained_at.unwrap_or_default());
+        let values: [Value; 9] = [
             dialect.uuid(self.id),
             report.state.as_str().into(),
             report.problem.clone().into(),
@@ -139,6 +165,7 @@ impl InstanceRow {
             report.progress_age.map(millis).into(),
             report.error_age.map(millis).into(),
             report.loss_age.map(millis).into(),
+            if report.drained_at.is_some() { drained_at } else { drained_at.as_null() },
         ];
         autocommit::execute(db, &self.scope.statement(sql, values)).await.map(drop)
     }

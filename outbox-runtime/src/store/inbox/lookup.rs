@@ -12,6 +12,7 @@ pub(crate) struct Recorded {
     pub(crate) parked: Option<String>,
     pub(crate) is_processed: bool,
     pub(crate) is_skipped: bool,
+    pub(crate) is_missed: bool,
 }
 
 pub(crate) async fn find(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<Recorded, StoreError> {
@@ -20,8 +21,10 @@ pub(crate) async fn find(db: &DatabaseConnection, consumer: &str, event_id: Uuid
     let sql = format!(
         "SELECT (SELECT reason FROM consumer_parked {event}) AS parked,
            EXISTS (SELECT 1 FROM consumer_processed {event}) AS is_processed,
-           (EXISTS (SELECT 1 FROM consumer_processed {event} AND skipped)
-             OR EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind = 'skip')) AS is_skipped"
+           (SELECT missed_type FROM consumer_processed {event}) IS NOT NULL AS is_missed,
+           (NOT EXISTS (SELECT 1 FROM consumer_parked {event} AND late)
+             AND COALESCE((SELECT skipped FROM consumer_processed {event}),
+               EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind = 'skip'))) AS is_skipped"
     );
     let row = autocommit::query_one(db, &dialect.statement(sql, [consumer.into(), dialect.uuid(event_id)])).await?;
     Ok(Recorded::from_query_result(&row.ok_or(StoreError::NotMigrated)?, "")?)

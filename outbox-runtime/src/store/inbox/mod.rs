@@ -5,12 +5,14 @@
 //!
 //! Every `key` in this module is the displayed form of an [`OrderingKey`](crate::event::OrderingKey).
 
+pub(crate) mod attempts;
 pub(crate) mod batch;
 pub(crate) mod effects;
 mod envelope;
-mod erasure;
+pub(crate) mod erasure;
 pub(crate) mod instances;
 pub(crate) mod lookup;
+pub(crate) mod missed;
 mod parked;
 mod positions;
 mod processed;
@@ -26,8 +28,8 @@ use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 use uuid::Uuid;
 
 use self::{
-    batch::Batches, effects::EffectJournal, erasure::Erasures, instances::InstanceRow, parked::ParkedEvents,
-    positions::Positions, processed::ProcessedEvents, registry::Registry, scope::ConsumerScope,
+    attempts::Attempts, batch::Batches, effects::EffectJournal, erasure::Erasures, instances::InstanceRow,
+    parked::ParkedEvents, positions::Positions, processed::ProcessedEvents, registry::Registry, scope::ConsumerScope,
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder, idle_consumers},
@@ -43,6 +45,7 @@ pub(crate) struct Inbox {
     pub(crate) processed: ProcessedEvents,
     pub(crate) parked: ParkedEvents,
     pub(crate) erasures: Erasures,
+    pub(crate) attempts: Attempts,
     pub(crate) batches: Batches,
     pub(crate) registry: Registry,
     pub(crate) heartbeat: InstanceRow,
@@ -57,14 +60,16 @@ impl Inbox {
         handler_timeout: Duration,
     ) -> Result<Self, StoreError> {
         let scope = ConsumerScope::new(db, consumer)?.with_handler_timeout(handler_timeout);
+        let heartbeat = InstanceRow::new(scope.clone());
         Ok(Self {
             positions: Positions::new(scope.clone()),
             processed: ProcessedEvents::new(scope.clone()),
             parked: ParkedEvents::new(scope.clone(), order),
             erasures: Erasures::new(scope.clone()),
+            attempts: Attempts::new(scope.clone(), heartbeat.id()),
             batches: Batches::new(scope.clone()),
             registry: Registry::new(scope.clone()),
-            heartbeat: InstanceRow::new(scope.clone()),
+            heartbeat,
             scope,
         })
     }

@@ -115,6 +115,8 @@ pub(crate) struct ParkedEntry {
     pub(crate) reason: Option<ParkReason>,
     pub(crate) attempts: u32,
     pub(crate) is_due: bool,
+    /// Whether the event is applied regardless of its aggregate's position.
+    pub(crate) is_late: bool,
     /// The time since the event was first parked.
     pub(crate) age: Duration,
     /// The envelope, or the error from decoding it.
@@ -277,7 +279,7 @@ impl ParkedEvents {
         let (now, since) = (self.scope.dialect().now(), self.scope.dialect().millis_until("since"));
         format!(
             "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {envelope}, reason, attempt_count,
-               COALESCE(retry_at <= {now}, 1 = 0) AS is_due, {since} AS since_ms
+               COALESCE(retry_at <= {now}, 1 = 0) AS is_due, {since} AS since_ms, late
              FROM consumer_parked q WHERE {filter}"
         )
     }
@@ -296,6 +298,7 @@ impl ParkedEvents {
             reason: ParkReason::parse(&row.try_get::<String>("", "reason")?),
             attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
             is_due: row.try_get("", "is_due")?,
+            is_late: row.try_get("", "late")?,
             age: Duration::from_millis(row.try_get::<i64>("", "since_ms")?.min(0).unsigned_abs()),
             envelope: envelope::from_row(&row).map_err(|error| format!("envelope: {error}")),
         }))

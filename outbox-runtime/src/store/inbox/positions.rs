@@ -83,18 +83,6 @@ impl Positions {
         tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
     }
 
-    /// Returns whether the committed position is at least `sequence`. Takes no lock.
-    pub(crate) async fn has_reached(
-        &self,
-        db: &DatabaseConnection,
-        key: &str,
-        sequence: i64,
-    ) -> Result<bool, StoreError> {
-        let sql =
-            "SELECT 1 FROM consumer_positions WHERE consumer_name = $1 AND ordering_key = $2 AND last_sequence >= $3";
-        Ok(autocommit::query_one(db, &self.scope.key_statement(sql, key, [sequence.into()])).await?.is_some())
-    }
-
     /// Records that the consumer has joined a [locked](Self::lock) aggregate at `sequence`.
     pub(crate) async fn join(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
         let sql = "UPDATE consumer_positions SET first_sequence = $3

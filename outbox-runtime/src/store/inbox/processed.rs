@@ -5,7 +5,7 @@ use sea_orm::{ConnectionTrait, DbErr};
 use uuid::Uuid;
 
 use super::scope::ConsumerScope;
-use crate::db::Dialect;
+use crate::{db::Dialect, event::MAX_EVENT_TYPE};
 
 /// The events that a consumer has processed within its retention period.
 #[derive(Debug)]
@@ -53,5 +53,55 @@ impl ProcessedEvents {
             }
         };
         Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, [is_skipped.into()])).await?.rows_affected() == 1)
+    }
+
+    /// Like [`insert`](Self::insert), but replaces the row of a missed event.
+    pub(crate) async fn resolve(
+        &self,
+        tx: &impl ConnectionTrait,
+        event_id: Uuid,
+        is_skipped: bool,
+    ) -> Result<bool, DbErr> {
+        // `COALESCE` makes the index of missed events inapplicable.
+        let sql = format!(
+            "UPDATE consumer_processed SET skipped = $3, missed_type = NULL, processed_at = {}
+             WHERE consumer_name = $1 AND event_id = $2 AND COALESCE(missed_type, '') <> ''",
+            self.scope.dialect().now()
+        );
+        let updated = tx.execute_raw(self.scope.event_statement(sql, event_id, [is_skipped.into()])).await?;
+        Ok(updated.rows_affected() == 1 || self.insert(tx, event_id, is_skipped).await?)
+    }
+
+    /// Marks events that `tx` has recorded as missed, because their type has no handler.
+    pub(crate) async fn mark_unhandled(
+        &self,
+        tx: &impl ConnectionTrait,
+        event_type: &str,
+        ids: &[Uuid],
+    ) -> Result<(), DbErr> {
+        // No event can be declared with such a type.
+        if event_type.is_empty() || event_type.len() > MAX_EVENT_TYPE || event_type.contains('\0') {
+            return Ok(());
+        }
+        let dialect = self.scope.dialect();
+        let sql = if dialect == Dialect::MySql {
+            format!(
+                "UPDATE {} j STRAIGHT_JOIN consumer_processed p FORCE INDEX (PRIMARY)
+                   ON p.consumer_name = $1 AND p.event_id = j.event_id SET p.missed_type = $3",
+                dialect.uuid_table("$2")
+            )
+        } else {
+            let is_listed = dialect.in_list("event_id", "$2");
+            format!("UPDATE consumer_processed SET missed_type = $3 WHERE consumer_name = $1 AND {is_listed}")
+        };
+        tx.execute_raw(self.scope.statement(sql, [dialect.uuids(ids), event_type.into()])).await.map(drop)
+    }
+
+    /// Marks a skipped event as missed. It must still be parked, because that row keeps its original type.
+    pub(crate) async fn mark_skipped(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_processed SET missed_type = (SELECT NULLIF(q.event_type, '') FROM consumer_parked q
+                     WHERE q.consumer_name = $1 AND q.event_id = $2 AND q.event_type NOT LIKE 'outbox.%')
+                   WHERE consumer_name = $1 AND event_id = $2";
+        tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
     }
 }

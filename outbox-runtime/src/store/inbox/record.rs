@@ -109,7 +109,40 @@ pub(crate) struct Policy {
     pub(crate) is_unordered: bool,
     /// Events before this time may have been passed by joining mid-stream.
     pub(crate) joined_at: Option<DateTime<Utc>>,
-    pub(crate) retention_ms: Option<i64>,
+}
+
+/// The summary of a [verification](crate::admin::verify).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    /// The consumer has processed every event that it needs and that was committed before the verification began.
+    Complete,
+    /// The consumer lacks events that will not arrive by themselves, or is a projection that needs a rebuild.
+    Lost,
+    /// No loss was found, but events are pending or evidence is missing.
+    Unknown,
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Complete => "complete",
+            Self::Lost => "lost",
+            Self::Unknown => "unknown",
+        })
+    }
+}
+
+/// The stored result of a consumer's [verification](crate::admin::verify::Verify::run).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Verification {
+    /// The summary.
+    pub verdict: Verdict,
+    /// When the verification began, by the clock of the consumer's database.
+    pub as_of: DateTime<Utc>,
+    /// The number of lost events. It is 0 for a projection that needs a rebuild, whose events are not counted.
+    pub lost: u64,
 }
 
 /// The content of `consumer_registry.record`.
@@ -142,6 +175,12 @@ pub(crate) struct Record {
     pub(crate) unknown: Option<String>,
     /// By the event type or producer ID whose earlier events are missing.
     pub(crate) needs_rebuild: BTreeMap<String, String>,
+    pub(crate) verification: Option<Verification>,
+    /// When a service last began a periodic verification.
+    pub(crate) verify_claimed_at: Option<DateTime<Utc>>,
+    /// By `<producer ID>/<name>`, the outbox's time up to which events need no evidence, because a verification was
+    /// complete or an operator has acknowledged its result.
+    pub(crate) settled: BTreeMap<String, DateTime<Utc>>,
     /// Identifies the server from which this copy was read.
     #[serde(skip)]
     pub(crate) server: i64,
@@ -242,6 +281,23 @@ impl Record {
         (self.stage, self.waiting) = (Stage::Reading, None);
     }
 
+    /// Stores a result, unless it is older than the stored one or would hide a loss without disproving it.
+    pub(crate) fn set_verification(&mut self, new: Verification) {
+        let is_kept = self.verification.as_ref().is_some_and(|old| {
+            old.as_of > new.as_of || (old.verdict, new.verdict) == (Verdict::Lost, Verdict::Unknown)
+        });
+        if !is_kept {
+            self.verification = Some(new);
+        }
+    }
+
+    pub(crate) fn settle(&mut self, clocks: &BTreeMap<String, DateTime<Utc>>) {
+        for (name, &clock) in clocks {
+            let settled = self.settled.entry(name.clone()).or_default();
+            *settled = clock.max(*settled);
+        }
+    }
+
     /// `is_leased` tells whether an instance is reading the logs.
     pub(crate) fn progress(&self, is_leased: bool) -> ConsumerProgress {
         let CatchUp { read, total, micros_per_event, .. } = self.catch_up;
@@ -266,6 +322,21 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_later_complete_verification_clears_a_loss() {
+        let mut record = Record::default();
+        for (verdict, second, expected) in [
+            (Verdict::Lost, 2, Verdict::Lost),
+            (Verdict::Unknown, 3, Verdict::Lost),
+            (Verdict::Complete, 1, Verdict::Lost),
+            (Verdict::Complete, 4, Verdict::Complete),
+            (Verdict::Unknown, 5, Verdict::Unknown),
+        ] {
+            record.set_verification(Verification { verdict, as_of: BEGINNING + Duration::from_secs(second), lost: 0 });
+            assert_eq!(record.verification.as_ref().map(|stored| stored.verdict), Some(expected));
+        }
+    }
 
     #[test]
     fn dropping_a_type_withdraws_only_its_own_need_for_a_rebuild() {

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
-    event::Envelope,
+    event::{ANY_EVENT_TYPE, Envelope},
     store::{preview, quarantine::Selection},
 };
 
@@ -142,6 +142,16 @@ pub(crate) async fn blocked_by(
     autocommit::query_map(db, || statement.clone(), decode).await
 }
 
+/// Counts the parked events of a type. For the wildcard, counts those that wait for a handler or a newer release.
+pub(crate) async fn count_parked(db: &DatabaseConnection, consumer: &str, event_type: &str) -> Result<u64, StoreError> {
+    let (column, value) =
+        if event_type == ANY_EVENT_TYPE { ("reason", "newer_version") } else { ("event_type", event_type) };
+    let sql = format!("SELECT count(*) FROM consumer_parked WHERE consumer_name = $1 AND {column} = $2");
+    let statement = ConsumerScope::new(db, consumer)?.statement(sql, [value.into()]);
+    let row = autocommit::query_one(db, &statement).await?;
+    Ok(row.map_or(Ok(0), |row| row.try_get_by_index::<i64>(0))?.unsigned_abs())
+}
+
 /// Makes the events due that wait for a handler or a newer release.
 pub(crate) async fn retry_unhandled(db: &DatabaseConnection, consumer: &str) -> Result<(), StoreError> {
     ParkedEvents::new(ConsumerScope::new(db, consumer)?, RetryOrder::Sequence).reschedule_on_startup(db, false).await
@@ -199,7 +209,7 @@ impl PositionReset {
             // The producer reuses the number, so an erasure with any number must clear the audit entry.
             let row = ParkedRow { aggregate_sequence: 0, ..row };
             let repair = ParkedRepair { tx, scope: scope.clone(), row, position: self.position };
-            repair.remove("discard", actor, reason).await?;
+            repair.remove("discard", false, actor, reason).await?;
             tx = repair.tx;
             discarded += 1;
         }
@@ -315,14 +325,24 @@ impl ParkedRepair {
     /// Records the event as processed without advancing the position.
     ///
     /// `kind` is `discard`, or `skip` for an event whose sequence is already passed or is shared with another event.
-    pub(crate) async fn discard(self, kind: &'static str, actor: &str, reason: &str) -> Result<(), StoreError> {
-        self.remove(kind, actor, reason).await?;
+    /// With `is_missed`, verification reports the event until it is applied or dismissed.
+    pub(crate) async fn discard(
+        self,
+        kind: &'static str,
+        is_missed: bool,
+        actor: &str,
+        reason: &str,
+    ) -> Result<(), StoreError> {
+        self.remove(kind, is_missed, actor, reason).await?;
         self.parked().unblock_head(&self.tx, &self.row.ordering_key, self.position).await?;
         self.commit().await
     }
 
-    async fn remove(&self, kind: &'static str, actor: &str, reason: &str) -> Result<(), DbErr> {
-        ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id, true).await?;
+    async fn remove(&self, kind: &'static str, is_missed: bool, actor: &str, reason: &str) -> Result<(), DbErr> {
+        let processed = ProcessedEvents::new(self.scope.clone());
+        if processed.resolve(&self.tx, self.row.event_id, true).await? && is_missed {
+            processed.mark_skipped(&self.tx, self.row.event_id).await?;
+        }
         self.record(kind, None, actor, reason).await?;
         self.parked().remove(&self.tx, self.row.event_id).await
     }

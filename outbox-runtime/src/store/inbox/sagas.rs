@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::{envelope, scope::ConsumerScope};
 use crate::{
     db::{Dialect, StoreError, autocommit, dialect::millis},
-    event::{Envelope, Headers},
+    event::{ERASED_TEXT, Envelope, Headers},
     saga::{Phase, Progress},
 };
 
@@ -219,6 +219,21 @@ impl Sagas {
         let sql = "UPDATE consumer_sagas SET record = $3 WHERE saga_name = $1 AND saga_key = $2";
         let [_, _, record, _] = encode(progress, headers, None)?;
         tx.execute_raw(self.scope.key_statement(sql, key, [record])).await.map(drop)
+    }
+
+    /// Clears the reasons of an instance's repairs in the audit log, which outlives the instance.
+    pub(crate) async fn erase_reasons(&self, tx: &impl ConnectionTrait, key: &str) -> Result<(), DbErr> {
+        let (dialect, subject) = (self.scope.dialect(), serde_json::json!([key]));
+        let select = "SELECT repair_id, original FROM consumer_repairs
+                      WHERE consumer_name = $1 AND event_id = $2 AND kind LIKE 'saga%'";
+        let update = "UPDATE consumer_repairs SET reason = $2 WHERE repair_id = $1";
+        for row in tx.query_all_raw(self.scope.event_statement(select, Uuid::nil(), [])).await? {
+            if row.try_get::<serde_json::Value>("", "original")? == subject {
+                let repair_id = dialect.uuid(dialect.get_uuid(&row, "repair_id")?);
+                tx.execute_raw(dialect.statement(update, [repair_id, ERASED_TEXT.into()])).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns an instance without locking it.

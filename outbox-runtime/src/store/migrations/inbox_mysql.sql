@@ -23,6 +23,8 @@ CREATE TABLE consumer_processed (
   processed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   -- Whether the event was discarded or replaced by a skip marker.
   skipped boolean NOT NULL DEFAULT false,
+  -- The type of an event that had no handler or that an operator skipped, until it is applied or dismissed.
+  missed_type varchar(128),
   PRIMARY KEY (consumer_name, event_id),
   -- InnoDB appends the primary key, so event_id breaks ties.
   KEY consumer_processed_age (consumer_name, processed_at)
@@ -58,6 +60,8 @@ CREATE TABLE consumer_parked (
   changed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   last_error longtext,
   since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- Whether the event is applied regardless of its aggregate's position.
+  late boolean NOT NULL DEFAULT false,
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type varchar(128),
   reply_to varchar(36),
@@ -112,9 +116,12 @@ CREATE TABLE consumer_repairs (
   actor longtext NOT NULL,
   reason longtext NOT NULL,
   repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- When an erasure next clears late writes. NULL once it has finished.
+  scrub_at datetime(6),
   -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement longtext,
   PRIMARY KEY (repair_id),
+  KEY consumer_repairs_scrub (consumer_name, scrub_at),
   KEY consumer_repairs_event (consumer_name, event_id),
   KEY consumer_repairs_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
@@ -135,6 +142,8 @@ CREATE TABLE consumer_instances (
   error_at datetime(6),
   -- When the source last found that its broker had dropped unread messages.
   loss_at datetime(6),
+  -- The group has acknowledged every message that its broker had at this time.
+  drained_at datetime(6),
   -- The event that is running alone in the process, or was when the process crashed.
   isolated_event char(36) CHARACTER SET ascii COLLATE ascii_bin,
   PRIMARY KEY (consumer_name, instance_id)
@@ -149,7 +158,7 @@ CREATE TABLE consumer_effects (
   aggregate_key varchar(640),
   aggregate_sequence bigint,
   step varchar(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
-  state varchar(16) NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
+  state varchar(16) NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown', 'attempt')),
   -- The latest attempt and its deadline.
   call_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   busy_until datetime(6) NOT NULL,
@@ -159,7 +168,11 @@ CREATE TABLE consumer_effects (
   last_error longtext,
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   ended_at datetime(6),
+  -- Only in state `attempt`, which records a failure of the event. Its `call_id` is the instance.
+  event_type varchar(255),
+  expires_at datetime(6),
   PRIMARY KEY (consumer_name, event_id, step),
+  KEY consumer_effects_expiry (consumer_name, expires_at),
   KEY consumer_effects_aggregate (aggregate_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

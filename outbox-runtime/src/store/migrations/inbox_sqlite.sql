@@ -18,9 +18,12 @@ CREATE TABLE consumer_processed (
   processed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   -- Whether the event was discarded or replaced by a skip marker.
   skipped INTEGER NOT NULL DEFAULT 0,
+  -- The type of an event that had no handler or that an operator skipped, until it is applied or dismissed.
+  missed_type TEXT,
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at);
+CREATE INDEX consumer_processed_missed ON consumer_processed (consumer_name, missed_type) WHERE missed_type IS NOT NULL;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 CREATE TABLE consumer_positions (
@@ -49,6 +52,8 @@ CREATE TABLE consumer_parked (
   changed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   last_error TEXT,
   since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- Whether the event is applied regardless of its aggregate's position.
+  late INTEGER NOT NULL DEFAULT 0,
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type TEXT,
   reply_to TEXT,
@@ -103,10 +108,13 @@ CREATE TABLE consumer_repairs (
   actor TEXT NOT NULL,
   reason TEXT NOT NULL,
   repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- When an erasure next clears late writes. NULL once it has finished.
+  scrub_at INTEGER,
   -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement TEXT
 );
 CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
+CREATE INDEX consumer_repairs_scrub ON consumer_repairs (consumer_name, scrub_at) WHERE scrub_at IS NOT NULL;
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
 
 -- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
@@ -124,6 +132,8 @@ CREATE TABLE consumer_instances (
   error_at INTEGER,
   -- When the source last found that its broker had dropped unread messages.
   loss_at INTEGER,
+  -- The group has acknowledged every message that its broker had at this time.
+  drained_at INTEGER,
   -- The event that is running alone in the process, or was when the process crashed.
   isolated_event TEXT,
   PRIMARY KEY (consumer_name, instance_id)
@@ -137,7 +147,7 @@ CREATE TABLE consumer_effects (
   aggregate_key TEXT,
   aggregate_sequence INTEGER,
   step TEXT NOT NULL,
-  state TEXT NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
+  state TEXT NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown', 'attempt')),
   -- The latest attempt and its deadline.
   call_id TEXT NOT NULL,
   busy_until INTEGER NOT NULL,
@@ -147,9 +157,13 @@ CREATE TABLE consumer_effects (
   last_error TEXT,
   started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   ended_at INTEGER,
+  -- Only in state `attempt`, which records a failure of the event. Its `call_id` is the instance.
+  event_type TEXT,
+  expires_at INTEGER,
   PRIMARY KEY (consumer_name, event_id, step)
 );
 CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
+CREATE INDEX consumer_effects_expiry ON consumer_effects (consumer_name, expires_at) WHERE expires_at IS NOT NULL;
 
 -- Saga instances. The row with an empty key registers the saga.
 CREATE TABLE consumer_sagas (

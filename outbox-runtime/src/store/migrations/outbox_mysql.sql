@@ -276,6 +276,8 @@ CREATE TABLE outbox_audit (
   consumer_name varchar(255),
   -- The tenant of an erased aggregate.
   tenant longtext,
+  -- The result of an erasure, as JSON.
+  report longtext,
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type varchar(255),
   aggregate_id varchar(255),

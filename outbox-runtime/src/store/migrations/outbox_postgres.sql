@@ -265,6 +265,8 @@ CREATE TABLE outbox_audit (
   consumer_name text,
   -- The tenant of an erased aggregate.
   tenant text,
+  -- The result of an erasure, as JSON.
+  report text,
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type text,
   aggregate_id text,

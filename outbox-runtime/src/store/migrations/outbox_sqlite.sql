@@ -253,6 +253,8 @@ CREATE TABLE outbox_audit (
   consumer_name TEXT,
   -- The tenant of an erased aggregate.
   tenant TEXT,
+  -- The result of an erasure, as JSON.
+  report TEXT,
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type TEXT,
   aggregate_id TEXT,

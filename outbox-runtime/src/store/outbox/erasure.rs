@@ -1,9 +1,10 @@
 //! Erases one aggregate's sensitive data from the producer's tables. This is the only code that updates the log.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, FromQueryResult as _, QueryResult, Value};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -11,8 +12,8 @@ use super::{producer::SequenceRow, timers::Owner};
 use crate::{
     db::{ConnectionRef, Dialect, StoreError, autocommit},
     event::{
-        ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SKIPPED_EVENT, TENANT_HEADER, erase_headers,
-        erase_original, is_shared_sequence, with_tenant_prefix,
+        ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SKIPPED_EVENT, TENANT_HEADER, cleared_fields,
+        erase_headers, erase_original, is_shared_sequence, with_tenant_prefix,
     },
     store::{preview::as_text, quarantine::error_group},
 };
@@ -35,13 +36,66 @@ impl From<DbErr> for EraseFailure {
     }
 }
 
+/// The result of [`erase`](crate::aggregate::Append::erase), which the audit log also keeps.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Erasure {
+    /// Whether this outbox has seen the ID. In a shared sequence, that requires a logged event or a timer.
+    pub is_known: bool,
+    /// The number of the aggregate's events in the log, including those that had nothing to erase.
+    pub events: u64,
+    /// The IDs of the appended [`Erased`] events: one, or in a shared sequence one per name of the aggregate. Empty in
+    /// a dry run, and if the sequence has moved to another outbox or has never existed in this one.
+    pub markers: Vec<Uuid>,
+    /// The fields that this or an earlier erasure has cleared in logged events and timers, by event type. `*` stands
+    /// for the keys that no `redact` list names, because they may be data.
+    pub cleared: BTreeMap<String, BTreeSet<String>>,
+    /// The other types of the logged events and timers. Their payloads are intact.
+    pub unchanged: BTreeSet<String>,
+    pub(crate) sequence_name: String,
+}
+
+/// Erases payloads, and collects the rules of the marker and the report.
+struct Payloads<'a> {
+    marker: Erased,
+    report: &'a mut Erasure,
+}
+
+impl Payloads<'_> {
+    /// Returns an event with the erased payload and headers.
+    fn erase(
+        &mut self,
+        event_id: Uuid,
+        event_type: &str,
+        version: i32,
+        payload: &serde_json::Value,
+        headers: &Headers,
+    ) -> Result<Envelope, EraseFailure> {
+        let schema_version = u16::try_from(version).unwrap_or(0);
+        let mut event = Envelope::new(event_type, schema_version, payload.clone());
+        event.context.event_id = event_id;
+        if let Err(problem) = erase_original(&mut event, &mut self.marker) {
+            return Err(EraseFailure::Event { event_id, event_type: event.event_type, schema_version, problem });
+        }
+        event.context.headers.extend(headers.clone());
+        erase_headers(&mut event.context.headers);
+        self.report.is_known = true;
+        if event.is_erased() {
+            self.report.unchanged.remove(event_type);
+            self.report.cleared.entry(event_type.to_owned()).or_default().extend(cleared_fields(&event, payload));
+        } else if event_type != SKIPPED_EVENT && !self.report.cleared.contains_key(event_type) {
+            self.report.unchanged.insert(event_type.to_owned());
+        }
+        Ok(event)
+    }
+}
+
 /// The result of [`AggregateErasure::run`].
 pub(crate) struct Cleared {
     /// The payload of the marker, which the caller must append. `None` if its number could belong to an event of
     /// another outbox.
     pub(crate) marker: Option<Erased>,
-    /// The number of logged events.
-    pub(crate) events: u64,
     /// The number of the last event that a shared sequence has for this ID without a tenant, or 0.
     pub(crate) last_without_tenant: i64,
 }
@@ -65,11 +119,13 @@ impl AggregateErasure<'_> {
         Ok(self.dialect == Dialect::Postgres && !self.query(sql, Vec::new()).await?.is_empty())
     }
 
-    /// Locks the sequence and clears the tables.
-    pub(crate) async fn run(&self, mut marker: Erased) -> Result<Cleared, EraseFailure> {
+    /// Locks the sequence, clears the tables and adds the changes to `report`.
+    pub(crate) async fn run(&self, marker: Erased, report: &mut Erasure) -> Result<Cleared, EraseFailure> {
         let sequence = self.lock_sequence().await?;
+        report.is_known |= sequence.is_some() && !is_shared_sequence(self.sequence_name);
+        let mut payloads = Payloads { marker, report };
         let mut names = BTreeSet::from([self.aggregate_type.to_owned(), self.sequence_name.to_owned()]);
-        let (mut events, mut after, mut last_without_tenant) = (0, 0_i64, 0);
+        let (mut after, mut last_without_tenant) = (0_i64, 0);
         loop {
             let rows = Box::pin(self.lock_page(after)).await?;
             for row in &rows {
@@ -88,19 +144,19 @@ impl AggregateErasure<'_> {
                 }
                 names.insert(row.try_get("", "aggregate_type")?);
                 let event_id = self.dialect.get_uuid(row, "event_id")?;
-                self.erase_event(event_id, row, &mut marker).await?;
+                Box::pin(self.erase_event(event_id, row, &mut payloads)).await?;
                 self.erase_hold(event_id).await?;
-                events += 1;
+                payloads.report.events += 1;
             }
             if rows.len() < PAGE_ROWS {
                 break;
             }
         }
         self.erase_audit_reasons(&names).await?;
-        let Some(sequence) = sequence else { return Ok(Cleared { marker: None, events, last_without_tenant }) };
-        Box::pin(self.erase_timers(&mut marker)).await?;
-        let marker = (sequence.moved_after != Some(sequence.last_sequence)).then_some(marker);
-        Ok(Cleared { marker, events, last_without_tenant })
+        let Some(sequence) = sequence else { return Ok(Cleared { marker: None, last_without_tenant }) };
+        Box::pin(self.erase_timers(&mut payloads)).await?;
+        let marker = (sequence.moved_after != Some(sequence.last_sequence)).then_some(payloads.marker);
+        Ok(Cleared { marker, last_without_tenant })
     }
 
     /// Returns whether the ID has had events without a tenant since their last erasure under one of `names`.
@@ -130,16 +186,17 @@ impl AggregateErasure<'_> {
     }
 
     /// Adds the audit entry of the erasure, with the number of its marker or else of the sequence's last event.
-    pub(crate) async fn record(&self, marker: Uuid, actor: &str, reason: &str) -> Result<(), DbErr> {
+    pub(crate) async fn record(&self, marker: Uuid, actor: &str, reason: &str, report: &Erasure) -> Result<(), DbErr> {
         let last = self.lock_sequence().await?.map(|sequence| sequence.last_sequence);
         let sql = "INSERT INTO outbox_audit (audit_id, event_id, kind, actor, reason, aggregate_type, aggregate_id,
-                     tenant, aggregate_sequence, event_type)
-                   SELECT $1, $2, 'erase', $3, $4, $5, $6, $7, COALESCE(e.aggregate_sequence, $8), e.event_type
+                     tenant, aggregate_sequence, event_type, report)
+                   SELECT $1, $2, 'erase', $3, $4, $5, $6, $7, COALESCE(e.aggregate_sequence, $8), e.event_type, $9
                    FROM (SELECT 1 AS one) single_row LEFT JOIN outbox_events e ON e.event_id = $2";
         let mut values = vec![self.dialect.uuid(Uuid::now_v7()), self.dialect.uuid(marker)];
         values.extend([actor, reason, self.aggregate_type, self.aggregate_id.as_str()].map(Value::from));
         values.push(self.tenant.clone().into());
         values.push(last.into());
+        values.push(json!(report).to_string().into());
         self.execute(sql, values).await
     }
 
@@ -221,19 +278,35 @@ impl AggregateErasure<'_> {
         self.query(&sql, values).await
     }
 
-    async fn erase_event(&self, event_id: Uuid, row: &QueryResult, marker: &mut Erased) -> Result<(), EraseFailure> {
+    async fn erase_event(
+        &self,
+        event_id: Uuid,
+        row: &QueryResult,
+        payloads: &mut Payloads<'_>,
+    ) -> Result<(), EraseFailure> {
         let id = self.dialect.uuid(event_id);
         let (event_type, version): (String, i32) = (row.try_get("", "event_type")?, row.try_get("", "schema_version")?);
         let original = parse(row.try_get("", "payload")?);
-        let payload = erased_payload(event_id, &event_type, version, original.clone(), marker)?;
-        let has_new_payload = payload != original;
+        let stored = serde_json::from_str::<Headers>(&row.try_get::<String>("", "headers")?).ok();
+        let old_headers = stored.clone().unwrap_or_default();
+        let event = payloads.erase(event_id, &event_type, version, &original, &old_headers)?;
+        let (has_new_payload, mut headers) = (event.payload != original, event.context.headers);
         if has_new_payload {
             let sql = "UPDATE outbox_events SET payload = $2 WHERE event_id = $1";
-            self.execute(sql, vec![id.clone(), payload.into()]).await?;
+            self.execute(sql, vec![id.clone(), event.payload.into()]).await?;
         }
-        let stored = serde_json::from_str::<Headers>(&row.try_get::<String>("", "headers")?).ok();
-        let mut headers = stored.clone().unwrap_or_default();
-        erase_headers(&mut headers);
+        if let Some(kind) = row.try_get::<Option<String>>("", "kind")? {
+            let repaired_type = if kind == "skip" { SKIPPED_EVENT } else { event_type.as_str() };
+            let repaired_version = row.try_get::<Option<i32>>("", "repaired_version")?.unwrap_or(version);
+            let mut repaired = row.try_get::<Option<String>>("", "repaired")?.map(parse);
+            if let Some(payload) = &mut repaired {
+                let erased = payloads.erase(event_id, repaired_type, repaired_version, payload, &old_headers)?;
+                // Consumers receive this payload, so it decides whether the event counts as erased.
+                (*payload, headers) = (erased.payload, erased.context.headers);
+            }
+            let sql = "UPDATE outbox_repairs SET payload = $2, reason = $3 WHERE event_id = $1";
+            self.execute(sql, vec![id.clone(), repaired.into(), ERASED_TEXT.into()]).await?;
+        }
         let has_new_headers = stored.as_ref() != Some(&headers);
         if has_new_headers {
             let sql = "UPDATE outbox_events SET headers = $2 WHERE event_id = $1";
@@ -243,21 +316,13 @@ impl AggregateErasure<'_> {
         if self.dialect == Dialect::Postgres && (has_new_payload || has_new_headers) {
             let sql = "UPDATE outbox_events SET size_bytes = octet_length(payload::text) + octet_length(headers::text)
                        WHERE event_id = $1";
-            self.execute(sql, vec![id.clone()]).await?;
+            self.execute(sql, vec![id]).await?;
         }
-        let Some(kind) = row.try_get::<Option<String>>("", "kind")? else { return Ok(()) };
-        let repaired_type = if kind == "skip" { SKIPPED_EVENT } else { event_type.as_str() };
-        let repaired_version = row.try_get::<Option<i32>>("", "repaired_version")?.unwrap_or(version);
-        let repaired = row.try_get::<Option<String>>("", "repaired")?.map(parse);
-        let repaired = repaired
-            .map(|payload| erased_payload(event_id, repaired_type, repaired_version, payload, marker))
-            .transpose()?;
-        let sql = "UPDATE outbox_repairs SET payload = $2, reason = $3 WHERE event_id = $1";
-        Ok(self.execute(sql, vec![id, repaired.into(), ERASED_TEXT.into()]).await?)
+        Ok(())
     }
 
     /// Gives each timer a new ID, so that an attempt that has just failed cannot store its error.
-    async fn erase_timers(&self, marker: &mut Erased) -> Result<(), EraseFailure> {
+    async fn erase_timers(&self, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
         const FILTER: &str = "owner = $1 AND aggregate_key = $2";
         let tenant: Headers = self.tenant.iter().map(|tenant| (TENANT_HEADER.to_owned(), tenant.clone())).collect();
         let key = with_tenant_prefix(&self.aggregate_id, &tenant).into_owned();
@@ -275,9 +340,9 @@ impl AggregateErasure<'_> {
             for row in self.query(&select, key.to_vec()).await? {
                 let text = |column| row.try_get::<String>("", column);
                 let (id, version) = (self.dialect.get_uuid(&row, "timer_id")?, row.try_get("", "schema_version")?);
-                let payload = erased_payload(id, &text("event_type")?, version, parse(text("payload")?), marker)?;
-                let mut headers = serde_json::from_str(&text("headers")?).unwrap_or_else(|_| tenant.clone());
-                erase_headers(&mut headers);
+                let headers: Headers = serde_json::from_str(&text("headers")?).unwrap_or_else(|_| tenant.clone());
+                let event = payloads.erase(id, &text("event_type")?, version, &parse(text("payload")?), &headers)?;
+                let (payload, headers) = (event.payload, event.context.headers);
                 let values =
                     [text("name")?.into(), self.dialect.uuid(Uuid::now_v7()), payload.into(), json!(headers).into()];
                 self.execute(&update, key.iter().cloned().chain(values).collect()).await?;
@@ -362,22 +427,6 @@ fn parse(text: String) -> serde_json::Value {
     serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text))
 }
 
-fn erased_payload(
-    event_id: Uuid,
-    event_type: &str,
-    version: i32,
-    payload: serde_json::Value,
-    marker: &mut Erased,
-) -> Result<serde_json::Value, EraseFailure> {
-    let schema_version = u16::try_from(version).unwrap_or(0);
-    let mut event = Envelope::new(event_type, schema_version, payload);
-    event.context.event_id = event_id;
-    match erase_original(&mut event, marker) {
-        Ok(()) => Ok(event.payload),
-        Err(problem) => Err(EraseFailure::Event { event_id, event_type: event.event_type, schema_version, problem }),
-    }
-}
-
 /// An erasure in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -390,20 +439,37 @@ pub struct ErasedAggregate {
     pub tenant: Option<String>,
     /// The time of the erasure, by the database clock.
     pub erased_at: DateTime<Utc>,
+    /// The person or process that requested it.
+    pub actor: String,
+    /// The reason that the actor gave.
+    pub reason: String,
+    /// The changes in the outbox.
+    pub erasure: Erasure,
 }
 
-/// Returns all erasures, oldest first.
-pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<ErasedAggregate>, StoreError> {
+/// Returns the erasures with an aggregate type and ID, or else all, oldest first.
+pub(crate) async fn list(
+    db: &DatabaseConnection,
+    aggregate: Option<[&str; 2]>,
+) -> Result<Vec<ErasedAggregate>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = "SELECT aggregate_type, aggregate_id, tenant, repaired_at FROM outbox_audit
-               WHERE kind = 'erase' ORDER BY audit_id";
+    let filter = if aggregate.is_some() { "AND aggregate_type = $1 AND aggregate_id = $2" } else { "" };
+    let sql = format!(
+        "SELECT aggregate_type, aggregate_id, tenant, repaired_at, actor, reason, report FROM outbox_audit
+         WHERE kind = 'erase' {filter} ORDER BY audit_id"
+    );
+    let values: Vec<Value> = aggregate.into_iter().flatten().map(Value::from).collect();
     let mut erasures = Vec::new();
-    for row in autocommit::query_all(db, || dialect.statement(sql, [])).await? {
+    for row in autocommit::query_all(db, || dialect.statement(&sql, values.clone())).await? {
         erasures.push(ErasedAggregate {
             aggregate_type: row.try_get("", "aggregate_type")?,
             aggregate_id: row.try_get("", "aggregate_id")?,
             tenant: row.try_get("", "tenant")?,
             erased_at: dialect.get_timestamp(&row, "repaired_at")?,
+            actor: row.try_get("", "actor")?,
+            reason: row.try_get("", "reason")?,
+            erasure: serde_json::from_str(&row.try_get::<String>("", "report")?)
+                .map_err(|error| StoreError::Corrupt { table: "outbox_audit", found: format!("report: {error}") })?,
         });
     }
     Ok(erasures)

@@ -108,6 +108,11 @@ pub(super) async fn destination(db: &DatabaseConnection) -> Result<Option<String
     Ok(read_owner(db).await?.and_then(|(owner, _)| owner.destinations.into_keys().next()))
 }
 
+/// Returns whether relays divide the events among destinations, of which a consumer may read only some.
+pub(crate) async fn has_several_destinations(db: &DatabaseConnection) -> Result<bool, StoreError> {
+    Ok(read_owner(db).await?.is_some_and(|(owner, _)| owner.destinations.len() > 1))
+}
+
 /// Describes the conflict if another name than `outbox_name` is recorded.
 pub(crate) async fn compare_name(db: &DatabaseConnection, outbox_name: &str) -> Result<Option<String>, StoreError> {
     let recorded = read_owner(db).await?.map(|(owner, _)| owner.outbox_name);

@@ -38,9 +38,6 @@ pub(crate) struct ReplaySpec {
     pub(crate) sequence_id: Option<String>,
     pub(crate) first_sequence: Option<i64>,
     pub(crate) last_sequence: Option<i64>,
-    /// Sequence IDs with a first and last number. If there are any, only their events are selected.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) ranges: Vec<(String, i64, i64)>,
     pub(crate) event_type: Option<String>,
     pub(crate) recorded_from: Option<DateTime<Utc>>,
     pub(crate) recorded_until: Option<DateTime<Utc>>,
@@ -77,24 +74,8 @@ impl ReplaySpec {
             params.and("e.recorded_at >=", self.recorded_from.map(|at| dialect.timestamp(at))),
             params.and("e.recorded_at <", self.recorded_until.map(|at| dialect.timestamp(at))),
             self.publication_filter(params, dialect),
-            self.range_filter(params),
         ]
         .concat()
-    }
-
-    /// Returns `AND` conditions that the event `e` is in one of the ranges.
-    fn range_filter(&self, params: &mut Params) -> String {
-        if self.ranges.is_empty() {
-            return String::new();
-        }
-        let (mut ids, mut conditions) = (Vec::new(), Vec::new());
-        for (id, first, last) in &self.ranges {
-            let (id, first, last) = (params.bind(id.as_str()), params.bind(*first), params.bind(*last));
-            conditions.push(format!("e.sequence_id = {id} AND e.aggregate_sequence BETWEEN {first} AND {last}"));
-            ids.push(id);
-        }
-        // The redundant list lets every database seek to the sequences.
-        format!(" AND e.sequence_id IN ({}) AND ({})", ids.join(", "), conditions.join(" OR "))
     }
 
     /// Returns `AND` conditions on the publication of the event `e`, which is either recorded or close to its save.

@@ -10,7 +10,7 @@ use crate::{
     db::{Dialect, StoreError},
     store::inbox::{
         instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION},
-        record::{ConsumerProgress, Stage},
+        record::{ConsumerProgress, Stage, Verification},
         registry::{self, Entry},
     },
 };
@@ -49,6 +49,9 @@ pub struct ConsumerHealth {
     pub last_error: Option<(Duration, String)>,
     /// Whether a source has found, within the last hour, that its broker dropped unread messages.
     pub has_lost_messages: bool,
+    /// The stored result of the last [verification](crate::admin::verify). An unknown result never replaces a loss.
+    pub verification: Option<Verification>,
+    pub(crate) verification_age: Option<Duration>,
 }
 
 impl ConsumerHealth {
@@ -104,6 +107,10 @@ pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>,
             last_progress: None,
             last_error: None,
             has_lost_messages: false,
+            verification: entry.and_then(|entry| entry.record.verification.clone()),
+            verification_age: entry.and_then(|entry| {
+                entry.record.verification.as_ref().map(|last| (entry.now - last.as_of).to_std().unwrap_or_default())
+            }),
         });
         add_instance(consumer, dialect, &row)?;
     }

@@ -269,14 +269,17 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
     relay.extend(writer.clone());
     let consumer = vec![
         insert("consumer_processed", "consumer_name, event_id"),
+        "UPDATE consumer_processed SET missed_type = NULL".into(),
         insert("consumer_parked", &format!("consumer_name, ordering_key, {event}, envelope, reason")),
         "UPDATE consumer_parked SET retry_at = NULL".into(),
         "DELETE FROM consumer_parked".into(),
         insert("consumer_positions", "consumer_name, ordering_key, last_sequence"),
         "UPDATE consumer_positions SET last_sequence = 0".into(),
         insert("consumer_repairs", "repair_id, consumer_name, event_id, kind, original, actor, reason"),
-        "UPDATE consumer_repairs SET original = original".into(),
+        "UPDATE consumer_repairs SET original = original, scrub_at = scrub_at".into(),
+        insert("consumer_effects", "consumer_name, event_id, step, state, call_id, busy_until"),
         "UPDATE consumer_effects SET response = response".into(),
+        "DELETE FROM consumer_effects".into(),
         "SELECT revision FROM consumer_meta".into(),
         insert("consumer_registry", "consumer_name, record"),
         "UPDATE consumer_registry SET record = record".into(),

@@ -1,23 +1,23 @@
 //! Reads both sides of a verification. No statement combines them, because they may be in different databases.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    time::Duration,
+};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::query::{fetch, fetch_one, get_unsigned, millis_since};
+use super::query::{fetch, fetch_one, get_unsigned};
 use crate::{
     db::{
         Dialect, StoreError,
         autocommit::{self, Plan},
         dialect::{json_list, millis, mysql},
     },
-    store::{
-        inbox::{after_name, instances::HEARTBEAT_TIMEOUT, parse_key},
-        outbox::feed::{END, IS_CLOSED},
-    },
+    store::inbox::{after_name, instances::HEARTBEAT_TIMEOUT, parse_key},
 };
 
 /// A sequence ID or an ordering key, and a sequence number.
@@ -28,6 +28,12 @@ pub(crate) const PAGE_ROWS: usize = 5_000;
 pub(crate) async fn now(db: &DatabaseConnection) -> Result<DateTime<Utc>, StoreError> {
     let dialect = Dialect::of(db)?;
     Ok(dialect.get_timestamp(&fetch_one(db, &format!("SELECT {} AS clock", dialect.now())).await?, "clock")?)
+}
+
+/// Returns a number that a failover changes.
+pub(crate) async fn server(db: &DatabaseConnection) -> Result<i64, StoreError> {
+    let sql = format!("SELECT {}", Dialect::of(db)?.server());
+    Ok(fetch_one(db, &sql).await?.try_get_by_index(0)?)
 }
 
 /// Counts the sequences named `name` by their producer ID.
@@ -78,9 +84,10 @@ fn of_producer<T>(rows: Vec<Option<(String, T)>>, producer_id: &str) -> Vec<Opti
 }
 
 /// An event in the log.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Logged {
     pub(crate) event_id: Uuid,
+    pub(crate) event_type: String,
     pub(crate) occurred_at: DateTime<Utc>,
     pub(crate) recorded_at: DateTime<Utc>,
     /// Equal to `recorded_at` unless the publication was recorded.
@@ -95,7 +102,7 @@ pub(crate) async fn logged(
     events: &[Numbered],
 ) -> Result<Vec<Option<Logged>>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let columns = "e.producer_id, e.event_id, e.occurred_at, e.recorded_at,
+    let columns = "e.producer_id, e.event_id, e.event_type, e.occurred_at, e.recorded_at,
         COALESCE((SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id), e.recorded_at)
           AS published_at,
         (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT NULL AS is_pending";
@@ -103,6 +110,7 @@ pub(crate) async fn logged(
     let found = look_up(db, name, events, columns, join, |row| {
         let event = Logged {
             event_id: dialect.get_uuid(row, "event_id")?,
+            event_type: row.try_get("", "event_type")?,
             occurred_at: dialect.get_timestamp(row, "occurred_at")?,
             recorded_at: dialect.get_timestamp(row, "recorded_at")?,
             published_at: dialect.get_timestamp(row, "published_at")?,
@@ -114,24 +122,34 @@ pub(crate) async fn logged(
     Ok(of_producer(found, producer_id))
 }
 
-/// Returns whether a relay may delete events that were published less than `millis` ago.
-pub(crate) async fn has_retention_below(db: &DatabaseConnection, millis: i64) -> Result<bool, StoreError> {
-    Ok(!fetch(db, "SELECT 1 FROM outbox_relays WHERE retention_ms < $1", &[millis.into()]).await?.is_empty())
+/// An event's place in its sequence. Sorts in the order in which events must be applied.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Located {
+    pub(crate) key: String,
+    pub(crate) sequence: i64,
+    pub(crate) event_id: Uuid,
+    pub(crate) recorded_at: DateTime<Utc>,
 }
 
-/// Returns the age of the oldest event that the consumer has yet to read from the feed, or 0. Returns `None` if it has
-/// no subscription, or has finished a closed feed.
-pub(crate) async fn unread_millis(db: &DatabaseConnection, consumer: &str) -> Result<Option<i64>, StoreError> {
+/// Returns the events among `ids` that are in the log.
+pub(crate) async fn locate(db: &DatabaseConnection, ids: &[Uuid]) -> Result<Vec<Located>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let [moved, pending] = ["min(f.oldest_at)", "min(e.recorded_at)"].map(|time| millis_since(dialect, time));
+    let (table, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
     let sql = format!(
-        "SELECT (SELECT {moved} FROM outbox_feed f WHERE f.next_position > s.next_position),
-           (SELECT {pending} FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id)
-         FROM outbox_subscriptions s WHERE s.consumer_name = $1 AND (s.next_position < {END} OR NOT {IS_CLOSED})"
+        "SELECT e.producer_id, e.sequence_name, e.sequence_id, e.aggregate_sequence, e.event_id, e.recorded_at
+         FROM {table} j {join} outbox_events e ON e.event_id = j.event_id"
     );
-    let Some(row) = fetch(db, &sql, &[consumer.into()]).await?.pop() else { return Ok(None) };
-    let (moved, pending): (Option<i64>, Option<i64>) = row.try_get_many_by_index()?;
-    Ok(moved.max(pending).or(Some(0)))
+    let (statement, mut events) = (dialect.statement(sql, [dialect.uuids(ids)]), Vec::new());
+    for row in autocommit::query_all(Plan::Custom(db), || statement.clone()).await? {
+        let (producer_id, name, id, sequence): (String, String, String, i64) = row.try_get_many_by_index()?;
+        events.push(Located {
+            key: format!("{producer_id}/{name}/{id}"),
+            sequence,
+            event_id: dialect.get_uuid(&row, "event_id")?,
+            recorded_at: dialect.get_timestamp(&row, "recorded_at")?,
+        });
+    }
+    Ok(events)
 }
 
 /// Returns the time before which cleanup may have deleted the consumer's inbox rows.
@@ -144,19 +162,42 @@ pub(crate) async fn expired_before(
     Ok(rows.first().map(|row| dialect.get_timestamp(row, "expired_before")).transpose()?)
 }
 
-/// Returns whether the consumer is paused or stopped, or leaves its messages in the broker for another reason.
-pub(crate) async fn is_held_back(db: &DatabaseConnection, consumer: &str) -> Result<bool, StoreError> {
+/// What a consumer can be expected to do. This only decides how long a verification waits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Outlook {
+    /// Whether an instance is running or starting, and the consumer is not paused.
+    pub(crate) is_active: bool,
+    /// Whether an instance reports its broker's progress, has a backlog, or is too young to have reported.
+    pub(crate) may_drain: bool,
+    /// Whether a parked event becomes due in time.
+    pub(crate) will_retry: bool,
+}
+
+pub(crate) async fn outlook(db: &DatabaseConnection, consumer: &str, within: Duration) -> Result<Outlook, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (now, timeout) = (dialect.now(), dialect.interval("$2"));
-    let sql = format!(
-        "SELECT 1 FROM consumer_registry WHERE consumer_name = $1 AND paused_at IS NOT NULL UNION ALL
-         SELECT 1 FROM consumer_instances
-         WHERE consumer_name = $1 AND state = 'stalled' AND heartbeat_at > {now} - {timeout} UNION ALL
-         SELECT 1 FROM consumer_instances WHERE consumer_name = $1 AND NOT EXISTS (
-           SELECT 1 FROM consumer_instances r
-           WHERE r.consumer_name = $1 AND r.state = 'running' AND r.heartbeat_at > {now} - {timeout})"
+    let (now, timeout, limit) = (dialect.now(), dialect.interval("$2"), dialect.interval("$3"));
+    let active = format!(
+        "SELECT 1 FROM consumer_instances i WHERE i.consumer_name = $1
+           AND i.state NOT IN ('stopped', 'stalled') AND i.heartbeat_at > {now} - {timeout}"
     );
-    Ok(!fetch(db, &sql, &[consumer.into(), millis(HEARTBEAT_TIMEOUT).into()]).await?.is_empty())
+    let sql = format!(
+        "SELECT (r.paused_at IS NULL AND EXISTS ({active})) AS is_active,
+           EXISTS ({active} AND (i.drained_at IS NOT NULL OR i.lag_events > 0
+             OR i.lag_events = 0 AND i.started_at > {now} - {timeout})) AS may_drain,
+           EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.retry_at <= {now} + {limit}
+             AND (q.reason IN ('failing', 'unavailable') OR q.retry_at <= {now})) AS will_retry
+         FROM consumer_registry r WHERE r.consumer_name = $1"
+    );
+    let values: [Value; 3] = [consumer.into(), millis(HEARTBEAT_TIMEOUT).into(), millis(within).into()];
+    let row = fetch(db, &sql, &values).await?.pop().ok_or(StoreError::RowMissing { table: "consumer_registry" })?;
+    let (is_active, may_drain, will_retry): (bool, bool, bool) = row.try_get_many_by_index()?;
+    Ok(Outlook { is_active, may_drain, will_retry })
+}
+
+/// Counts the missed events that are parked to run out of order.
+pub(crate) async fn count_late(db: &DatabaseConnection, consumer: &str) -> Result<u64, StoreError> {
+    let sql = "SELECT count(*) AS total FROM consumer_parked WHERE consumer_name = $1 AND late";
+    count(db, sql, &[consumer.into()]).await
 }
 
 /// Returns the producer IDs and sequence names of the consumer's positions.
@@ -242,12 +283,12 @@ pub(crate) async fn spans(
     .await
 }
 
-/// Returns whether each event is parked.
+/// Returns, for each event that is parked, whether it is late.
 pub(crate) async fn parked(
     db: &DatabaseConnection,
     consumer: &str,
     events: &[Numbered],
-) -> Result<Vec<bool>, StoreError> {
+) -> Result<Vec<Option<bool>>, StoreError> {
     // Select the index `consumer_parked_order`.
     let (hint, collation) = match Dialect::of(db)? {
         Dialect::Postgres => ("", r#"COLLATE "C""#),
@@ -258,8 +299,7 @@ pub(crate) async fn parked(
         "consumer_parked q {hint}
          ON q.consumer_name = $1 {collation} AND q.ordering_key = j.k AND q.aggregate_sequence = j.s"
     );
-    let found = look_up(db, consumer, events, "q.aggregate_sequence", &join, |_| Ok(())).await?;
-    Ok(found.iter().map(Option::is_some).collect())
+    look_up(db, consumer, events, "q.late", &join, |row| row.try_get("", "late")).await
 }
 
 /// Returns the events among `ids` that are in the inbox.

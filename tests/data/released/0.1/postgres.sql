@@ -265,6 +265,8 @@ CREATE TABLE outbox_audit (
   consumer_name text,
   -- The tenant of an erased aggregate.
   tenant text,
+  -- The result of an erasure, as JSON.
+  report text,
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type text,
   aggregate_id text,
@@ -596,11 +598,14 @@ CREATE TABLE consumer_processed (
   processed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
   -- Whether the event was discarded or replaced by a skip marker.
   skipped boolean NOT NULL DEFAULT false,
+  -- The type of an event that had no handler or that an operator skipped, until it is applied or dismissed.
+  missed_type text,
   PRIMARY KEY (consumer_name, event_id)
 );
 -- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
 -- makes this index inapplicable to lookups by event ID.
 CREATE INDEX consumer_processed_age ON consumer_processed (consumer_name, processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX consumer_processed_missed ON consumer_processed (consumer_name, missed_type) WHERE missed_type IS NOT NULL;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 -- A batch updates many rows of a page at once. The free space keeps their new versions there, without index entries.
@@ -631,6 +636,8 @@ CREATE TABLE consumer_parked (
   changed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   last_error text,
   since timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- Whether the event is applied regardless of its aggregate's position.
+  late boolean NOT NULL DEFAULT false,
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type text,
   reply_to text,
@@ -684,10 +691,13 @@ CREATE TABLE consumer_repairs (
   actor text NOT NULL,
   reason text NOT NULL,
   repaired_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- When an erasure next clears late writes. NULL once it has finished.
+  scrub_at timestamptz,
   -- The envelope after the repair. NULL unless the event was replaced or skipped.
   replacement jsonb
 );
 CREATE INDEX consumer_repairs_aggregate ON consumer_repairs (aggregate_key);
+CREATE INDEX consumer_repairs_scrub ON consumer_repairs (consumer_name, scrub_at) WHERE scrub_at IS NOT NULL;
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
 
 -- The heartbeats of consumer instances. A consumer is expected to run while it has a row.
@@ -705,6 +715,8 @@ CREATE TABLE consumer_instances (
   error_at timestamptz,
   -- When the source last found that its broker had dropped unread messages.
   loss_at timestamptz,
+  -- The group has acknowledged every message that its broker had at this time.
+  drained_at timestamptz,
   -- The event that is running alone in the process, or was when the process crashed.
   isolated_event uuid,
   PRIMARY KEY (consumer_name, instance_id)
@@ -718,7 +730,7 @@ CREATE TABLE consumer_effects (
   aggregate_key text,
   aggregate_sequence bigint,
   step text NOT NULL,
-  state text NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
+  state text NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown', 'attempt')),
   -- The latest attempt and its deadline.
   call_id uuid NOT NULL,
   busy_until timestamptz NOT NULL,
@@ -728,9 +740,13 @@ CREATE TABLE consumer_effects (
   last_error text,
   started_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   ended_at timestamptz,
+  -- Only in state `attempt`, which records a failure of the event. Its `call_id` is the instance.
+  event_type text,
+  expires_at timestamptz,
   PRIMARY KEY (consumer_name, event_id, step)
 );
 CREATE INDEX consumer_effects_aggregate ON consumer_effects (aggregate_key);
+CREATE INDEX consumer_effects_expiry ON consumer_effects (consumer_name, expires_at) WHERE expires_at IS NOT NULL;
 
 -- Saga instances. The row with an empty key registers the saga.
 CREATE TABLE consumer_sagas (

@@ -153,8 +153,8 @@ async fn dropping_a_type_releases_its_parked_events(db: TestDb) {
     broker.settle(&events[1]).await;
     assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["2 newer_version 0"]);
     db.run("UPDATE consumer_parked SET retry_at = NULL").await;
-    for was_stored in [true, false] {
-        assert_eq!(admin::drop_event_type(&db.conn, "billing", "order.raised", AUDIT).await.unwrap(), was_stored);
+    for count in [Some(1), None] {
+        assert_eq!(admin::drop_event_type(&db.conn, "billing", "order.raised", AUDIT).await.unwrap(), count);
         db.until("SELECT count(*) FROM consumer_parked", 0).await;
     }
     assert_eq!(audited(&db).await, ["drop_type"]);

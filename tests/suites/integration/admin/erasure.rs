@@ -145,7 +145,7 @@ pub async fn erase(db: &DatabaseConnection, id: i64) -> Result<(), Failed> {
 }
 
 /// Searches every column of the database, and returns the tables that contain the secret.
-async fn leaks(db: &TestDb) -> Vec<String> {
+pub async fn leaks(db: &TestDb) -> Vec<String> {
     let list = db.by_kind(
         "SELECT t.name || ' ' || c.name FROM sqlite_master t JOIN pragma_table_info(t.name) c WHERE t.type = 'table'",
         "SELECT CAST(concat(table_name, ' ', column_name) AS text) FROM information_schema.columns \
@@ -170,7 +170,7 @@ async fn leaks(db: &TestDb) -> Vec<String> {
 }
 
 /// Runs a relay until it has published `count` events.
-async fn publish(db: &TestDb, count: usize) -> Vec<Envelope> {
+pub async fn publish(db: &TestDb, count: usize) -> Vec<Envelope> {
     let recorder = Recorder::new();
     let relay = Box::pin(long_lease_relay(&db.conn, recorder.clone()).start()).await.unwrap();
     within(recorder.wait_for(count)).await;
@@ -221,6 +221,36 @@ impl Clinic {
                 tx.execute_unprepared("DELETE FROM contacts").await?;
                 Ok(())
             })
+    }
+
+    /// Returns a consumer that quarantines every admission, even an erased one.
+    fn stuck(&self) -> ConsumerBuilder {
+        Consumer::builder(self.db.conn.clone(), "clinic")
+            .retries(fast_retries().max_attempts(1))
+            .on(async |_: Admitted, _: Delivery, _: &Tx| Err(std::io::Error::other("disk failed").into()))
+    }
+
+    /// Lets five minutes pass, and runs another instance until the secret is gone.
+    async fn assert_scrubbed(&self) {
+        outbox_runtime::testing::advance_clock(&self.db.conn, Duration::from_mins(5)).await.unwrap();
+        let (broker, source) = Broker::new();
+        let running = tokio::spawn(self.stuck().run(source));
+        within(async {
+            while !leaks(&self.db).await.is_empty() {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        })
+        .await;
+        drop(broker);
+        within(running).await.unwrap().unwrap();
+    }
+
+    async fn steps(&self) -> i64 {
+        self.db.count("SELECT count(*) FROM consumer_effects WHERE state <> 'attempt'").await
+    }
+
+    async fn omissions(&self) -> Vec<String> {
+        self.db.texts("SELECT kind FROM consumer_repairs WHERE kind LIKE 'omit%' ORDER BY aggregate_sequence").await
     }
 
     /// Returns a consumer without ordering or handlers.
@@ -314,7 +344,9 @@ async fn event_that_cannot_be_erased_is_named_and_nothing_changes(db: TestDb) {
         ))
         .await;
         let log = db.log().await;
-        let Err(AdminError::Erase(error)) = erasure::erase(&db.conn, "patient", "1", AUDIT).await else {
+        let Err(AdminError::Erase(error)) =
+            erasure::erase(&db.conn, "patient", "1", AUDIT, erasure::EraseOptions::default()).await
+        else {
             panic!("{event_type} was erased");
         };
         assert!(matches!(*error, SaveError::NotErasable { .. }), "{error:?}");
@@ -383,7 +415,7 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
     assert_eq!(leaks(&clinic.db).await, ["consumer_effects", "consumer_parked", "consumer_repairs", "contacts"]);
 
     erase(&db.conn, 1).await.unwrap();
-    clinic.consume(&publish(&db, 1).await, &blocked).await;
+    Box::pin(clinic.run(clinic.stuck(), &publish(&db, 1).await, &blocked)).await;
     assert_eq!(leaks(&clinic.db).await, ["contacts"]);
     assert_eq!(clinic.parked_payloads().await[..2], [erased_payload(3), erased_payload(1)]);
 
@@ -404,9 +436,10 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
     Box::pin(clinic.run(projection.into(), &events[..1], &[])).await;
     assert_eq!(clinic.db.texts("SELECT email FROM contacts").await, [""; 4]);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
-    let verification = Verify::new(clinic.db.conn.clone(), "clinic").grace(Duration::ZERO).outbox(db.conn.clone());
+    let verification = Verify::new(clinic.db.conn.clone(), "clinic").wait(Duration::ZERO).outbox(db.conn.clone());
     let report = Box::pin(verification.run()).await.unwrap();
-    assert!(report.sequences == 1 && report.ranges.iter().all(|range| !range.state.is_problem()), "{report:?}");
+    assert_eq!(report.sequences, 1);
+    super::verify::assert_report(&report, admin::verify::Verdict::Lost, &["2 skipped"]);
 
     let recorder = Recorder::new();
     Box::pin(Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run()).await.unwrap();
@@ -545,7 +578,10 @@ async fn timer_is_erased_and_keeps_its_due_time(db: TestDb) {
     Box::pin(outbox_runtime::with_headers([("user", SECRET)], scheduled)).await.unwrap();
     assert!(leaks(&db).await.contains(&"outbox_timers".to_owned()));
 
-    assert_eq!(erasure::erase(&db.conn, "patient", "1", AUDIT).await.unwrap().events, 1);
+    assert_eq!(
+        erasure::erase(&db.conn, "patient", "1", AUDIT, erasure::EraseOptions::default()).await.unwrap().events,
+        1
+    );
     assert_eq!(leaks(&db).await, NOWHERE);
     assert_eq!(publish(&db, 2).await[1].event_type, Erased::TYPE);
 
@@ -553,6 +589,7 @@ async fn timer_is_erased_and_keeps_its_due_time(db: TestDb) {
     assert_eq!(timer.due_at, due_at);
     admin::timers::fire(&db.conn, timer.timer_id, AUDIT).await.unwrap();
     let fired = publish(&db, 1).await.remove(0);
+    assert!(fired.is_erased());
     assert!(!json!(fired).to_string().contains(SECRET));
     assert_eq!((fired.context.aggregate_sequence, fired.payload), (3, erased_payload(2)));
 }
@@ -589,7 +626,10 @@ async fn shared_sequence_is_erased_per_aggregate_without_the_struct(kind: Kind) 
     });
     Box::pin(saved).await.unwrap();
     let mut events = publish(&db, 3).await;
-    assert_eq!(erasure::erase(&db.conn, "outpatient", "1", AUDIT).await.unwrap().events, 1);
+    assert_eq!(
+        erasure::erase(&db.conn, "outpatient", "1", AUDIT, erasure::EraseOptions::default()).await.unwrap().events,
+        1
+    );
     assert_eq!(db.count("SELECT count(*) FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'").await, 2);
 
     events.extend(publish(&db, 1).await);
@@ -610,7 +650,11 @@ async fn exported_erasures_are_repeated_after_a_restore(kind: Kind) {
         ["erase", target[0], target[1], "--actor", "ada", "--reason", "requested", "--json", flag]
     };
     let planned = outbox_ok(&db, &command(["patient", "1"], "--dry-run")).await.json();
-    assert_eq!(planned, json!({ "aggregates": 1, "events": 2, "dry_run": true }));
+    let expected = json!({
+        "aggregates": 1, "events": 2, "dry_run": true, "unchanged": [], "unknown": [], "running_sagas": [],
+        "cleared": { "patient.admitted": ["address", "email", "insurance", "nickname"] },
+    });
+    assert_eq!(planned, expected);
     assert_eq!(outbox(&db, &command(["patient", "1"], "")[..8]).await.code, ExitCode::from(4));
     let unknown = outbox(&db, &command(["patent", "1"], "--yes")).await;
     assert!(unknown.stderr.contains("unknown aggregate type"), "{unknown:?}");
@@ -660,11 +704,12 @@ async fn secret_in_another_field_of_an_undecodable_payload_is_cleared(kind: Kind
 
     erase(&db.conn, 1).await.unwrap();
     events.extend(publish(&db, 1).await);
-    clinic.consume(&events, &["1 quarantined 1", "2 behind_parked 0", "3 behind_parked 0"]).await;
+    clinic.consume(&events, &[]).await;
     assert_eq!(leaks(&db).await, NOWHERE);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
     assert_eq!(db.log().await[1].payload, erased_payload(1));
-    assert_eq!(clinic.parked_payloads().await[1], erased_payload(1));
+    assert_eq!(*clinic.seen.lock().unwrap(), [""]);
+    assert_eq!(clinic.omissions().await, ["omit", "omit_effects"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -696,7 +741,10 @@ async fn shared_sequence_is_erased_under_every_former_name(kind: Kind) {
         db.run(&sql).await;
     }
     let mut events = publish(&db, 4).await;
-    assert_eq!(erasure::erase(&db.conn, "inmate", "1", AUDIT).await.unwrap().events, 3);
+    assert_eq!(
+        erasure::erase(&db.conn, "inmate", "1", AUDIT, erasure::EraseOptions::default()).await.unwrap().events,
+        3
+    );
     let intact = "SELECT aggregate_type FROM outbox_events WHERE CAST(payload AS text) LIKE '%s3cr3t%'";
     assert_eq!(db.texts(intact).await, ["carer"]);
     assert_eq!(erasure::list(&db.conn).await.unwrap().len(), 1);
@@ -730,6 +778,7 @@ async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(ki
         let consumer = || {
             Consumer::builder(clinic.db.conn.clone(), "clinic")
                 .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
+                .effects_for_erased_events()
                 .effects(async |event: Admitted, _: Delivery, effects: Effects| {
                     let ward = event.ward;
                     effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
@@ -746,17 +795,15 @@ async fn erased_response_neither_repeats_its_call_nor_drops_an_unfinished_one(ki
         let mut events = publish(&db, 1).await;
         erase(&db.conn, 1).await.unwrap();
         events.extend(publish(&db, 1).await);
-        Box::pin(clinic.run(consumer(), &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
-
-        clinic.repair(&events[0], Change::Retry).await;
-        Box::pin(clinic.run(consumer(), &[], expected)).await;
-        assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE attempt_count = 1").await, 2);
+        Box::pin(clinic.run(consumer(), &events, expected)).await;
+        let called_once = "SELECT count(*) FROM consumer_effects WHERE attempt_count = 1 AND state <> 'attempt'";
+        assert_eq!(clinic.db.count(called_once).await, 2);
     }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn attempt_that_an_erasure_overtakes_stores_nothing(kind: Kind) {
-    for (ward, expected) in [(1, &[][..]), (2, &["1 quarantined 1"][..])] {
+async fn attempt_that_an_erasure_overtakes_is_scrubbed(kind: Kind) {
+    for ward in [1, 2] {
         let clinic = Box::pin(Clinic::new(kind)).await;
         let events = Box::pin(original_and_marker(kind, ward)).await;
         let (original, marker) = events.split_at(1);
@@ -778,16 +825,18 @@ async fn attempt_that_an_erasure_overtakes_stores_nothing(kind: Kind) {
         let overtaking = async {
             within(barrier.wait()).await;
             Box::pin(clinic.run(consumer(), marker, &[])).await;
+            // The end of the attempt must schedule a scrub even if the last one has passed.
+            clinic.db.run("UPDATE consumer_repairs SET scrub_at = NULL").await;
             within(barrier.wait()).await;
         };
-        tokio::join!(Box::pin(clinic.run(consumer(), original, expected)), overtaking);
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
-        assert_eq!(clinic.db.rows("consumer_effects").await, 2);
+        tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), overtaking);
+        Box::pin(clinic.assert_scrubbed()).await;
+        assert_eq!(clinic.steps().await, 2);
     }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn step_that_starts_after_an_erasure_stores_nothing_even_briefly(kind: Kind) {
+async fn step_that_starts_after_an_erasure_is_scrubbed(kind: Kind) {
     let clinic = Box::pin(Clinic::new(kind)).await;
     let events = Box::pin(original_and_marker(kind, 1)).await;
     let (original, marker) = events.split_at(1);
@@ -795,10 +844,6 @@ async fn step_that_starts_after_an_erasure_stores_nothing_even_briefly(kind: Kin
     let consumer = || {
         let barrier = Arc::clone(&barrier);
         clinic.unordered().effects(move |event: Admitted, _: Delivery, effects: Effects| async move {
-            // The attempt is repeated with the erased event.
-            if event.email.is_empty() {
-                return Ok(());
-            }
             let (first, second) = (event.email.clone(), event.email);
             barrier.wait().await;
             barrier.wait().await;
@@ -816,8 +861,8 @@ async fn step_that_starts_after_an_erasure_stores_nothing_even_briefly(kind: Kin
         within(barrier.wait()).await;
         // A crash at this point would leave the rows as they are.
         within(barrier.wait()).await;
-        assert_eq!(clinic.db.rows("consumer_effects").await, 2);
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        assert_eq!(clinic.steps().await, 2);
+        Box::pin(clinic.assert_scrubbed()).await;
         within(barrier.wait()).await;
     };
     tokio::join!(Box::pin(clinic.run(consumer(), original, &[])), Box::pin(overtaking));
@@ -825,7 +870,7 @@ async fn step_that_starts_after_an_erasure_stores_nothing_even_briefly(kind: Kin
 
 /// The stalled instance repeats the step `bill`, and is the first to reach `mail`.
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn stalled_ordered_instance_stores_nothing_after_the_marker_is_applied(kind: Kind) {
+async fn stalled_ordered_instance_is_scrubbed_after_the_marker_is_applied(kind: Kind) {
     for step in ["bill", "mail"] {
         let clinic = Box::pin(Clinic::new(kind)).await;
         let events = Box::pin(original_and_marker(kind, 1)).await;
@@ -855,7 +900,7 @@ async fn stalled_ordered_instance_stores_nothing_after_the_marker_is_applied(kin
             // A crash at this point would leave the row as it is.
             within(barrier.wait()).await;
             assert_eq!(clinic.db.count("SELECT count(*) FROM consumer_effects WHERE state = 'succeeded'").await, 1);
-            assert_eq!(leaks(&clinic.db).await, NOWHERE);
+            Box::pin(clinic.assert_scrubbed()).await;
             within(barrier.wait()).await;
         };
         tokio::join!(Box::pin(clinic.run(stalled, &events[..1], &[])), Box::pin(overtaking));
@@ -866,13 +911,15 @@ async fn stalled_ordered_instance_stores_nothing_after_the_marker_is_applied(kin
 async fn unordered_consumer_keeps_no_response_for_an_event_that_follows_its_marker(kind: Kind) {
     let clinic = Box::pin(Clinic::new(kind)).await;
     let [original, marker] = Box::pin(original_and_marker(kind, 1)).await;
-    let consumer = clinic.unordered().effects(async |_: Admitted, _: Delivery, effects: Effects| {
-        effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
-        Ok(())
-    });
+    let consumer =
+        clinic.unordered().effects_for_erased_events().effects(async |_: Admitted, _: Delivery, effects: Effects| {
+            effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
+            Ok(())
+        });
     Box::pin(clinic.run(consumer, &[marker, original], &[])).await;
-    assert_eq!(clinic.db.rows("consumer_effects").await, 1);
-    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    assert_eq!(clinic.steps().await, 1);
+    Box::pin(clinic.assert_scrubbed()).await;
+    assert_eq!(clinic.db.count("SELECT count(scrub_at) FROM consumer_repairs").await, 0);
 }
 
 /// In ward 1, a step fails. In ward 2, the handler does.
@@ -884,6 +931,7 @@ async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_aft
         let consumer = clinic
             .unordered()
             .retries(fast_retries().max_attempts(attempts))
+            .effects_for_erased_events()
             .effects(async |event: Admitted, _: Delivery, effects: Effects| {
                 let lookup = async move || Ok::<Option<String>, CallError>(Some(SECRET.to_owned()));
                 effects.at_least_once("lookup", lookup).await?;
@@ -893,13 +941,14 @@ async fn unordered_consumer_keeps_no_outcome_of_an_event_that_is_quarantined_aft
                 Ok(())
             })
             .on(async |event: Admitted, _: Delivery, _: &Tx| {
-                anyhow::ensure!(event.ward == 1, "{SECRET} is unknown");
+                anyhow::ensure!(event.ward == 1, std::io::Error::other(SECRET));
                 Ok(())
             });
         let quarantined = format!("1 quarantined {attempts}");
         Box::pin(clinic.run(consumer, &[marker, original], &[quarantined.as_str()])).await;
-        assert_eq!(clinic.db.rows("consumer_effects").await, 2);
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        assert_eq!(clinic.steps().await, 2);
+        Box::pin(clinic.assert_scrubbed()).await;
+        assert_eq!(clinic.db.count("SELECT count(scrub_at) FROM consumer_repairs").await, 1);
     }
 }
 
@@ -913,10 +962,6 @@ async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerB
         let (step, commit) = (Arc::clone(&step), Arc::clone(&commit));
         configure(clinic.unordered())
             .effects(move |event: Admitted, _: Delivery, effects: Effects| async move {
-                // The attempt is repeated with the erased event.
-                if event.email.is_empty() {
-                    return Ok(());
-                }
                 step.wait().await;
                 step.wait().await;
                 effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
@@ -944,20 +989,20 @@ async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerB
         tokio::join!(Box::pin(clinic.run(consumer(), marker, &[])), Box::pin(starting_the_step));
         // A crash at this point would leave the row as it is.
         within(step.wait()).await;
-        assert_eq!(leaks(&clinic.db).await, NOWHERE);
+        Box::pin(clinic.assert_scrubbed()).await;
         within(step.wait()).await;
     };
     tokio::join!(Box::pin(clinic.run(consumer(), original, expected)), Box::pin(overtaking));
 }
 
 #[databases(postgres, mariadb)]
-async fn step_that_starts_while_the_marker_is_uncommitted_stores_nothing(kind: Kind) {
+async fn step_that_starts_while_the_marker_is_uncommitted_is_scrubbed(kind: Kind) {
     // SQLite allows one writer at a time.
     Box::pin(overtake_a_step(kind, |consumer| consumer, &[])).await;
 }
 
 #[databases(postgres, mariadb)]
-async fn step_that_a_reconciled_marker_overtakes_stores_nothing(kind: Kind) {
+async fn step_that_a_reconciled_marker_overtakes_is_scrubbed(kind: Kind) {
     let reconciling = |consumer: ConsumerBuilder| {
         consumer.order(OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(GapAction::Apply) })))
     };
@@ -965,7 +1010,7 @@ async fn step_that_a_reconciled_marker_overtakes_stores_nothing(kind: Kind) {
 }
 
 #[databases(postgres, mariadb)]
-async fn step_that_a_joining_marker_overtakes_stores_nothing(kind: Kind) {
+async fn step_that_a_joining_marker_overtakes_is_scrubbed(kind: Kind) {
     let joining = |consumer: ConsumerBuilder| consumer.order(OrderPolicy::Ordered).join_mid_stream(true);
     Box::pin(overtake_a_step(kind, joining, &["1 sequence_conflict 0"])).await;
 }
@@ -1078,7 +1123,11 @@ async fn erasure_in_a_shared_sequence_spares_other_tenants(kind: Kind) {
         Box::pin(with_tenant(tenant, saved)).await.unwrap();
     }
     let mut events = publish(&db, 4).await;
-    let erased = Box::pin(with_tenant("acme", erasure::erase(&db.conn, "outpatient", "1", AUDIT))).await;
+    let erased = Box::pin(with_tenant(
+        "acme",
+        erasure::erase(&db.conn, "outpatient", "1", AUDIT, erasure::EraseOptions::default()),
+    ))
+    .await;
     assert_eq!(erased.unwrap().events, 2);
 
     // One event of the other tenant arrives before the marker, and one after it.
@@ -1117,7 +1166,8 @@ async fn unread_event_of_the_feed_is_delivered_erased(db: TestDb) {
     erase(&db.conn, 1).await.unwrap();
     assert_eq!(leaks(&db).await, NOWHERE);
     let mut source = connect(&bus(&db), "stopped").await;
-    assert_eq!(next(&mut source).await.envelope().payload, erased_payload(1));
+    let event = next(&mut source).await.envelope().clone();
+    assert_eq!((event.is_erased(), event.payload), (true, erased_payload(1)));
 }
 
 #[databases(postgres)]
@@ -1236,6 +1286,7 @@ async fn skipped_marker_leaves_no_response(kind: Kind) {
     let consumer = || {
         Consumer::builder(clinic.db.conn.clone(), "clinic")
             .retries(fast_retries().max_attempts(1))
+            .effects_for_erased_events()
             .effects(async |event: Admitted, _: Delivery, effects: Effects| {
                 anyhow::ensure!(event.email.is_empty(), "not yet");
                 effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
@@ -1243,12 +1294,125 @@ async fn skipped_marker_leaves_no_response(kind: Kind) {
             })
             .on(async |_: Erased, _: Delivery, _: &Tx| Err(permanent("no good")))
     };
-    Box::pin(clinic.run(consumer(), &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
-    clinic.repair(&events[0], Change::Retry).await;
-    Box::pin(clinic.run(consumer(), &[], &["2 quarantined 1"])).await;
+    Box::pin(clinic.run(consumer(), &events, &["2 quarantined 1"])).await;
     let (target, marker) = (Target::Consumer("clinic"), events[1].context.event_id);
     repair::apply(&clinic.db.conn, target, marker, None, Change::Skip, crate::support::RETRY).await.unwrap();
     Box::pin(clinic.run(consumer(), &[], &[])).await;
-    assert_eq!(clinic.db.rows("consumer_effects").await, 1);
+    assert_eq!(clinic.steps().await, 1);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
+}
+
+async fn add_contact(event: Admitted, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    anyhow::ensure!(event.email.contains('@'), "invalid address");
+    tx.execute_unprepared(&format!("INSERT INTO contacts VALUES ('{}')", event.email)).await?;
+    Ok(())
+}
+
+async fn delete_contacts(tx: &Tx) -> Result<(), HandlerError> {
+    tx.execute_unprepared("DELETE FROM contacts").await?;
+    Ok(())
+}
+
+/// Appends an event of patient 1 that has no value to clear.
+async fn examine(db: &TestDb) {
+    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        Patient::append(tx, 1_i64, Examined { findings: BTreeMap::new(), ward: 1 }).await?;
+        Ok::<(), Failed>(())
+    });
+    Box::pin(saved).await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let projection = || Projection::builder(clinic.db.conn.clone(), "contacts").log(db.conn.clone());
+    admit(&db, 1, &[1]).await;
+    let events = publish(&db, 1).await;
+    Box::pin(clinic.run(projection().on(add_contact).into(), &events, &[])).await;
+    erase(&db.conn, 1).await.unwrap();
+    admit(&db, 2, &[1]).await;
+    publish(&db, 2).await;
+
+    let rebuilt = within(projection().on(add_contact).rebuild(delete_contacts)).await.unwrap();
+    let omitted: Vec<_> = rebuilt.omitted.iter().map(|one| (one.event_id, one.only_effects)).collect();
+    assert_eq!(omitted, [(events[0].context.event_id, false)]);
+    assert_eq!((clinic.db.rows("contacts").await, clinic.db.rows("consumer_parked").await), (1, 0));
+
+    let tolerant = projection().on(
+        async |event: Admitted, delivery: Delivery, tx: &Tx| {
+            if delivery.is_erased() { Ok(()) } else { add_contact(event, delivery, tx).await }
+        },
+    );
+    assert!(within(tolerant.rebuild(delete_contacts)).await.unwrap().omitted.is_empty());
+    assert_eq!(clinic.db.rows("contacts").await, 1);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    let consumer = || {
+        Consumer::builder(clinic.db.conn.clone(), "clinic")
+            .retries(fast_retries())
+            .on(add_contact)
+            .on(async |_: Examined, _: Delivery, _: &Tx| Err(permanent("row not found")))
+            .on(async |_: Erased, _: Delivery, tx: &Tx| delete_contacts(tx).await)
+    };
+    admit(&db, 1, &[1]).await;
+    let mut events = publish(&db, 1).await;
+    admit(&db, 1, &[1]).await;
+    examine(&db).await;
+    erase(&db.conn, 1).await.unwrap();
+    events.extend(publish(&db, 3).await);
+    Box::pin(clinic.run(consumer(), &events[..3], &["3 quarantined 1"])).await;
+    assert_eq!(leaks(&clinic.db).await, ["contacts"]);
+    Box::pin(clinic.run(consumer(), &events[3..], &[])).await;
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+    assert_eq!(clinic.omissions().await, ["omit"; 2]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn effects_are_omitted_only_for_an_event_that_has_lost_a_value(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    admit(&db, 1, &[1]).await;
+    examine(&db).await;
+    erase(&db.conn, 1).await.unwrap();
+    let consumer = clinic.consumer().effects(async |_: Examined, _: Delivery, effects: Effects| {
+        effects.at_least_once("bill", async move || Ok::<(), CallError>(())).await?;
+        Ok(())
+    });
+    Box::pin(clinic.run(consumer, &publish(&db, 3).await, &[])).await;
+    assert_eq!(clinic.db.texts("SELECT step FROM consumer_effects").await, ["bill"]);
+    assert_eq!(clinic.omissions().await, ["omit_effects"]);
+    assert_eq!(*clinic.seen.lock().unwrap(), [""]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn intact_event_blocks_the_marker_and_keeps_its_response_until_it_is_repaired(kind: Kind) {
+    let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
+    examine(&db).await;
+    erase(&db.conn, 1).await.unwrap();
+    let events = publish(&db, 2).await;
+    let consumer = clinic.consumer().effects(async |_: Examined, _: Delivery, effects: Effects| {
+        let found = effects.at_least_once("lookup", async move || Ok::<String, CallError>(SECRET.to_owned())).await?;
+        Err(permanent(found))
+    });
+    Box::pin(clinic.run(consumer, &events, &["1 quarantined 1", "2 behind_parked 0"])).await;
+    let stored = clinic.db.texts("SELECT COALESCE(response, last_error) FROM consumer_effects ORDER BY state").await;
+    assert_eq!(stored, ["[erased]".to_owned(), json!(SECRET).to_string()]);
+    clinic.repair(&events[0], Change::Skip).await;
+    clinic.consume(&[], &[]).await;
+    assert_eq!(leaks(&clinic.db).await, NOWHERE);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erased_event_starts_no_saga(db: TestDb) {
+    use crate::saga::fixture::{Orchestrator, envelope, placed, saga};
+
+    let mut event = envelope(&placed(1));
+    event.context.headers.insert(outbox_runtime::event::ERASED_HEADER.into(), "true".into());
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.broker.settle(&event).await;
+    shop.stop().await;
+    assert_eq!(db.rows("outbox_events").await, 0);
+    assert_eq!(db.texts("SELECT kind FROM consumer_repairs").await, ["omit_effects"]);
 }

@@ -3,6 +3,9 @@
 mod consumers;
 mod debezium;
 mod erasure;
+mod erasure_report;
+mod missed;
+mod periodic;
 mod producer_id;
 pub mod publication;
 pub mod repair_inbox;

@@ -1,8 +1,7 @@
-//! Verifying that a consumer has every event, and redelivering the missing ones.
+//! Verifying that a consumer has every event, and repairing the missing ones.
 
 use std::{
     cell::Cell,
-    process::ExitCode,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -14,19 +13,19 @@ use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{
-        self, ConsumerProgress,
-        verify::{EventState, Report, Verdict, Verify, VerifyError},
+        self, Cleanup, ConsumerProgress,
+        repair::Audit,
+        verify::{Action, EventState, Report, Verdict, Verify, VerifyError},
     },
     consumer::{ConsumerBuilder, OrderPolicy, effects::Effects},
     replay::Selection,
+    retention::CleanupConfig,
     testing::advance_clock,
     transport::{DatabaseBus, StartFrom},
 };
-use serde_json::json;
 
 use crate::{
     bus::fixture::{move_all, subscribe, until_read},
-    cli::outbox::outbox,
     consumer::{
         fixture::{Broker, effects, until, within},
         shop::{book, publish, raise, shop},
@@ -37,9 +36,10 @@ use crate::{
         order::OrderEvent,
     },
     relay::save_orders,
-    support::{Kind, TestDb, publisher::Recorder},
+    support::{Kind, TestDb},
 };
 
+pub const AUDIT: Audit<'static> = Audit::new("ada", "verification");
 const HOUR: Duration = Duration::from_hours(1);
 
 pub fn billing(db: &TestDb) -> ConsumerBuilder {
@@ -57,29 +57,64 @@ pub async fn run_and_stop(consumer: ConsumerBuilder, events: &[Envelope]) {
     within(running).await.unwrap().unwrap();
 }
 
-/// Also deletes the heartbeats, because a stopped consumer's events may still be in its broker.
-async fn consume(db: &TestDb, consumer: ConsumerBuilder, events: &[Envelope]) {
-    run_and_stop(consumer, events).await;
-    db.run("DELETE FROM consumer_instances").await;
+/// Runs the consumer without deliveries until `table` is empty.
+async fn run_until_empty(db: &TestDb, consumer: ConsumerBuilder, table: &str) {
+    let (broker, source) = Broker::new();
+    let running = tokio::spawn(consumer.run(source));
+    db.until(&format!("SELECT count(*) FROM {table}"), 0).await;
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+}
+
+pub async fn run_parked(db: &TestDb, consumer: ConsumerBuilder) {
+    run_until_empty(db, consumer, "consumer_parked").await;
+}
+
+/// Advances the clock by two hours, and lets the consumer delete its inbox rows.
+async fn expire(db: &TestDb, consumer: ConsumerBuilder) {
+    advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+    let config = CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0);
+    let consumer = consumer.inbox_retention(HOUR).redelivery_window(HOUR).cleanup_config(config);
+    run_until_empty(db, consumer, "consumer_processed").await;
 }
 
 fn numbered(events: &[Envelope], sequences: &[i64]) -> Vec<Envelope> {
     events.iter().filter(|event| sequences.contains(&event.context.aggregate_sequence)).cloned().collect()
 }
 
-fn verification(db: &TestDb) -> Verify {
-    Verify::new(db.conn.clone(), "billing").grace(Duration::ZERO)
+/// Assumes that the broker is drained, because [`Broker`] reports no progress.
+pub fn verification(db: &TestDb) -> Verify {
+    Verify::new(db.conn.clone(), "billing").wait(Duration::ZERO).assume_drained()
 }
 
 pub async fn verify(db: &TestDb) -> Report {
     verification(db).outbox(db.conn.clone()).run().await.unwrap()
 }
 
-/// Returns the report and the redelivered events.
-async fn repair(db: &TestDb) -> (Report, Vec<Envelope>) {
-    let recorder = Recorder::new();
-    let report = within(verification(db).repair_outbox(db.conn.clone(), recorder.clone()).run()).await.unwrap();
-    (report, recorder.log())
+/// Verifies from the recorded progress alone.
+pub async fn observe(db: &TestDb, wait: Duration) -> Report {
+    within(Verify::new(db.conn.clone(), "billing").outbox(db.conn.clone()).wait(wait).run()).await.unwrap()
+}
+
+/// Returns the report from before the action, and the number of resolved events.
+pub async fn resolve(verify: &Verify, action: Action) -> (Report, u64) {
+    let report = Box::pin(verify.run()).await.unwrap();
+    let resolved = Box::pin(verify.resolve(&report, action, AUDIT)).await.unwrap();
+    (report, resolved)
+}
+
+async fn repair(db: &TestDb) -> (Report, u64) {
+    resolve(&verification(db).outbox(db.conn.clone()), Action::Repair).await
+}
+
+async fn acknowledge(db: &TestDb) -> u64 {
+    resolve(&verification(db).outbox(db.conn.clone()), Action::Acknowledge).await.1
+}
+
+#[track_caller]
+pub fn assert_report(report: &Report, verdict: Verdict, events: &[&str]) {
+    assert_eq!(counts(report), events, "{report:?}");
+    assert_eq!(report.verdict(), verdict, "{report:?}");
 }
 
 fn counts(report: &Report) -> Vec<String> {
@@ -95,18 +130,22 @@ async fn lost_last_events_are_reported_and_repaired_once(db: TestDb) {
     let (ids, mut live) = shop(&db, 2, 4).await;
     live.retain(|event| event.context.aggregate_id == ids[0].to_string() || event.context.aggregate_sequence < 3);
     let consumer = || Consumer::builder(db.conn.clone(), "billing").on(book);
-    consume(&db, consumer(), &live).await;
-    let recent = Verify::new(db.conn.clone(), "billing").outbox(db.conn.clone()).run().await.unwrap();
-    assert_eq!(counts(&recent), ["2 waiting"]);
+    run_and_stop(consumer(), &live).await;
+    assert_report(&observe(&db, Duration::ZERO).await, Verdict::Unknown, &["2 pending"]);
 
-    let (report, sent) = repair(&db).await;
-    assert_eq!((report.verdict(), report.sequences, report.redelivered, sent.len()), (Verdict::Problems, 2, 2, 2));
+    let check = verification(&db).outbox(db.conn.clone());
+    let (report, queued) = resolve(&check, Action::Repair).await;
+    assert_eq!((report.verdict(), report.sequences, report.affected(Action::Repair), queued), (Verdict::Lost, 2, 2, 2));
     assert_eq!(ranges(&report), ["missing 3..=4"]);
     assert!(report.ranges[0].ordering_key.ends_with(&format!("/order/{}", ids[1])));
-    consume(&db, consumer(), &[sent, repair(&db).await.1].concat()).await;
+    assert_eq!(db.count("SELECT count(*) FROM consumer_repairs WHERE actor = 'ada'").await, 1);
+    // A stale report queues nothing, whether its events are parked or applied.
+    for _ in 0..2 {
+        assert_eq!(check.resolve(&report, Action::Repair, AUDIT).await.unwrap(), 0);
+        run_parked(&db, consumer()).await;
+    }
     assert_eq!(effects(&db.conn, &ids[1].to_string()).await, [1, 2, 3, 4]);
-    let (report, sent) = repair(&db).await;
-    assert_eq!((report.verdict(), report.events.len(), sent.len()), (Verdict::Complete, 0, 0));
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -122,51 +161,53 @@ async fn repair_does_not_affect_other_consumers(db: TestDb) {
             Ok(())
         })
     };
-    consume(&db, mail(), &numbered(&live, &[1])).await;
+    run_and_stop(mail(), &numbered(&live, &[1])).await;
     let booking = |name: &str| Consumer::builder(db.conn.clone(), name).on(book);
-    consume(&db, booking("billing"), &numbered(&live, &[1])).await;
+    run_and_stop(booking("billing"), &numbered(&live, &[1])).await;
 
-    let (_, sent) = repair(&db).await;
-    consume(&db, mail(), &sent).await;
+    assert_eq!(repair(&db).await.1, 2);
+    assert_eq!(db.texts("SELECT consumer_name FROM consumer_parked").await, ["billing"; 2]);
+    run_parked(&db, booking("billing")).await;
+    run_and_stop(mail(), &numbered(&live, &[1])).await;
     assert_eq!(calls.load(Ordering::Relaxed), 1);
-    consume(&db, booking("late"), &sent).await;
-    assert_eq!(db.rows("consumer_parked").await, 0);
-    consume(&db, booking("billing"), &sent).await;
     assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [1, 2, 3]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn parked_and_unpublished_events_are_not_missing(db: TestDb) {
     let (ids, live) = shop(&db, 1, 4).await;
-    consume(&db, billing(&db), &numbered(&live, &[1, 3])).await;
+    run_and_stop(billing(&db), &numbered(&live, &[1, 3])).await;
     raise(&db.conn, ids[0], 1).await;
-    let (report, sent) = repair(&db).await;
-    assert_eq!(counts(&report), ["2 missing", "1 parked", "1 waiting"]);
-    assert_eq!(sent.iter().map(|event| event.context.aggregate_sequence).collect::<Vec<_>>(), [2, 4]);
+    let report = verify(&db).await;
+    assert_report(&report, Verdict::Lost, &["2 missing", "2 pending"]);
+    assert_eq!(ranges(&report), ["missing 2..=2", "missing 4..=4"]);
 
     let now = db.by_kind("0", "now()", "now()");
     db.run(&format!("UPDATE consumer_registry SET paused_at = {now}")).await;
-    assert_eq!(counts(&verify(&db).await), ["2 unverified", "1 parked", "1 waiting"]);
+    assert_report(&observe(&db, Duration::ZERO).await, Verdict::Unknown, &["4 pending"]);
 
     db.run(r#"UPDATE consumer_registry SET record = REPLACE(record, '"live"', '"reading"'), paused_at = NULL"#).await;
-    let (report, sent) = repair(&db).await;
-    assert_eq!((report.verdict(), sent.len()), (Verdict::Inconclusive, 0));
+    let (report, queued) = repair(&db).await;
+    assert_eq!((report.verdict(), queued), (Verdict::Unknown, 0));
     assert!(matches!(report.progress, Some(ConsumerProgress::CatchingUp { .. })), "{report:?}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn consumer_is_ahead_of_restored_producer(db: TestDb) {
     let (ids, live) = shop(&db, 3, 3).await;
-    consume(&db, billing(&db), &live).await;
+    run_and_stop(billing(&db), &live).await;
     db.run(&format!("DELETE FROM outbox_sequences WHERE sequence_id = '{}'", ids[0])).await;
-    assert_eq!(ranges(&verify(&db).await), ["ahead 1..=3"]);
+    assert_eq!(ranges(&verify(&db).await), ["unrecoverable 1..=3"]);
     db.run(&format!("UPDATE outbox_sequences SET last_sequence = 1 WHERE sequence_id = '{}'", ids[1])).await;
-    assert_eq!(counts(&verify(&db).await), ["5 ahead"]);
+    assert_eq!(counts(&verify(&db).await), ["5 unrecoverable"]);
     // The producer has used a number again.
     let mut reused = live[0].clone();
     reused.context.event_id = uuid::Uuid::now_v7();
-    consume(&db, billing(&db), &[reused]).await;
-    assert_eq!(counts(&verify(&db).await), ["5 ahead", "1 conflict"]);
+    run_and_stop(billing(&db), &[reused]).await;
+    assert_eq!(counts(&verify(&db).await), ["6 unrecoverable"]);
+    // Only a reset of the positions resolves these.
+    assert_eq!(acknowledge(&db).await, 0);
+    assert_report(&verify(&db).await, Verdict::Lost, &["6 unrecoverable"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -180,6 +221,7 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     let first = save_orders(&db, 1, 1).await[0];
     let mut status = service.status().consumer("billing").unwrap();
     until(&mut status, |status| status.applied == 1 && status.caught_up).await;
+    db.until("SELECT count(*) FROM consumer_instances WHERE state = 'running'", 1).await;
     let is_done = Cell::new(false);
     let load = async {
         for _ in 0..20 {
@@ -190,7 +232,9 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     };
     let check = async {
         while !is_done.get() {
-            let report = verify(&db).await;
+            let report = observe(&db, Duration::ZERO).await;
+            assert_ne!(report.verdict(), Verdict::Lost, "{report:?}");
+            let report = observe(&db, HOUR).await;
             assert_eq!(report.verdict(), Verdict::Complete, "{report:?}");
         }
     };
@@ -199,26 +243,41 @@ async fn load_and_backlog_cause_no_false_report(db: TestDb) {
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     until_read(&db).await;
     within(service.stop()).await.unwrap();
+}
 
-    // An event has been pending for an hour, and then unread for another.
+#[databases(sqlite, postgres, mariadb)]
+async fn dead_consumer_of_the_feed_does_not_pass(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let source = DatabaseBus::new(db.conn.clone()).source();
+    let consumer = within(billing(&db).start_from(StartFrom::Beginning).start(source)).await.unwrap();
+    until(&mut consumer.status(), |status| status.caught_up).await;
+    let first = save_orders(&db, 1, 1).await[0];
+    until_read(&db).await;
+    within(consumer.stop()).await.unwrap();
+    assert_report(&observe(&db, Duration::ZERO).await, Verdict::Complete, &[]);
+
+    // The event is pending for 30 days, and then unread for 30 more.
     raise(&db.conn, first, 1).await;
-    advance_clock(&db.conn, HOUR).await.unwrap();
+    advance_clock(&db.conn, 720 * HOUR).await.unwrap();
+    assert_report(&observe(&db, Duration::ZERO).await, Verdict::Unknown, &["1 pending"]);
     move_all(&db).await;
-    assert_eq!(counts(&verify(&db).await), ["1 waiting"]);
-    advance_clock(&db.conn, HOUR).await.unwrap();
-    assert_eq!(counts(&verify(&db).await), ["1 waiting"]);
+    advance_clock(&db.conn, 720 * HOUR).await.unwrap();
+    assert_report(&observe(&db, Duration::ZERO).await, Verdict::Unknown, &["1 pending"]);
     db.run("UPDATE outbox_subscriptions SET next_position = next_position + 1").await;
-    assert_eq!(counts(&verify(&db).await), ["1 missing"]);
+    assert_report(&observe(&db, Duration::ZERO).await, Verdict::Lost, &["1 missing"]);
+    admin::unsubscribe(&db.conn, "billing", AUDIT).await.unwrap();
+    assert_eq!(observe(&db, Duration::ZERO).await.verdict(), Verdict::Unknown);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn unread_topics_are_listed_but_not_missing(db: TestDb) {
     let (_, live) = shop(&db, 1, 2).await;
-    consume(&db, billing(&db), &live).await;
+    let catch_all = Consumer::builder(db.conn.clone(), "billing").on(async |_: Envelope, _: Delivery, _: &Tx| Ok(()));
+    run_and_stop(catch_all, &live).await;
     db.run("INSERT INTO outbox_sequences SELECT 'memo', '', 2, producer_id, NULL FROM outbox_meta").await;
     let report = verify(&db).await;
-    assert_eq!((report.verdict(), report.events.len(), report.unread_types.len()), (Verdict::Inconclusive, 0, 1));
-    let only = |name: &'static str| verification(&db).outbox(db.conn.clone()).aggregate_type(name).run();
+    assert_eq!((report.verdict(), report.events.len(), report.unread_types.len()), (Verdict::Unknown, 0, 1));
+    let only = async |name: &str| verification(&db).outbox(db.conn.clone()).aggregate_type(name).run().await;
     assert_eq!(only("order").await.unwrap().verdict(), Verdict::Complete);
     assert!(matches!(only("typo").await, Err(VerifyError::UnknownAggregateType(_))));
     // The aggregate was renamed.
@@ -231,17 +290,16 @@ async fn consumer_that_started_from_now_lacks_only_later_events(db: TestDb) {
     let (ids, _) = shop(&db, 2, 2).await;
     advance_clock(&db.conn, HOUR).await.unwrap();
     let consumer = || billing(&db).start_from(StartFrom::Now);
-    consume(&db, consumer(), &[]).await;
+    run_and_stop(consumer(), &[]).await;
     raise(&db.conn, ids[0], 1).await;
-    consume(&db, consumer(), &publish(&db).await).await;
-    let report = verify(&db).await;
-    assert_eq!((report.verdict(), counts(&report)), (Verdict::Complete, vec!["4 before_start".to_owned()]));
+    run_and_stop(consumer(), &publish(&db).await).await;
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
 
     advance_clock(&db.conn, HOUR).await.unwrap();
     raise(&db.conn, ids[1], 1).await;
     save_orders(&db, 1, 2).await;
-    consume(&db, consumer(), &numbered(&publish(&db).await, &[2])).await;
-    assert_eq!(counts(&verify(&db).await), ["1 missing", "1 passed", "4 before_start"]);
+    run_and_stop(consumer(), &numbered(&publish(&db).await, &[2])).await;
+    assert_eq!(counts(&verify(&db).await), ["1 missing", "1 unhandled"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -254,7 +312,7 @@ async fn event_published_after_a_join_is_missing_however_old(db: TestDb) {
     db.run(&format!("UPDATE outbox_events SET event_id = {old_id} WHERE {is_pending}")).await;
     db.run(&format!("UPDATE outbox_pending SET event_id = {old_id}")).await;
     advance_clock(&db.conn, HOUR).await.unwrap();
-    consume(&db, billing(&db).join_mid_stream(true), &live).await;
+    run_and_stop(billing(&db).join_mid_stream(true), &live).await;
     advance_clock(&db.conn, HOUR).await.unwrap();
     let since = Utc::now() - TimeDelta::minutes(1);
     let lost = publish(&db).await;
@@ -266,26 +324,34 @@ async fn event_published_after_a_join_is_missing_however_old(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn joined_consumer_is_verified_after_its_inbox_has_expired(db: TestDb) {
     let (ids, _) = shop(&db, 1, 2).await;
-    let consumer = || billing(&db).start_from(StartFrom::Now).inbox_retention(HOUR).redelivery_window(HOUR);
-    consume(&db, consumer(), &[]).await;
+    let consumer = || billing(&db).start_from(StartFrom::Now);
+    run_and_stop(consumer(), &[]).await;
     advance_clock(&db.conn, HOUR).await.unwrap();
     raise(&db.conn, ids[0], 1).await;
-    consume(&db, consumer(), &publish(&db).await).await;
-    advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-    db.run("DELETE FROM consumer_processed").await;
-    assert_eq!(counts(&verify(&db).await), ["2 before_start"]);
+    run_and_stop(consumer(), &publish(&db).await).await;
+    expire(&db, consumer()).await;
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn events_of_stopped_consumer_may_be_in_its_broker(db: TestDb) {
+async fn events_may_be_in_the_broker_until_the_consumer_has_drained_it(db: TestDb) {
     let (_, live) = shop(&db, 1, 3).await;
     run_and_stop(billing(&db), &numbered(&live, &[1])).await;
     db.run("UPDATE consumer_instances SET state = 'stopped'").await;
-    let (report, sent) = repair(&db).await;
-    assert_eq!((counts(&report), sent.len()), (vec!["2 unverified".to_owned()], 0));
-    let now = db.by_kind("9000000000000000", "now()", "UTC_TIMESTAMP(6)");
-    db.run(&format!("UPDATE consumer_instances SET state = 'running', heartbeat_at = {now}")).await;
-    assert_eq!(counts(&verify(&db).await), ["2 missing"]);
+    advance_clock(&db.conn, 720 * HOUR).await.unwrap();
+    // Nothing can change, so this must return without waiting.
+    let check = Verify::new(db.conn.clone(), "billing").outbox(db.conn.clone()).wait(HOUR);
+    let (report, queued) = within(resolve(&check, Action::Repair)).await;
+    assert_report(&report, Verdict::Unknown, &["2 pending"]);
+    assert_eq!(queued, 0);
+
+    let past = db.by_kind("0", "'2000-01-01'", "'2000-01-01'");
+    let future = db.by_kind("9000000000000000", "'2255-01-01'", "'2255-01-01'");
+    db.run(&format!("UPDATE consumer_instances SET state = 'running', heartbeat_at = {future}")).await;
+    for (drained_at, expected) in [("NULL", "2 pending"), (past, "2 pending"), (future, "2 missing")] {
+        db.run(&format!("UPDATE consumer_instances SET drained_at = {drained_at}")).await;
+        assert_eq!(counts(&observe(&db, Duration::ZERO).await), [expected], "{drained_at}");
+    }
 }
 
 #[tokio::test]
@@ -293,9 +359,9 @@ async fn omitted_outbox_is_not_a_success() {
     let (db, inbox) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
     admin::set_producer_id(&db.conn, "orders").await.unwrap();
     let (_, live) = shop(&db, 1, 2).await;
-    consume(&inbox, billing(&inbox), &numbered(&live, &[1])).await;
+    run_and_stop(billing(&inbox), &numbered(&live, &[1])).await;
     let report = verify(&inbox).await;
-    assert_eq!((report.verdict(), report.sequences, report.other_producers.len()), (Verdict::Inconclusive, 0, 1));
+    assert_eq!((report.verdict(), report.sequences, report.other_producers.len()), (Verdict::Unknown, 0, 1));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -305,45 +371,73 @@ async fn shared_sequence_is_verified_and_repaired_as_a_whole(db: TestDb) {
         Wallet::open(id).book(5).save(&db.conn).await.unwrap();
     }
     let consumer = || billing(&db).on(async |_: Booked, _: Delivery, _: &Tx| Ok(()));
-    consume(&db, consumer(), &numbered(&publish(&db).await, &[1])).await;
+    run_and_stop(consumer(), &numbered(&publish(&db).await, &[1])).await;
     let report = verification(&db).outbox(db.conn.clone()).aggregate_type("wallet").run().await.unwrap();
     assert_eq!((report.sequences, ranges(&report)), (1, vec!["missing 2..=3".to_owned()]));
-    consume(&db, consumer(), &repair(&db).await.1).await;
+    assert_eq!(repair(&db).await.1, 2);
+    run_parked(&db, consumer()).await;
     let report = verify(&db).await;
     assert_eq!((report.verdict(), report.events.len()), (Verdict::Complete, 0));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn expired_events_are_unrecoverable(db: TestDb) {
+#[databases(sqlite, postgres, mariadb)]
+async fn expired_events_are_unrecoverable_until_acknowledged(db: TestDb) {
     let (_, live) = shop(&db, 1, 4).await;
-    consume(&db, billing(&db), &numbered(&live, &[1])).await;
+    run_and_stop(billing(&db), &numbered(&live, &[1])).await;
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence < 4").await;
-    let (report, sent) = repair(&db).await;
+    let (report, queued) = repair(&db).await;
     assert_eq!(ranges(&report), ["unrecoverable 2..=3", "missing 4..=4"]);
-    assert_eq!(sent.len(), 1);
+    assert_eq!((queued, acknowledge(&db).await), (1, 2));
+    run_parked(&db, billing(&db)).await;
+    assert_eq!(db.rows("consumer_processed").await, 2);
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn position_of_unordered_consumer_proves_nothing(db: TestDb) {
     let (_, live) = shop(&db, 1, 3).await;
     let consumer = || billing(&db).order(OrderPolicy::Ignore);
-    consume(&db, consumer(), &numbered(&live, &[1, 3])).await;
-    let (report, sent) = repair(&db).await;
+    run_and_stop(consumer(), &numbered(&live, &[1, 3])).await;
+    let (report, queued) = repair(&db).await;
     assert_eq!(ranges(&report), ["missing 2..=2"]);
-    consume(&db, consumer(), &sent).await;
+    assert_eq!(queued, 1);
+    run_parked(&db, consumer()).await;
     assert_eq!(verify(&db).await.verdict(), Verdict::Complete);
+}
 
-    consume(&db, consumer().inbox_retention(HOUR).redelivery_window(HOUR), &[]).await;
-    advance_clock(&db.conn, 2 * HOUR).await.unwrap();
-    db.run("DELETE FROM consumer_processed").await;
-    let (report, sent) = repair(&db).await;
-    assert_eq!((report.verdict(), report.count(EventState::Unverified), sent.len()), (Verdict::Inconclusive, 3, 0));
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn expired_evidence_is_unknown_until_acknowledged(db: TestDb) {
+    let (_, live) = shop(&db, 1, 3).await;
+    let consumer = || billing(&db).order(OrderPolicy::Ignore);
+    run_and_stop(consumer(), &live).await;
+    expire(&db, consumer()).await;
+    let (report, queued) = repair(&db).await;
+    assert_eq!((report.verdict(), report.count(EventState::Unknown), queued), (Verdict::Unknown, 3, 0));
+    acknowledge(&db).await;
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn regular_verification_stays_complete_across_both_cleanups(db: TestDb) {
+    let (ids, mut live) = shop(&db, 1, 1).await;
+    let consumer = || billing(&db).order(OrderPolicy::Ignore);
+    for _ in 0..2 {
+        run_and_stop(consumer(), &live).await;
+        assert_report(&verify(&db).await, Verdict::Complete, &[]);
+        expire(&db, consumer()).await;
+        assert_report(&verify(&db).await, Verdict::Complete, &[]);
+        assert_eq!(Box::pin(Cleanup::older_than(HOUR).run(&db.conn)).await.unwrap().deleted, 1);
+        assert_report(&verify(&db).await, Verdict::Complete, &[]);
+        raise(&db.conn, ids[0], 1).await;
+        live = publish(&db).await;
+    }
+    assert_report(&verify(&db).await, Verdict::Lost, &["1 missing"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn outboxes_may_differ_in_database_and_sort_order(db: TestDb) {
     let (inbox, other) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
-    consume(&inbox, billing(&inbox), &shop(&other, 1, 1).await.1).await;
+    run_and_stop(billing(&inbox), &shop(&other, 1, 1).await.1).await;
     admin::set_producer_id(&db.conn, "notes").await.unwrap();
     if db.kind == Kind::MariaDb {
         db.run("ALTER TABLE outbox_sequences MODIFY sequence_id varchar(255) COLLATE utf8mb4_general_ci NOT NULL")
@@ -363,42 +457,9 @@ async fn outboxes_may_differ_in_database_and_sort_order(db: TestDb) {
     let one = || verification(&inbox).outbox(db.conn.clone());
     let report = one().outbox(other.conn.clone()).run().await.unwrap();
     assert_eq!((report.sequences, report.other_producers.len()), (6_001, 0));
-    assert_eq!(ranges(&report), ["unrecoverable 1..=1", "ahead 1..=1"]);
+    assert_eq!(ranges(&report), ["unrecoverable 1..=1"; 2]);
+    let keys: Vec<_> = report.ranges.iter().map(|range| range.ordering_key.as_str()).collect();
+    assert_eq!((keys, report.affected(Action::Acknowledge)), (vec!["notes/memo/z", "notes/memo/c2"], 1));
     assert_eq!(one().run().await.unwrap().other_producers.len(), 1);
     assert!(matches!(one().outbox(db.conn.clone()).run().await, Err(VerifyError::DuplicateProducer(_))));
-}
-
-#[tokio::test]
-async fn command_reports_through_json_and_exit_codes() {
-    let (db, inbox) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
-    let (_, live) = shop(&db, 1, 3).await;
-    let run = async |extra: &[&str]| {
-        let args = ["verify", "--consumer", "billing", "--outbox", db.url.as_str(), "--grace", "0s", "--json"];
-        Box::pin(outbox(&inbox, &[&args[..], extra].concat())).await
-    };
-    assert_eq!(run(&[]).await.code, ExitCode::FAILURE);
-    consume(&inbox, billing(&inbox), &[]).await;
-    assert_eq!(run(&[]).await.code, ExitCode::from(5));
-    consume(&inbox, billing(&inbox), &numbered(&live, &[1])).await;
-    let found = run(&[]).await;
-    assert_eq!((found.code, &found.json()["events"]), (ExitCode::from(3), &json!({ "missing": 2 })));
-    assert_eq!(run(&["--repair"]).await.code, ExitCode::from(2));
-    assert_eq!(run(&["--repair", "--to", "bus"]).await.code, ExitCode::from(4));
-    assert_eq!(run(&["--repair", "--to", "bus", "--yes"]).await.json()["redelivered"], 2);
-    consume(&inbox, billing(&inbox), &live).await;
-    assert_eq!(run(&[]).await.code, ExitCode::SUCCESS);
-}
-
-#[tokio::test]
-async fn unavailable_outbox_makes_the_command_inconclusive_without_hiding_losses() {
-    let (db, empty) = (TestDb::new(Kind::Sqlite).await, TestDb::empty(Kind::Sqlite).await);
-    let (_, live) = shop(&db, 1, 2).await;
-    let args = ["verify", "--consumer", "billing", "--grace", "0s", "--json"];
-    let args = [&args[..], &["--outbox", empty.url.as_str(), "--outbox", db.url.as_str()]].concat();
-    for (sequence, code) in [(1, 3), (2, 5)] {
-        consume(&db, billing(&db), &numbered(&live, &[sequence])).await;
-        let output = Box::pin(outbox(&db, &args)).await;
-        assert_eq!(output.code, ExitCode::from(code), "{output:?}");
-        assert_eq!(output.json()["unavailable_outboxes"][0]["database"], admin::database_name(&empty.conn));
-    }
 }

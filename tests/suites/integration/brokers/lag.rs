@@ -1,6 +1,6 @@
 //! The lag that sources report, and their detection of dropped messages.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use outbox_brokers::{PARTITIONS, async_nats::jetstream, redis};
 use outbox_runtime::{
@@ -28,13 +28,20 @@ async fn publish(broker: &impl Broker, events: i64) {
     }
 }
 
-async fn until_lag(source: &impl Source, events: u64, has_lost_messages: bool) {
+async fn until_lag(source: &impl Source, events: u64, has_lost_messages: bool) -> Lag {
     within(async {
-        while source.lag().unwrap().await.ok() != Some(Lag::new(events, has_lost_messages)) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+        loop {
+            match source.lag().unwrap().await {
+                Ok(lag) if (lag.events, lag.has_lost_messages) == (events, has_lost_messages) => return lag,
+                _ => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
         }
     })
-    .await;
+    .await
+}
+
+fn is_drained(lag: &Lag) -> bool {
+    !lag.partitions.is_empty() && lag.partitions.values().all(Range::is_empty)
 }
 
 async fn drain(source: &mut impl Source, events: usize) {
@@ -44,12 +51,63 @@ async fn drain(source: &mut impl Source, events: usize) {
     until_lag(&*source, 0, false).await;
 }
 
-/// `prefetched` is the number of messages that the broker does not count.
+/// Checks a source without partitions. `prefetched` is the number of messages that the broker does not count.
 async fn assert_lag(broker: &impl Broker, prefetched: u64) {
     let mut source = connect(broker).await;
     publish(broker, 20).await;
-    until_lag(&source, 20 - prefetched, false).await;
+    assert!(until_lag(&source, 20 - prefetched, false).await.partitions.is_empty());
     drain(&mut source, 20).await;
+}
+
+/// Checks that only an acknowledgement passes a partition's end, and that it does so while later messages wait.
+async fn assert_progress(broker: &impl Broker) {
+    publish(broker, 1).await;
+    let mut source = connect(broker).await;
+    let delivery = within(source.next()).await.unwrap().unwrap();
+    let lag = until_lag(&source, 1, false).await;
+    let (name, first) = lag.partitions.iter().find(|(_, range)| !range.is_empty()).unwrap();
+
+    within(broker.publisher().await.unwrap().publish(&event("a", 2))).await.unwrap();
+    assert!(until_lag(&source, 2, false).await.partitions[name].start < first.end);
+    delivery.acknowledge().await.unwrap();
+    let busy = until_lag(&source, 1, false).await;
+    assert!(busy.partitions[name].start >= first.end && !is_drained(&busy), "{busy:?}");
+    drain(&mut source, 1).await;
+    assert!(is_drained(&until_lag(&source, 0, false).await));
+}
+
+#[stage(extended)]
+#[tokio::test]
+async fn kafka_reports_its_progress() {
+    assert_progress(&Kafka::start().await.subscribing()).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn nats_reports_its_progress() {
+    assert_progress(&Nats::start().await).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn redis_reports_its_progress() {
+    assert_progress(&Redis::start().await).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn emptied_and_deleted_redis_streams_are_drained() {
+    let broker = Redis::start().await;
+    let (source, mut connection) = (connect(&broker).await, broker.connection().await);
+    publish(&broker, 3).await;
+    assert!(!is_drained(&until_lag(&source, 3, false).await));
+    let keys: Vec<_> = (0..PARTITIONS).map(|partition| format!("{{outbox}}:{partition}")).collect();
+    for key in &keys {
+        redis::cmd("XTRIM").arg(key).arg("MAXLEN").arg(0).query_async::<()>(&mut connection).await.unwrap();
+    }
+    assert!(is_drained(&until_lag(&source, 0, true).await));
+    redis::cmd("DEL").arg(keys).query_async::<()>(&mut connection).await.unwrap();
+    assert!(is_drained(&until_lag(&source, 0, false).await));
 }
 
 #[tokio::test]

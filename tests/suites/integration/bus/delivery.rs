@@ -9,7 +9,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, Delivery, Service, Tx,
+    Consumer, Delivery, Envelope, Service, Tx,
     admin::{self, Cleanup},
     transport::{DatabaseBus, Publisher as _, Source as _},
 };
@@ -212,7 +212,7 @@ async fn handlers_of_one_consumer_use_two_threads_at_once(db: TestDb) {
     create_tables(&db).await;
     register(&db, "billing").await;
     let (blocked, have_met) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-    let billing = consumer(&db.conn, "billing").on(async move |_: TallyEvent, _: Delivery, _: &Tx| {
+    let billing = consumer(&db.conn, "billing").on(async move |_: Envelope, _: Delivery, _: &Tx| {
         while !have_met.load(SeqCst) {
             have_met.fetch_or(blocked.fetch_add(1, SeqCst) == 1, SeqCst);
             std::thread::sleep(Duration::from_millis(20));

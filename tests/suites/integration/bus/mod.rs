@@ -1,6 +1,7 @@
 //! The database transport.
 
 mod delivery;
+mod expiry;
 mod failover;
 mod feed;
 pub mod fixture;

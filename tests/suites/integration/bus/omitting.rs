@@ -6,7 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, HandlerError, Projection, Tx,
     admin::{
         self, ConsumerProgress, Consumption,
-        verify::{EventState, Verdict},
+        verify::{Action, EventState, Verdict},
     },
     consumer::ConsumerBuilder,
     testing::advance_clock,
@@ -15,7 +15,7 @@ use outbox_runtime::{
 
 use super::fixture::{until_read, within};
 use crate::{
-    admin::verify::{run_and_stop, verify},
+    admin::verify::{resolve, run_and_stop, verification, verify},
     consumer::shop::publish,
     projection::fixture::{
         Activity, Joined, apply, catch_up, caught_up, create_model, join, model, order, reset, start, totals,
@@ -77,7 +77,7 @@ async fn omitted_aggregate_leaves_no_inbox_rows_and_is_not_missing(db: TestDb) {
     start_and_seed(&db, old_release(&db), 1).await.stop().await.unwrap();
     assert_eq!(inbox(&db).await, [1, 1, 0]);
     assert_verifies(&db, Verdict::Complete, &[]).await;
-    assert_eq!(consumption(&db, "event_type = 'buy.ordered'").await, Consumption::Applied);
+    assert_eq!(consumption(&db, "event_type = 'buy.ordered'").await, Consumption::Unhandled);
     visit(&db, 1..=1).await;
     assert_eq!(consumption(&db, "event_type = 'user.visited'").await, Consumption::TimedOut);
 }
@@ -106,14 +106,14 @@ async fn rollout_and_rollback_miss_no_event_of_an_added_aggregate(db: TestDb) {
     db.until("SELECT count(*) FROM consumer_parked", 0).await;
     new.stop().await.unwrap();
     assert_eq!(model(&db).await, (USERS, 3 * USERS));
-    assert_verifies(&db, Verdict::Complete, &[(EventState::BeforeStart, USERS.unsigned_abs())]).await;
+    assert_verifies(&db, Verdict::Lost, &[(EventState::Unhandled, USERS.unsigned_abs())]).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn verification_expects_an_added_aggregate_from_its_addition(db: TestDb) {
+async fn omitted_and_lost_events_of_an_added_aggregate_are_reported_and_run(db: TestDb) {
     start_and_seed(&db, old_release(&db), 2).await.stop().await.unwrap();
     catch_up(&db, new_release(&db)).await;
-    assert_verifies(&db, Verdict::Complete, &[(EventState::BeforeStart, 2)]).await;
+    assert_verifies(&db, Verdict::Lost, &[(EventState::Unhandled, 2)]).await;
 
     advance_clock(&db.conn, Duration::from_secs(1)).await.unwrap();
     order(&db, 1..=2).await;
@@ -123,8 +123,17 @@ async fn verification_expects_an_added_aggregate_from_its_addition(db: TestDb) {
     until_read(&db).await;
     running.stop().await.unwrap();
     advance_clock(&db.conn, HOUR).await.unwrap();
-    let events = [(EventState::Missing, 1), (EventState::Passed, 1), (EventState::BeforeStart, 2)];
-    assert_verifies(&db, Verdict::Problems, &events).await;
+    let events = [(EventState::Missing, 1), (EventState::Unhandled, 3)];
+    assert_verifies(&db, Verdict::Lost, &events).await;
+
+    let check = verification(&db).outbox(db.conn.clone()).since(chrono::DateTime::UNIX_EPOCH);
+    assert_eq!(resolve(&check, Action::RunMissed).await.1, 3);
+    assert_eq!(resolve(&check, Action::Repair).await.1, 1);
+    let running = start(&db, new_release(&db)).await;
+    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    running.stop().await.unwrap();
+    assert_eq!(model(&db).await, (2, 5));
+    assert_verifies(&db, Verdict::Complete, &[]).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -141,7 +150,7 @@ async fn handled_type_of_an_unlisted_aggregate_is_applied(db: TestDb) {
     until_read(&db).await;
     running.stop().await.unwrap();
     assert_eq!((model(&db).await, inbox(&db).await), ((2, 0), [3, 2, 0]));
-    assert_verifies(&db, Verdict::Complete, &[(EventState::BeforeStart, 1)]).await;
+    assert_verifies(&db, Verdict::Complete, &[]).await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -60,7 +60,8 @@ async fn idle_service_stays_ready_and_reports_the_end_of_an_outage(db: TestDb) {
     let health = service.status().health();
     assert!(health.ready && health.reason.is_some(), "{health:?}");
 
-    db.run("ALTER TABLE outbox_subscribers RENAME COLUMN hidden TO slots").await;
+    // The query refreshes the schema that a SQLite connection has cached.
+    db.run("SELECT 1 FROM outbox_subscribers; ALTER TABLE outbox_subscribers RENAME COLUMN hidden TO slots").await;
     // This times out before the 35 seconds after which any silent source counts as recovered.
     within(until(&mut status, |status| status.health().ready)).await;
     within(service.stop()).await.unwrap();

@@ -53,7 +53,7 @@ async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) 
     assert_eq!(wait_for_consumer(&remote.conn, "remote", third, LONG).await.unwrap(), Consumption::Applied);
     assert_eq!(remote.rows("applied").await, 3);
     let wait = |name: &'static str, id: uuid::Uuid, timeout: Duration| wait_for_consumer(&db.conn, name, id, timeout);
-    assert_eq!(wait("orders", third, LONG).await.unwrap(), Consumption::Applied);
+    assert_eq!(wait("orders", third, LONG).await.unwrap(), Consumption::Unhandled);
     assert_eq!(wait("absent", third, SHORT).await.unwrap(), Consumption::TimedOut);
     assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Parked(Some(Reason::Quarantined)));
     db.until("SELECT count(*) FROM consumer_parked", 2).await;

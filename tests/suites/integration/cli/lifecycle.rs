@@ -115,6 +115,7 @@ async fn renamed_consumer_is_controlled_by_its_alias(db: TestDb) {
     for line in ["pause invoicing --yes", "drop-type invoicing order.raised --yes"] {
         let output = control(&db, line).await.json();
         assert_eq!(json!([output["consumer"], output["changed"]]), json!(["billing", true]));
+        assert_eq!(output["parked"].as_u64(), line.starts_with("drop-type").then_some(1));
     }
     assert_refused(&db, "drop-type billing order.raised --yes", "does not handle").await;
     assert_refused(&db, "remove biling --dry-run", "known consumers: billing").await;

@@ -10,3 +10,4 @@ pub mod outbox;
 pub mod shards;
 pub mod subscriptions;
 pub mod timers;
+pub mod verify;

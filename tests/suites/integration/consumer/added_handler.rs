@@ -2,7 +2,17 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{admin, event::SKIPPED_EVENT, prelude::*, testing::advance_clock};
+use outbox_runtime::{
+    admin::{
+        self, Consumption,
+        repair::{self, Change, Target},
+    },
+    consumer::{ConsumerError, OrderPolicy, permanent},
+    event::SKIPPED_EVENT,
+    prelude::*,
+    retention::CleanupConfig,
+    testing::advance_clock,
+};
 
 use super::{fixture::*, heartbeat::AUDIT};
 use crate::support::TestDb;
@@ -98,4 +108,75 @@ async fn batch_parks_unhandled_events_for_an_added_raw_handler(db: TestDb) {
     until(&mut old.status(), |status| status.ignored == 1).await;
     assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0"]);
     assert_eq!(effects(&db.conn, "a").await, [1]);
+}
+
+#[databases(sqlite)]
+async fn second_handler_or_effects_closure_for_a_type_is_refused(db: TestDb) {
+    let raw = async |_: Envelope, _: Delivery, _: &Tx| Ok(());
+    let batch = async |_: Vec<(Refunded, Delivery)>, _: &Tx| Ok(());
+    let call = async |_: Refunded, _: Delivery, _: Effects| Ok(());
+    for (builder, expected) in [
+        (billing(&db).on(refund).on(correct), "two handlers accept `ledger.refunded`"),
+        (billing(&db).on(refund).on_batch(batch), "two handlers accept `ledger.refunded`"),
+        (billing(&db).on(raw).on(raw), "two handlers accept `*`"),
+        (billing(&db).effects(call).effects(call), "two `effects` closures accept `ledger.refunded`"),
+    ] {
+        let error = within(builder.run(Broker::new().1)).await.unwrap_err();
+        assert!(matches!(&error, ConsumerError::InvalidConfig(problem) if problem.contains(expected)), "{error}");
+    }
+    let (consumer, _broker) = start(billing(&db).on(refund).on(raw).effects(call)).await;
+    consumer.stop().await.unwrap();
+}
+
+async fn missed_types(db: &TestDb) -> Vec<String> {
+    db.texts("SELECT missed_type FROM consumer_processed WHERE missed_type IS NOT NULL ORDER BY missed_type").await
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn unhandled_event_is_recorded_and_outlives_retention_once_its_type_has_a_handler(db: TestDb) {
+    make_ledger(&db.conn).await;
+    for (aggregate, batch_size) in [("single", 1), ("batched", 50)] {
+        let types = ["ledger.added", "ledger.returned", "ledger.unknown", SKIPPED_EVENT];
+        let events: Vec<_> = (1..).zip(types).map(|(sequence, name)| event_of(name, 1, aggregate, sequence)).collect();
+        let (broker, source) = Broker::new();
+        for event in &events {
+            broker.deliver(event).await;
+        }
+        let old = within(billing(&db).concurrency(1).batch_size(batch_size).start(source)).await.unwrap();
+        let expected = [Consumption::Applied, Consumption::Unhandled, Consumption::Unhandled, Consumption::Skipped];
+        for (event, expected) in events.iter().zip(expected) {
+            let wait = admin::wait_for_consumer(&db.conn, "billing", event.context.event_id, INTERVAL);
+            assert_eq!(within(wait).await.unwrap(), expected);
+        }
+        old.stop().await.unwrap();
+    }
+    advance_clock(&db.conn, 2 * INTERVAL).await.unwrap();
+    let cleanup = CleanupConfig::default().interval(Duration::from_millis(20));
+    let builder = billing(&db).redelivery_window(INTERVAL).inbox_retention(INTERVAL).cleanup_config(cleanup);
+    let (new, _broker) = start(builder.on(refund)).await;
+    db.until("SELECT count(*) FROM consumer_processed", 2).await;
+    new.stop().await.unwrap();
+    assert_eq!(missed_types(&db).await, ["ledger.returned"; 2]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn skipped_failure_is_missed_but_a_skipped_conflict_is_not(db: TestDb) {
+    make_ledger(&db.conn).await;
+    for (aggregate, order) in [("ordered", OrderPolicy::Ordered), ("unordered", OrderPolicy::Ignore)] {
+        let builder = billing(&db).order(order).on(async |_: Refunded, _: Delivery, _: &Tx| Err(permanent("closed")));
+        let (consumer, mut broker) = start(builder).await;
+        let skip = |id| repair::apply(&db.conn, Target::Consumer("billing"), id, None, Change::Skip, AUDIT);
+        let failing = event_of("ledger.refunded", 1, aggregate, 1);
+        broker.settle(&failing).await;
+        broker.settle(&event(aggregate, 2)).await;
+        skip(failing.context.event_id).await.unwrap();
+        db.until("SELECT count(*) FROM consumer_parked", 0).await;
+        if aggregate == "ordered" {
+            let conflict = event(aggregate, 2);
+            broker.settle(&conflict).await;
+            skip(conflict.context.event_id).await.unwrap();
+        }
+        consumer.stop().await.unwrap();
+    }
+    assert_eq!(missed_types(&db).await, ["ledger.refunded"; 2]);
 }

@@ -1,24 +1,19 @@
 //! The effect journal: stored responses, step names and retention.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex};
 
 use outbox_runtime::{
-    Consumer, Delivery, HandlerError, Tx,
+    Consumer, Delivery, Tx,
     consumer::{
         ConsumerError,
         effects::{EffectError, Effects, MAX_EFFECT_RESPONSE},
     },
 };
-use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use uuid::Uuid;
 
 use super::{
     effects::{Breakpoint, Point, billing, states},
     fixture::*,
-    shop::Gate,
 };
 use crate::{
     relay::age,
@@ -230,45 +225,10 @@ async fn journal_rows_are_deleted_with_their_inbox_row(db: TestDb) {
 }
 
 #[tokio::test]
-async fn startup_requires_journal_table_only_with_effects() {
+async fn startup_requires_journal_table_even_without_effects() {
     let db = TestDb::new(Kind::Sqlite).await;
     db.run("DROP TABLE consumer_effects").await;
     let (_broker, source) = Broker::new();
-    let mail = async |_: Added, _: Delivery, _: Effects| Ok::<_, HandlerError>(());
-    let result = within(Consumer::builder(db.conn.clone(), "mail").effects(mail).run(source)).await;
+    let result = within(Consumer::builder(db.conn.clone(), "mail").on(add::<1>).run(source)).await;
     assert!(matches!(result, Err(ConsumerError::Tables(_))));
-    let (broker, source) = Broker::new();
-    drop(broker);
-    within(Consumer::builder(db.conn.clone(), "mail").on(add::<1>).run(source)).await.unwrap();
-}
-
-#[tokio::test]
-#[ignore = "requires PostgreSQL"]
-async fn claim_that_expires_before_its_call_costs_no_attempt() {
-    let db = TestDb::new(Kind::Postgres).await;
-    let gate = Gate::new(|_| true);
-    let stall = gate.clone();
-    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).effects(
-        async move |_: Added, delivery: Delivery, effects: Effects| {
-            stall.pass(&delivery).await;
-            let ship = async |_: Uuid| {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                Ok(())
-            };
-            effects.timeout(Duration::from_secs(2)).reconciled("ship", async |_| Ok(None), ship).await?;
-            Ok(())
-        },
-    );
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
-    broker.deliver(&event("a", 1)).await;
-    gate.wait_for_arrivals(1).await;
-    let other = db.connect().await;
-    let lock = other.begin().await.unwrap();
-    lock.execute_unprepared("LOCK TABLE consumer_positions").await.unwrap();
-    gate.open();
-    db.until("SELECT count(*) FROM consumer_effects WHERE busy_until < clock_timestamp()", 1).await;
-    lock.rollback().await.unwrap();
-    broker.acknowledged().await;
-    assert_eq!(parked(&db.conn, "a").await, Vec::<String>::new());
 }

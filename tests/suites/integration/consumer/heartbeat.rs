@@ -48,7 +48,7 @@ struct Lagging(mpsc::Receiver<Incoming>, Lag);
 
 impl Source for Lagging {
     fn lag(&self) -> Option<LagFuture> {
-        Some(Box::pin(ready(Ok(self.1))))
+        Some(Box::pin(ready(Ok(self.1.clone()))))
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
@@ -98,6 +98,27 @@ async fn heartbeat_has_the_lag_progress_and_last_error(db: TestDb) {
     let warnings = findings(&db, Severity::Warning).await.concat();
     assert!(warnings.contains("2000 events behind") && warnings.contains("broker dropped"), "{warnings}");
     assert_eq!(outbox_ok(&db, &["status", "--json"]).await.json()["consumers"][0]["lag"], 2_000);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn heartbeat_shows_a_drained_broker_only_if_its_partitions_are_acknowledged(db: TestDb) {
+    let cases = [
+        ("estimated", Lag::default(), "IS NULL"),
+        ("behind", Lag::default().with_partition("0", 4..5), "< started_at"),
+        ("drained", Lag::default().with_partition("0", 5..5), "<= heartbeat_at"),
+    ];
+    for (name, lag, condition) in cases {
+        let (_broker, source) = Broker::new();
+        let builder = Consumer::builder(db.conn.clone(), name).start_from(StartFrom::Beginning).on(add::<1>);
+        let consumer = within(builder.start(Lagging(source, lag))).await.unwrap();
+        until(&mut consumer.status(), |status| status.lag.is_some()).await;
+        within(consumer.stop()).await.unwrap();
+        let filter = format!("consumer_name = '{name}' AND drained_at {condition}");
+        assert_eq!(db.count(&format!("SELECT count(*) FROM consumer_instances WHERE {filter}")).await, 1, "{name}");
+    }
+    let recent = "SELECT count(*) FROM consumer_instances
+                  WHERE drained_at > (SELECT min(started_at) FROM consumer_instances)";
+    assert_eq!(db.count(recent).await, 1);
 }
 
 #[tokio::test]

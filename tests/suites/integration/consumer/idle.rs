@@ -23,6 +23,10 @@ async fn idle_consumer_polls_once_per_second() {
     let started = Instant::now();
     db.run("SELECT pg_sleep(3)").await;
     let (statements, elapsed) = (tap.take(), started.elapsed());
+    // These two queries run once a minute.
+    let (scrubs, statements): (Vec<_>, Vec<_>) =
+        statements.into_iter().partition(|sql| sql.contains("scrub_at <=") || sql.contains("SELECT expires_at"));
+    assert!(scrubs.len() <= 2, "{scrubs:#?}");
     let limit = usize::try_from(elapsed.as_secs()).unwrap() + 3;
     assert!((1..=limit).contains(&statements.len()), "{elapsed:?}: {statements:#?}");
     assert!(tokio::time::timeout(Duration::ZERO, status.changed()).await.is_err());

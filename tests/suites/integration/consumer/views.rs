@@ -166,9 +166,10 @@ async fn skipped_older_event_is_counted_and_advances_position(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn skipped_older_event_reaches_handlers_that_read_it(db: TestDb) {
     make_ledger(&db.conn).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").older_versions(OlderVersions::Skip).on(add_recent).on(
-        async |paid: Paid, delivery: Delivery, tx: &Tx| add::<1>(Added { amount: paid.amount }, delivery, tx).await,
-    );
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .older_versions(OlderVersions::Skip)
+        .on(add_recent)
+        .on(async |_: Envelope, delivery: Delivery, tx: &Tx| add::<1>(Added { amount: 1 }, delivery, tx).await);
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     broker.settle(&event_of(TYPE, 1, "a", 1)).await;

@@ -1,9 +1,12 @@
 //! The health of consumers, and the forms that control them.
 
+use outbox_runtime::admin::verify::Verify;
+
 use super::{Billing, Page, Site, audit_log};
 use crate::{
+    admin::verify::{self, run_and_stop},
     cli::lifecycle::{CATCHING_UP, store_catch_up},
-    consumer::heartbeat::until_health,
+    consumer::{heartbeat::until_health, shop::shop},
     relay::age,
     support::{Kind, TestDb},
 };
@@ -60,4 +63,18 @@ async fn renamed_projection_is_shown_with_its_remaining_time() {
             page.assert(200, text);
         }
     }
+}
+
+#[tokio::test]
+async fn unhandled_event_and_last_verification_are_shown() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (_, live) = shop(&db, 1, 1).await;
+    run_and_stop(verify::billing(&db), &live).await;
+    db.run("UPDATE consumer_processed SET missed_type = 'order.placed'").await;
+    let site = Site::start(&db.conn).await;
+    site.get("reader", &format!("event?id={}", live[0].context.event_id)).await.assert(200, ">unhandled<");
+    site.get("reader", PAGE).await.assert(200, "Never verified");
+    let _report = Verify::new(db.conn.clone(), "billing").outbox(db.conn.clone()).run().await.unwrap();
+    site.get("reader", PAGE).await.assert(200, ">lost<");
+    site.get("reader", "overview").await.assert(200, "has lost 1 event");
 }

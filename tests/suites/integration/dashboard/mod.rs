@@ -1,5 +1,6 @@
 //! The dashboard, tested over HTTP. `browser.py` drives it with Chromium.
 
+mod attempts;
 mod consumers;
 mod follow;
 mod groups;

@@ -1,14 +1,12 @@
 //! The procedures of the guide's chapter on shards and tenants.
 
-use std::time::Duration;
-
 use checkout::events::Charged;
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, MigrateOptions, Projection, Tx,
     admin::{
         self, AdminError, erasure,
         repair::Audit,
-        verify::{EventState, Report, Verdict, Verify},
+        verify::{Action, EventState, Report, Verdict, Verify},
     },
     aggregate::{Append as _, IdempotencyKey, NotCancelSafe, SaveError, TxPolicy, save_all, with_tenant},
     consumer::{ConsumerBuilder, ProjectionBuilder, RebuildError},
@@ -20,6 +18,7 @@ use outbox_runtime::{
 use sea_orm::{ConnectionTrait as _, EntityTrait as _, Set};
 
 use crate::{
+    admin::verify::{resolve, verification},
     bus::fixture::{open, raise, start_relay},
     cli::outbox::outbox_ok,
     consumer::{
@@ -99,8 +98,6 @@ impl Inbox {
         self.0.until("SELECT count(*) FROM seen", total).await;
         drop(broker);
         within(running).await.unwrap().unwrap();
-        // A verification assumes that a stopped consumer's events are still in its broker.
-        self.0.run("DELETE FROM consumer_instances").await;
         self.0.texts("SELECT event FROM seen ORDER BY rowid").await
     }
 
@@ -109,14 +106,10 @@ impl Inbox {
         Box::pin(admin::reset_positions(&self.0.conn, "billing", &logs, Audit::new("ada", "failover"))).await
     }
 
-    /// Returns the report and the redelivered events.
-    async fn repair(&self, shards: &[&TestDb]) -> (Report, Vec<Envelope>) {
-        let recorder = Recorder::new();
-        let mut verify = Verify::new(self.0.conn.clone(), "billing").grace(Duration::ZERO);
-        for db in shards {
-            verify = verify.repair_outbox(db.conn.clone(), recorder.clone());
-        }
-        (within(verify.run()).await.unwrap(), recorder.log())
+    /// Returns the report and the number of queued events.
+    async fn repair(&self, shards: &[&TestDb]) -> (Report, u64) {
+        let verify = shards.iter().map(|db| db.conn.clone()).fold(verification(&self.0), Verify::outbox);
+        resolve(&verify, Action::Repair).await
     }
 
     async fn assert_complete(&self, shards: &[&TestDb], sequences: u64) {
@@ -151,9 +144,9 @@ async fn lost_events_of_a_moved_aggregate_are_repaired_from_each_log(kind: Kind)
     publish(&b).await;
     inbox.consume(&publish(&a).await[..1], 1).await;
 
-    let (report, sent) = inbox.repair(&[&a, &b]).await;
-    assert_eq!((report.count(EventState::Missing), report.events.len(), sent.len()), (2, 1, 2));
-    assert_eq!(inbox.consume(&sent, 3).await, ["a/tally/1 1", "a/tally/1 2", "a/tally/1 3"]);
+    let (report, queued) = inbox.repair(&[&a, &b]).await;
+    assert_eq!((report.count(EventState::Missing), report.events.len(), queued), (2, 1, 2));
+    assert_eq!(inbox.consume(&[], 3).await, ["a/tally/1 1", "a/tally/1 2", "a/tally/1 3"]);
     inbox.assert_complete(&[&a, &b], 1).await;
 }
 
@@ -430,7 +423,8 @@ async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
     let tx = db.begin().await;
     assert!(matches!(TenantTally::erase(&NotCancelSafe(&tx), 1_i64).await, Err(SaveError::TenantRequired { .. })));
     tx.rollback().await.unwrap();
-    let erased = Box::pin(erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"))).await;
+    let options = erasure::EraseOptions::default();
+    let erased = Box::pin(erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"), options)).await;
     assert!(format!("{erased:?}").contains("TenantRequired"), "{erased:?}");
     assert_eq!((db.rows("outbox_sequences").await, db.rows("outbox_audit").await), (0, 0));
 
@@ -483,7 +477,8 @@ async fn events_from_before_a_tenant_was_required_remain_erasable(db: TestDb) {
     tx.commit().await.unwrap();
     db.run("UPDATE outbox_events SET sequence_id = '1', headers = '{}'").await;
     db.run("UPDATE outbox_sequences SET sequence_id = '1'").await;
-    let erased = Box::pin(erasure::erase_partial(&db.conn, "tenant_tally", "1", Audit::new("ada", "request")));
+    let options = erasure::EraseOptions { partial: true, dry_run: false };
+    let erased = Box::pin(erasure::erase(&db.conn, "tenant_tally", "1", Audit::new("ada", "request"), options));
     assert_eq!(erased.await.unwrap().events, 1);
 }
 

@@ -156,13 +156,15 @@ fn secret_in_a_field_of_another_type_is_not_quoted() {
 #[tokio::test]
 #[ignore = "installs a tracing subscriber; requires nextest"]
 async fn handler_error_that_quotes_a_secret_is_not_logged() {
+    use outbox_runtime::consumer::safe;
+
     let log_file = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log_file.reopen().unwrap())).finish();
     let _guard = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
     let db = TestDb::new(Kind::Sqlite).await;
     let consumer = Consumer::builder(db.conn.clone(), "visas").retries(fast_retries().max_attempts(2)).on(
         async |event: VisaPaid, _: Delivery, _: &Tx| {
-            anyhow::ensure!(event.cents > 0, "declined {}", event.card);
+            anyhow::ensure!(event.cents > 0, anyhow::anyhow!("declined {}", event.card).context(safe("HTTP 503")));
             Ok(())
         },
     );
@@ -179,6 +181,7 @@ async fn handler_error_that_quotes_a_secret_is_not_logged() {
     assert!(shown.stdout.contains("declined s3cr3t"), "{shown:?}");
     let logs = fs::read_to_string(log_file.path()).unwrap();
     assert_eq!(logs.matches("[redacted: error group ").count(), 2, "{logs}");
+    assert_eq!(logs.matches("kind: other] HTTP 503").count(), 2, "{logs}");
     assert!(logs.contains("payload revealed"), "{logs}");
     assert_no_secrets(&[logs]);
 }

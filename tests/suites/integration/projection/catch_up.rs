@@ -176,7 +176,7 @@ async fn deadlock_is_retried_before_later_events(db: TestDb) {
     );
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&calls);
-    let projection = totals(&db.conn).on(async move |_: Joined, _: Delivery, tx: &Tx| {
+    let projection = totals_then(&db, async move |_: Joined, _: Delivery, tx: &Tx| {
         if counter.fetch_add(1, Ordering::SeqCst) < 3 {
             tx.execute_unprepared(deadlock).await?;
         }
@@ -191,7 +191,7 @@ async fn deadlock_is_retried_before_later_events(db: TestDb) {
 async fn projection_is_not_caught_up_while_an_event_of_its_log_is_parked(db: TestDb) {
     seed(&db, 1).await;
     order(&db, 2..=2).await;
-    let instance = start(&db, totals(&db.conn).on(require_user).retries(fast_retries().max_attempts(10_000))).await;
+    let instance = start(&db, totals_then(&db, require_user).retries(fast_retries().max_attempts(10_000))).await;
     until_progress(&db, |progress| *progress == ConsumerProgress::Finishing).await;
     // The progress is assessed several times during these retries.
     let failures = instance.status().borrow().failures;

@@ -4,7 +4,7 @@ use std::{ops::RangeInclusive, time::Duration};
 
 use outbox_runtime::{
     admin::{self, Cleanup, ConsumerProgress},
-    consumer::ConsumerStatus,
+    consumer::{ConsumerStatus, Handler},
     prelude::*,
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
@@ -118,9 +118,21 @@ pub fn totals(db: &DatabaseConnection) -> ProjectionBuilder {
     Projection::builder(db.clone(), "totals").on(apply)
 }
 
+/// Like [`totals`], but also calls `after` for the events of its set.
+pub fn totals_then<E: EventSet + Send + 'static>(db: &TestDb, after: impl Handler<E>) -> ProjectionBuilder {
+    Projection::builder(db.conn.clone(), "totals").on(async move |event: Activity, delivery: Delivery, tx: &Tx| {
+        apply(event, delivery.clone(), tx).await?;
+        let parts = E::decode(delivery.envelope()).unwrap_or_default();
+        for part in parts {
+            after.handle(part, delivery.clone(), tx).await?;
+        }
+        Ok(())
+    })
+}
+
 pub fn gated(db: &TestDb, gate: &Gate) -> ProjectionBuilder {
     let gate = gate.clone();
-    totals(&db.conn).on(async move |_: Activity, delivery: Delivery, _: &Tx| {
+    totals_then(db, async move |_: Activity, delivery: Delivery, _: &Tx| {
         gate.pass(&delivery).await;
         Ok(())
     })

@@ -56,7 +56,7 @@ async fn stale_instance_applies_nothing_after_a_takeover(db: TestDb) {
 async fn concurrent_projection_runs_on_every_instance(db: TestDb) {
     seed(&db, 20).await;
     let retries = fast_retries().max_attempts(1_000);
-    let projection = || totals(&db.conn).log(db.conn.clone()).concurrency(4).retries(retries).on(require_user);
+    let projection = || totals_then(&db, require_user).log(db.conn.clone()).concurrency(4).retries(retries);
     let mut instances = [start_on_broker(projection()).await, start_on_broker(projection()).await];
     for (instance, broker) in &mut instances {
         until(&mut instance.status(), |status| status.caught_up && !status.standby).await;
@@ -109,7 +109,7 @@ async fn projection_cannot_emit_or_change_timers(db: TestDb) {
         }
         Ok(())
     };
-    let instance = start(&db, totals(&db.conn).retries(fast_retries().max_attempts(1)).on(act)).await;
+    let instance = start(&db, totals_then(&db, act).retries(fast_retries().max_attempts(1))).await;
     until(&mut instance.status(), |status| status.quarantined == 2).await;
     for user in ["1", "2"] {
         let error = last_errors(&db.conn, user).await.concat();

@@ -215,7 +215,7 @@ async fn row_level_security_stops_cleanup_rebuilds_and_consumers() {
         register_projection(db, "totals").await;
         let projection = Projection::builder(pool.clone(), "totals").log(pool.clone());
         let projection = projection.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
-        assert_refused(Box::pin(projection.rebuild(async |_: &Tx| Ok(()))).await.map_err(Into::into));
+        assert_refused(Box::pin(projection.rebuild(async |_: &Tx| Ok(()))).await.map(drop).map_err(Into::into));
 
         for table in ["consumer_parked", "consumer_meta"] {
             db.run(&format!("ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")).await;

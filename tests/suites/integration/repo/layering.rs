@@ -9,7 +9,7 @@ use std::{
 use regex::Regex;
 
 /// A top-level module may import modules of earlier layers only.
-const LAYERS: [&[&str]; 12] = [
+const LAYERS: [&[&str]; 13] = [
     &["event", "fault", "settings"],
     &["telemetry", "saga", "backoff", "rate_limiter"],
     &["db"],
@@ -18,9 +18,10 @@ const LAYERS: [&[&str]; 12] = [
     &["retention", "timers"],
     &["transport"],
     &["aggregate", "relay", "consumer", "bus"],
-    &["replay", "service"],
+    &["replay"],
     &["schema"],
     &["admin"],
+    &["service"],
     &["testing", "prelude", "__private"],
 ];
 

@@ -4,15 +4,23 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Projection, Tx,
-    admin::{self, Consumption},
+    admin::{
+        self, Consumption,
+        verify::{Action, Verdict, Verify},
+    },
     transport::{DatabaseBus, StartFrom},
 };
 
 use super::{grants, on_both_databases};
 use crate::{
+    admin::verify::{assert_report, billing, resolve, run_and_stop},
     bus::fixture::{move_all, subscribe},
-    consumer::fixture::{Broker, until, within},
+    consumer::{
+        fixture::{Broker, until, within},
+        shop::publish,
+    },
     fixtures::order::{Order, OrderEvent},
+    relay::save_orders,
     support::RETRY,
 };
 
@@ -79,6 +87,32 @@ async fn log_privileges_are_sufficient_to_catch_up_and_rebuild() {
         let combined = fixture.login_as(&["outbox_operator", "outbox_consumer"]).await.db;
         within(totals(combined).rebuild(async |_: &Tx| Ok(()))).await.unwrap();
         assert_eq!(fixture.db.rows("consumer_processed").await, 1);
+    })
+    .await;
+}
+
+#[stage(extended)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn verification_privileges_are_sufficient() {
+    on_both_databases(false, async |fixture| {
+        let db = &fixture.db;
+        for statement in [READING_A_LOG, "\n## Verification\n"].map(|part| grants::statements(part, false)).concat() {
+            db.run(&fixture.prefix_roles(&statement)).await;
+        }
+        save_orders(db, 1, 3).await;
+        run_and_stop(billing(db), &publish(db).await[..1]).await;
+        db.run("DELETE FROM outbox_events WHERE aggregate_sequence < 3").await;
+        let verify_as = async |roles: &[&str]| {
+            let client = fixture.login_as(roles).await.db;
+            Verify::new(client.clone(), "billing").outbox(client).wait(Duration::ZERO)
+        };
+        let report = verify_as(&["outbox_consumer"]).await.run().await.unwrap();
+        assert_report(&report, Verdict::Unknown, &["2 pending"]);
+        let operator = verify_as(&["outbox_operator"]).await.assume_drained();
+        assert_eq!(resolve(&operator, Action::Acknowledge).await.1, 1);
+        let combined = verify_as(&["outbox_operator", "outbox_consumer"]).await.assume_drained();
+        assert_eq!(resolve(&combined, Action::Repair).await.1, 1);
     })
     .await;
 }

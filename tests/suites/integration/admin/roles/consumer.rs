@@ -55,6 +55,7 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
                  'ada', 'again', ordering_key, aggregate_sequence FROM consumer_parked";
     fixture.db.run(retry).await;
     broker.settle(&event_of("outbox.erased", 1, "a", 15)).await;
+    broker.settle(&event_of("ledger.unhandled", 1, "u", 1)).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
 

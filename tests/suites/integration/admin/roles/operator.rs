@@ -137,6 +137,7 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     assert!(admin::aggregate_types(db, admin::Schema::Inbox).await.unwrap().contains("ledger"));
     let listed = repair::list(db, Target::Consumer("billing"), None, 10).await.unwrap();
     let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);
+    assert!(!admin::attempts(db, "billing", a).await.unwrap().is_empty());
     repair::apply(db, Target::Consumer("billing"), a, None, Change::Retry, crate::support::RETRY).await.unwrap();
     repair::apply(
         db,
@@ -182,7 +183,7 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     drop(broker);
     within(running).await.unwrap().unwrap();
     admin::start_consumer(db, "billing", StartFrom::Beginning, AUDIT).await.unwrap();
-    assert!(admin::drop_event_type(db, "billing", "order.raised", AUDIT).await.unwrap());
+    assert!(admin::drop_event_type(db, "billing", "order.raised", AUDIT).await.unwrap().is_some());
     admin::reset_positions(db, "billing", std::slice::from_ref(db), AUDIT).await.unwrap();
     assert!(admin::pause_consumer(db, "billing", AUDIT).await.unwrap());
     // The last heartbeat is not guaranteed.

@@ -1,0 +1,58 @@
+//! Reports the events that the inbox has recorded as unhandled or skipped.
+
+use std::collections::BTreeMap;
+
+use uuid::Uuid;
+
+use super::{
+    report::{EventState, MAX_CANDIDATES, Report},
+    sides::{Origin, Subject},
+};
+use crate::{
+    db::StoreError,
+    store::{
+        inbox::missed::{self, Missed},
+        stats::verify as store,
+    },
+};
+
+/// `is_selected` filters by ordering key. The key of an event that is in no log is unknown, so the event always counts.
+pub(super) async fn collect(
+    subject: &Subject,
+    origins: &[Origin],
+    is_selected: &(dyn Fn(&str) -> bool + Sync),
+    report: &mut Report,
+) -> Result<(), StoreError> {
+    let Subject { db, name, record, .. } = subject;
+    let state = |row: &Missed| if row.is_skipped { EventState::Skipped } else { EventState::Unhandled };
+    // The pages omit parked events, and an operator may queue or skip one meanwhile.
+    let (late, mut after) = (store::count_late(db, name).await?, None);
+    loop {
+        let page = missed::page(db, name, record, after).await?;
+        let Some(last) = page.last() else { break };
+        after = Some(last.event_id);
+        let mut rows: BTreeMap<Uuid, Missed> = page.into_iter().map(|row| (row.event_id, row)).collect();
+        let ids: Vec<Uuid> = rows.keys().copied().collect();
+        let mut events = Vec::new();
+        for origin in origins {
+            events.extend(store::locate(&origin.db, &ids).await?);
+        }
+        events.sort();
+        for event in events {
+            if let Some(row) = rows.remove(&event.event_id)
+                && subject.selects(event.recorded_at)
+                && is_selected(&event.key)
+            {
+                report.add_logged(state(&row), event);
+            }
+        }
+        for row in rows.values().filter(|row| subject.selects(row.processed_at)) {
+            report.add_count(state(row), 1);
+            if report.candidates.unlogged.len() < MAX_CANDIDATES {
+                report.candidates.unlogged.push((row.event_id, row.processed_at));
+            }
+        }
+    }
+    report.add_count(EventState::Pending, late.max(store::count_late(db, name).await?));
+    Ok(())
+}

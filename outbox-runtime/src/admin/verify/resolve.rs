@@ -1,0 +1,102 @@
+//! Applies an action to the findings of a report. Each change checks again, under a lock, that it is still needed.
+
+use sea_orm::DatabaseConnection;
+use uuid::Uuid;
+
+use super::{
+    report::{Action, Candidates, Report},
+    sides::Subject,
+};
+use crate::{
+    admin::repair::Audit,
+    db::{Dialect, StoreError, autocommit},
+    store::{
+        inbox::{
+            missed,
+            registry::{Entry, Registry},
+            repair::audit_statement,
+        },
+        outbox::history,
+        stats::verify::Located,
+    },
+};
+
+const EVENTS_PER_DISMISSAL: usize = 1_000;
+/// The budget for reading one event. A larger event takes a second query.
+const READ_BYTES: usize = 16 * 1024 * 1024;
+
+/// Returns the number of events that were changed.
+pub(super) async fn apply(
+    subject: &Subject,
+    outboxes: &[DatabaseConnection],
+    report: &Report,
+    action: Action,
+    audit: Audit<'_>,
+) -> Result<u64, StoreError> {
+    let (Subject { db, name, .. }, found) = (subject, &report.candidates);
+    let kind = match action {
+        Action::Repair => "repair",
+        Action::RunMissed => "run_missed",
+        Action::Dismiss => "dismiss",
+        Action::Acknowledge => "acknowledge",
+    };
+    // The entry comes first, so that an interruption cannot lose it.
+    let (count, fields) = (format!("events: {}", report.affected(action)), [kind, audit.actor, audit.reason]);
+    let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(&count), fields);
+    autocommit::execute(db, &entry).await?;
+    match action {
+        Action::Repair => enqueue(subject, outboxes, &found.missing, false).await,
+        Action::RunMissed => enqueue(subject, outboxes, &found.missed, true).await,
+        Action::Dismiss => dismiss(subject, found).await,
+        Action::Acknowledge => acknowledge(subject, found).await,
+    }
+}
+
+async fn enqueue(
+    subject: &Subject,
+    outboxes: &[DatabaseConnection],
+    events: &[Located],
+    is_late: bool,
+) -> Result<u64, StoreError> {
+    let Subject { db, name, record, .. } = subject;
+    let mut events: Vec<_> = events.iter().filter(|event| !is_late || subject.selects(event.recorded_at)).collect();
+    events.sort();
+    let mut queued = 0;
+    for Located { event_id, .. } in events {
+        for outbox in outboxes {
+            // Reading each event just before its copy keeps a long action from outlasting an erasure.
+            let Some(row) = history::read_ids(outbox, &[*event_id], READ_BYTES).await?.rows.pop() else { continue };
+            let corrupt = |_| StoreError::Corrupt { table: "outbox_events", found: format!("event {event_id}") };
+            let event = row.event.map_err(corrupt)?;
+            queued += u64::from(Box::pin(missed::enqueue(db, name, record, &event, is_late)).await?);
+            break;
+        }
+    }
+    Ok(queued)
+}
+
+async fn dismiss(subject: &Subject, found: &Candidates) -> Result<u64, StoreError> {
+    let mut events = found.unlogged.clone();
+    events.extend(found.missed.iter().map(|event| (event.event_id, event.recorded_at)));
+    let ids: Vec<Uuid> = events.into_iter().filter(|(_, time)| subject.selects(*time)).map(|(id, _)| id).collect();
+    let mut dismissed = 0;
+    for chunk in ids.chunks(EVENTS_PER_DISMISSAL) {
+        dismissed += Box::pin(missed::dismiss(&subject.db, &subject.name, chunk)).await?;
+    }
+    Ok(dismissed)
+}
+
+async fn acknowledge(subject: &Subject, found: &Candidates) -> Result<u64, StoreError> {
+    let Subject { db, name, .. } = subject;
+    let mut acknowledged = found.expired;
+    for gap in &found.gaps {
+        if Box::pin(missed::pass(db, name, &gap.ordering_key, gap.first, gap.last)).await? {
+            acknowledged += gap.count();
+        }
+    }
+    let (registry, settle) = (Registry::of(db, name)?, |entry: &mut Entry| entry.record.settle(&found.clocks));
+    if found.expired > 0 {
+        registry.update(db, &settle).await?;
+    }
+    Ok(acknowledged)
+}

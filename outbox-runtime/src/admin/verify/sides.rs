@@ -1,0 +1,108 @@
+//! The consumer and the outboxes, as they were when a verification began.
+
+use std::collections::BTreeMap;
+
+use chrono::{DateTime, Utc};
+use sea_orm::DatabaseConnection;
+
+use super::{error::VerifyError, report::Report};
+use crate::{
+    db::StoreError,
+    store::{
+        inbox::{
+            record::{ConsumerProgress, Record, Stage},
+            registry::{self, Entry, Registry},
+        },
+        migrations::Schema,
+        outbox::{names, owner, producer},
+        stats::verify as store,
+    },
+};
+
+/// A producer ID and a sequence name.
+pub(super) type Prefix = (String, String);
+
+/// The consumer's side of a verification.
+pub(super) struct Subject {
+    pub(super) db: DatabaseConnection,
+    pub(super) name: String,
+    pub(super) record: Record,
+    as_of: DateTime<Utc>,
+    since: Option<DateTime<Utc>>,
+}
+
+impl Subject {
+    pub(super) async fn load(
+        db: &DatabaseConnection,
+        consumer: &str,
+        since: Option<DateTime<Utc>>,
+    ) -> Result<Self, VerifyError> {
+        Schema::Inbox.check(db).await?;
+        Schema::Inbox.check_settings(db).await?;
+        let found = registry::find(db, consumer).await?;
+        let Entry { name, record, now, .. } = found.ok_or_else(|| VerifyError::UnknownConsumer(consumer.to_owned()))?;
+        Ok(Self { db: db.clone(), name, record, as_of: now, since })
+    }
+
+    /// Returns whether an unhandled or skipped event from this time is selected.
+    pub(super) fn selects(&self, time: DateTime<Utc>) -> bool {
+        self.since.is_none_or(|since| time >= since)
+    }
+
+    pub(super) fn empty_report(&self) -> Report {
+        let mut report = Report { as_of: self.as_of, is_projection: self.record.is_projection, ..Report::default() };
+        report.candidates.owner = (self.name.clone(), self.record.generation);
+        report
+    }
+
+    /// Returns the consumer's progress if that prevents a verification, or if earlier reads may no longer be true.
+    pub(super) async fn obstacle(&self, origins: &[Origin]) -> Result<Option<ConsumerProgress>, StoreError> {
+        let entry = Registry::of(&self.db, &self.name)?.load(&self.db).await?;
+        let record = &entry.record;
+        // A consumer that only runs in `deliver_pending` never subscribes.
+        let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.subscription.is_some())
+            || record.waiting.is_some()
+            || !record.needs_rebuild.is_empty()
+            || record.catch_up.finished_at != self.record.catch_up.finished_at;
+        if is_blocked {
+            return Ok(Some(entry.progress()));
+        }
+        let mut has_changed = (record.server, record.subscription) != (self.record.server, self.record.subscription);
+        for origin in origins {
+            has_changed |= store::server(&origin.db).await? != origin.server;
+        }
+        let reason = "a database server or the subscription changed during the verification";
+        Ok(has_changed.then(|| ConsumerProgress::Unknown { reason: reason.to_owned() }))
+    }
+}
+
+/// The producer's side of a verification.
+pub(super) struct Origin {
+    pub(super) db: DatabaseConnection,
+    pub(super) producer_id: String,
+    /// The database's time before any sequence was read.
+    pub(super) clock: DateTime<Utc>,
+    server: i64,
+    pub(super) has_several_destinations: bool,
+    /// The number of sequences by producer ID and name.
+    pub(super) stored: BTreeMap<Prefix, u64>,
+}
+
+impl Origin {
+    pub(super) async fn load(db: &DatabaseConnection) -> Result<Self, StoreError> {
+        Schema::Outbox.check(db).await?;
+        Schema::Outbox.check_settings(db).await?;
+        let (producer_id, clock, server) = (producer::id(db).await?, store::now(db).await?, store::server(db).await?);
+        let has_several_destinations = owner::has_several_destinations(db).await?;
+        let mut stored = BTreeMap::new();
+        for name in names::sequence_names(db).await? {
+            let mut counts = store::count_sequences(db, &name).await?;
+            // The name is only in the log.
+            if counts.is_empty() {
+                counts.insert(producer_id.clone(), 0);
+            }
+            stored.extend(counts.into_iter().map(|(id, count)| ((id, name.clone()), count)));
+        }
+        Ok(Self { db: db.clone(), producer_id, clock, server, has_several_destinations, stored })
+    }
+}

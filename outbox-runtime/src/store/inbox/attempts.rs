@@ -1,0 +1,117 @@
+//! The latest failed attempts of each event. They are rows of `consumer_effects`, so erasure and cleanup reach them.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult, Value};
+use uuid::Uuid;
+
+use super::scope::{ConsumerScope, aggregate_key_of};
+use crate::{
+    db::{StoreError, Tx, autocommit, dialect::millis},
+    event::Envelope,
+};
+
+const KEPT_PER_EVENT: u32 = 5;
+const RETENTION: Duration = Duration::from_hours(7 * 24);
+const DELETE_BATCH: u64 = 1_000;
+
+/// A consumer's failed attempt to process an event. Returned by [`attempts`].
+#[derive(Clone, derive_more::Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Attempt {
+    /// The number of the attempt. Retries during an outage share one, and a repair restarts the count.
+    pub number: u32,
+    /// When the failure was recorded, by the database clock.
+    pub at: DateTime<Utc>,
+    /// The [instance](crate::admin::ConsumerInstance) that made the attempt.
+    pub instance_id: Uuid,
+    /// The type of the event.
+    pub event_type: String,
+    /// The full text, which may quote the payload. Show it through [`redacted_error`](crate::admin::redacted_error).
+    #[debug(skip)]
+    pub error: String,
+}
+
+/// Returns up to five of a consumer's latest failed attempts at an event, oldest first, even if a retry has succeeded.
+///
+/// An attempt is kept for seven days, or until cleanup deletes the event's inbox row. An erasure clears its error.
+///
+/// # Errors
+/// Fails if the database cannot be read.
+pub async fn attempts(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<Vec<Attempt>, StoreError> {
+    let scope = ConsumerScope::new(db, consumer)?;
+    let sql = "SELECT attempt_count, ended_at, call_id, event_type, last_error FROM consumer_effects
+               WHERE consumer_name = $1 AND event_id = $2 AND state = 'attempt' ORDER BY ended_at, attempt_count";
+    let (dialect, statement) = (scope.dialect(), scope.event_statement(sql, event_id, []));
+    let decode = |row: &QueryResult| -> Result<Attempt, StoreError> {
+        Ok(Attempt {
+            number: row.try_get::<i32>("", "attempt_count")?.unsigned_abs(),
+            at: dialect.get_timestamp(row, "ended_at")?,
+            instance_id: dialect.get_uuid(row, "call_id")?,
+            event_type: row.try_get("", "event_type")?,
+            error: row.try_get("", "last_error")?,
+        })
+    };
+    autocommit::query_map(db, || statement.clone(), decode).await
+}
+
+#[derive(Debug)]
+pub(crate) struct Attempts {
+    scope: ConsumerScope,
+    instance_id: Uuid,
+}
+
+impl Attempts {
+    pub(super) fn new(scope: ConsumerScope, instance_id: Uuid) -> Self {
+        Self { scope, instance_id }
+    }
+
+    /// Stores a failure. The transaction must hold the position lock.
+    pub(crate) async fn record(&self, tx: &Tx, event: &Envelope, attempt: u32, error: &str) -> Result<(), DbErr> {
+        const UPDATED: [&str; 6] = ["call_id", "attempt_count", "event_type", "last_error", "ended_at", "expires_at"];
+
+        let (dialect, context) = (self.scope.dialect(), &event.context);
+        let (now, retention, columns) = (dialect.now(), dialect.interval("$10"), UPDATED.join(", "));
+        let upsert = dialect.upsert("consumer_name, event_id, step", &UPDATED);
+        let sql = format!(
+            "INSERT INTO consumer_effects
+               (consumer_name, event_id, step, state, busy_until, aggregate_key, aggregate_sequence, {columns})
+             VALUES ($1, $2, $3, 'attempt', {now}, $4, $5, $6, $7, $8, $9, {now}, {now} + {retention}) {upsert}"
+        );
+        let values: [Value; 8] = [
+            // No step of an effect can have this name.
+            format!("#{}", attempt % KEPT_PER_EVENT).into(),
+            storable(&aggregate_key_of(context), 640),
+            context.aggregate_sequence.into(),
+            dialect.uuid(self.instance_id),
+            i32::try_from(attempt).unwrap_or(i32::MAX).into(),
+            storable(&event.event_type, 255),
+            error.into(),
+            millis(RETENTION).into(),
+        ];
+        tx.execute_raw(self.scope.event_statement(sql, context.event_id, values)).await.map(drop)
+    }
+
+    /// Deletes the expired attempts in batches. Takes no lock if there are none.
+    pub(crate) async fn expire(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        const ROWS: &str = "FROM consumer_effects WHERE consumer_name = $1 AND expires_at <=";
+
+        let dialect = self.scope.dialect();
+        let sql = format!("SELECT expires_at {ROWS} (SELECT {}) ORDER BY 1 LIMIT {DELETE_BATCH}", dialect.now());
+        let select = self.scope.statement(sql, []);
+        loop {
+            let Some(last) = autocommit::query_all(db, || select.clone()).await?.pop() else { return Ok(()) };
+            let until = dialect.timestamp(dialect.get_timestamp(&last, "expires_at")?);
+            let delete = self.scope.statement(format!("DELETE {ROWS} $2"), [until]);
+            if autocommit::execute(db, &delete).await? < DELETE_BATCH {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Fits a sender's text into its column, so that the history cannot keep an event from being parked.
+fn storable(text: &str, max_chars: usize) -> Value {
+    text.replace('\0', "\u{fffd}").chars().take(max_chars).collect::<String>().into()
+}

@@ -1,0 +1,152 @@
+//! Finds the events that a consumer has passed without applying them, and resolves the findings of a verification.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult};
+use uuid::Uuid;
+
+use super::{
+    erasure::Erasures,
+    parked::{ParkReason, ParkState, ParkedEvents, RetryOrder},
+    positions::Positions,
+    processed::ProcessedEvents,
+    record::Record,
+    registry::Registry,
+    scope::ConsumerScope,
+};
+use crate::{
+    db::{StoreError, Tx, TxError, autocommit, begin, read_committed},
+    event::{ANY_EVENT_TYPE, Envelope, is_erasure},
+};
+
+/// An event that had no handler, or that an operator has skipped.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Missed {
+    pub(crate) event_id: Uuid,
+    pub(crate) is_skipped: bool,
+    pub(crate) processed_at: DateTime<Utc>,
+}
+
+/// Returns up to 1,000 missed events that have a handler now and are not parked, ordered by ID.
+pub(crate) async fn page(
+    db: &DatabaseConnection,
+    consumer: &str,
+    record: &Record,
+    after: Option<Uuid>,
+) -> Result<Vec<Missed>, StoreError> {
+    let scope = ConsumerScope::new(db, consumer)?;
+    let dialect = scope.dialect();
+    let types = (!record.handles(ANY_EVENT_TYPE)).then(|| dialect.list(record.event_types.keys().cloned()));
+    let is_handled = if types.is_some() { dialect.in_list("missed_type", "$3") } else { "1 = 1".to_owned() };
+    let sql = format!(
+        "SELECT event_id, skipped, processed_at FROM consumer_processed e
+         WHERE consumer_name = $1 AND event_id > $2 AND missed_type IS NOT NULL AND {is_handled}
+           AND (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id) IS NULL
+         ORDER BY event_id LIMIT 1000"
+    );
+    let statement = scope.event_statement(sql, after.unwrap_or_default(), types);
+    let decode = |row: &QueryResult| {
+        Ok(Missed {
+            event_id: dialect.get_uuid(row, "event_id")?,
+            is_skipped: row.try_get("", "skipped")?,
+            processed_at: dialect.get_timestamp(row, "processed_at")?,
+        })
+    };
+    autocommit::query_map(db, || statement.clone(), decode).await
+}
+
+/// Parks an event as due, so that the consumer applies it. A `late` one is applied regardless of the position.
+///
+/// Returns `false` if the event is parked or dismissed, may have been applied, or would be a sequence conflict, or if
+/// a projection's generation has changed.
+pub(crate) async fn enqueue(
+    db: &DatabaseConnection,
+    consumer: &str,
+    record: &Record,
+    event: &Envelope,
+    late: bool,
+) -> Result<bool, StoreError> {
+    let scope = ConsumerScope::new(db, consumer)?;
+    let tx = Tx::open(db, read_committed(db)).await?;
+    let result = Box::pin(park(&tx, &scope, record, event, late)).await;
+    if matches!(result, Ok(true)) {
+        tx.finish().await?;
+    } else {
+        tx.abort().await;
+    }
+    Ok(result?)
+}
+
+async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope, late: bool) -> Result<bool, DbErr> {
+    scope.set_timeouts(tx).await?;
+    if record.is_projection && Registry::new(scope.clone()).share_generation(tx).await? != Some(record.generation) {
+        return Ok(false);
+    }
+    let (context, key) = (&event.context, event.context.ordering_key().to_string());
+    let is_passed = context.aggregate_sequence <= Positions::new(scope.clone()).lock(tx, &key).await?;
+    let sql = "SELECT missed_type FROM consumer_processed WHERE consumer_name = $1 AND event_id = $2";
+    let is_owed = match tx.query_one_raw(scope.event_statement(sql, context.event_id, [])).await? {
+        Some(row) => late && row.try_get::<Option<String>>("", "missed_type")?.is_some(),
+        None if late || (is_passed && record.policy.is_unordered) => {
+            !ProcessedEvents::new(scope.clone()).has_expired_since(tx, context.occurred_at).await?
+        }
+        None => !is_passed,
+    };
+    if !is_owed {
+        return Ok(false);
+    }
+    let (erasures, parked) = (Erasures::new(scope.clone()), ParkedEvents::new(scope.clone(), RetryOrder::Sequence));
+    if is_erasure(event) {
+        Box::pin(erasures.apply(tx, event)).await?;
+    }
+    let erased = erasures.erased_copy(tx, event).await?;
+    let (reason, retry_after) = (ParkReason::BehindParked, Some(Duration::ZERO));
+    let state = ParkState { reason, attempts: 0, retry_after, error: None };
+    let is_new = parked.insert(tx, erased.as_ref().unwrap_or(event), &state).await?;
+    // A consumer that has passed the event without ordering may enforce the order by now.
+    if is_new && (late || is_passed) {
+        let sql = "UPDATE consumer_parked SET late = true WHERE consumer_name = $1 AND event_id = $2";
+        tx.execute_raw(scope.event_statement(sql, context.event_id, [])).await?;
+    }
+    Ok(is_new)
+}
+
+/// Records events as skipped for good, unless they are applied or parked. Returns the number of changed events.
+pub(crate) async fn dismiss(db: &DatabaseConnection, consumer: &str, ids: &[Uuid]) -> Result<u64, StoreError> {
+    let scope = ConsumerScope::new(db, consumer)?;
+    let (processed, parked) = (ProcessedEvents::new(scope.clone()), ParkedEvents::new(scope, RetryOrder::Sequence));
+    let mut dismissed = 0;
+    for chunk in ids.chunks(100) {
+        let tx = begin(db, read_committed(db)).await?;
+        for &event_id in chunk {
+            if parked.get(&tx, event_id).await?.is_none() {
+                dismissed += u64::from(processed.resolve(&tx, event_id, true).await?);
+            }
+        }
+        tx.commit().await.map_err(TxError::from_commit)?;
+    }
+    Ok(dismissed)
+}
+
+/// Advances a position past the lost events `first..=last`. Returns `false` unless `first` is next.
+pub(crate) async fn pass(
+    db: &DatabaseConnection,
+    consumer: &str,
+    key: &str,
+    first: i64,
+    last: i64,
+) -> Result<bool, StoreError> {
+    let scope = ConsumerScope::new(db, consumer)?;
+    let positions = Positions::new(scope.clone());
+    let tx = begin(db, read_committed(db)).await?;
+    scope.set_timeouts(&tx).await?;
+    if positions.lock(&tx, key).await? != first.saturating_sub(1) {
+        tx.rollback().await?;
+        return Ok(false);
+    }
+    positions.advance(&tx, key, last).await?;
+    ParkedEvents::new(scope, RetryOrder::Sequence).unblock_head(&tx, key, last).await?;
+    tx.commit().await.map_err(TxError::from_commit)?;
+    Ok(true)
+}

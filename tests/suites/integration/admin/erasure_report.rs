@@ -1,0 +1,194 @@
+//! The results and reports of erasures, including those of sagas and unknown IDs.
+
+use std::process::ExitCode;
+
+use outbox_runtime::{
+    admin::{
+        erasure::{self, EraseOptions},
+        repair::Audit,
+        sagas,
+    },
+    prelude::*,
+    saga::{Repair, Saga},
+    testing::advance_clock,
+};
+use serde_json::{Value, json};
+
+use super::erasure::{Outpatient, admit, leaks, publish};
+use crate::{
+    cli::outbox::{outbox, outbox_ok},
+    consumer::fixture::{Broker, within},
+    saga::fixture::{HOUR, Orchestrator, envelope},
+    support::{Failed, Kind, TestDb},
+};
+
+const AUDIT: Audit<'static> = Audit::new("ada", "requested");
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "donor.enrolled", version = 1, redact(address))]
+pub struct Enrolled {
+    id: i64,
+    address: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "donor.thanked", version = 1)]
+pub struct Thanked {
+    id: i64,
+    note: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "donor.send_letter", version = 1, redact(address))]
+pub struct SendLetter {
+    address: String,
+}
+
+#[aggregate(name = "donor", key = i64, events(Enrolled, Thanked))]
+pub struct Donor;
+
+#[aggregate(name = "benefactor", key = i64, sequence = "clinic", events(Enrolled))]
+pub struct Benefactor;
+
+fn enrolled(address: &str) -> Enrolled {
+    Enrolled { id: 1, address: address.into() }
+}
+
+fn erase_command<'a>(target: &[&'a str]) -> Vec<&'a str> {
+    [&["erase", "--actor", "ada", "--reason", "requested", "--yes"][..], target].concat()
+}
+
+fn export(targets: &[[&str; 2]]) -> tempfile::NamedTempFile {
+    let entries: Value =
+        targets.iter().map(|[name, id]| json!({ "aggregate_type": name, "aggregate_id": id })).collect();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), entries.to_string()).unwrap();
+    file
+}
+
+/// Appends three events with a custom header. Only the first has a value to clear.
+async fn enrol(db: &TestDb) {
+    let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        Donor::append(tx, 1_i64, enrolled("s3cr3t")).await?;
+        Donor::append(tx, 1_i64, enrolled("")).await?;
+        Donor::append(tx, 1_i64, Thanked { id: 1, note: "thanks".into() }).await?;
+        Ok::<(), Failed>(())
+    });
+    Box::pin(outbox_runtime::with_headers([("request", "7")], saved)).await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn only_events_that_lose_a_value_are_marked_and_reported(db: TestDb) {
+    enrol(&db).await;
+    for dry_run in [true, false, false] {
+        let options = EraseOptions { partial: false, dry_run };
+        let erased = erasure::erase(&db.conn, "donor", "1", AUDIT, options).await.unwrap();
+        assert_eq!(json!(erased.cleared), json!({ "donor.enrolled": ["address"] }));
+        assert_eq!(json!(erased.unchanged), json!(["donor.thanked"]));
+        assert_eq!((erased.is_known, erased.markers.is_empty()), (true, dry_run));
+    }
+    let marks: Vec<bool> = publish(&db, 5).await.iter().map(Envelope::is_erased).collect();
+    assert_eq!(marks, [true, false, false, false, false]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unknown_id_is_reported_and_fails_only_an_unforced_command(db: TestDb) {
+    admit(&db, 42, &[1]).await;
+    let refused = outbox(&db, &erase_command(&["patient", "042"])).await;
+    assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("--force"), "{refused:?}");
+    assert_eq!(db.rows("outbox_audit").await, 0);
+
+    let file = export(&[["patient", "042"]]);
+    for target in [&["patient", "042", "--force"][..], &["--from", file.path().to_str().unwrap()]] {
+        let output = outbox_ok(&db, &erase_command(target)).await;
+        assert!(output.stdout.contains("Unknown to this outbox: patient 042"), "{output:?}");
+    }
+    assert_eq!(db.rows("outbox_audit").await, 2);
+
+    let erased = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        assert!(!Donor::erase(tx, 1_i64).await?.is_known);
+        Benefactor::append(tx, 1_i64, enrolled("s3cr3t")).await?;
+        assert!(!Outpatient::erase(tx, 1_i64).await?.is_known);
+        assert!(Benefactor::erase(tx, 1_i64).await?.is_known);
+        Ok::<(), Failed>(())
+    });
+    Box::pin(erased).await.unwrap();
+
+    // A sequence outlives its events.
+    publish(&db, 4).await;
+    db.run("DELETE FROM outbox_events").await;
+    outbox_ok(&db, &erase_command(&["patient", "42"])).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn saga_is_erased_unless_it_is_running(db: TestDb) {
+    let saga = Saga::builder::<Enrolled, i64>("letters")
+        .starts_on(|event: Enrolled| (event.id, event))
+        .step("send", HOUR, |state| SendLetter { address: state.address.clone() })
+        .done_on(|event: &Thanked| event.id)
+        .match_by_key::<Thanked>()
+        .irreversible();
+    let mut shop = Orchestrator::start(&db.conn, saga.build().unwrap()).await;
+    let thanked = |id| envelope(&Thanked { id, note: "s3cr3t".into() });
+    shop.broker.settle(&envelope(&enrolled("s3cr3t"))).await;
+    shop.broker.settle(&thanked(2)).await;
+    let refused = outbox(&db, &erase_command(&["letters", "1"])).await;
+    assert!(refused.stderr.contains("it is running"), "{refused:?}");
+
+    // A list continues with the pending instance.
+    let file = export(&[["letters", "1"], ["letters", "2"]]);
+    let listed = outbox(&db, &erase_command(&["--from", file.path().to_str().unwrap()])).await;
+    assert!(listed.code == ExitCode::FAILURE && listed.stdout.contains("running: letters 1"), "{listed:?}");
+
+    let instance = sagas::find(&db.conn, "letters", "1").await.unwrap().unwrap();
+    sagas::repair(&db.conn, &instance, Repair::Abandon, Audit::new("ada", "s3cr3t has moved")).await.unwrap();
+    let refused = outbox(&db, &erase_command(&["letters", "1", "--tenant", "acme"])).await;
+    assert!(refused.stderr.contains("another tenant"), "{refused:?}");
+    assert_eq!(leaks(&db).await, ["consumer_repairs", "consumer_sagas", "outbox_events"]);
+
+    outbox_ok(&db, &erase_command(&["letters", "1"])).await;
+    shop.broker.settle(&envelope(&enrolled("s3cr3t"))).await;
+    shop.broker.settle(&thanked(1)).await;
+    shop.stop().await;
+    assert_eq!(leaks(&db).await, [""; 0]);
+    let sent = db.texts("SELECT event_type FROM outbox_events ORDER BY aggregate_sequence").await;
+    assert_eq!(sent, ["donor.send_letter", "outbox.erased"]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
+    let (db, inbox) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    let consumer =
+        || Consumer::builder(inbox.conn.clone(), "mailer").effects(async |_: Enrolled, _: Delivery, _: Effects| Ok(()));
+    let command = ["erasures", "donor", "1", "--inbox", &inbox.url, "--json"];
+    enrol(&db).await;
+    assert_eq!(outbox(&db, &command).await.code, ExitCode::FAILURE);
+    outbox_ok(&db, &erase_command(&["donor", "1"])).await;
+    let report = outbox_ok(&db, &command).await.json();
+    assert_eq!(report["erasures"][0]["unpublished"], json!([db.log().await[3].event_id]));
+
+    let events = publish(&db, 4).await;
+    let (mut broker, source) = Broker::new();
+    let running = tokio::spawn(consumer().run(source));
+    for (event, state) in events.iter().zip(["not_received", "not_received", "not_received", "scrubbing"]) {
+        broker.settle(event).await;
+        assert_eq!(outbox_ok(&db, &command).await.json()["erasures"][0]["consumers"][0]["state"], state);
+    }
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+
+    advance_clock(&inbox.conn, HOUR).await.unwrap();
+    let (broker, source) = Broker::new();
+    let running = tokio::spawn(consumer().run(source));
+    inbox.until("SELECT count(scrub_at) FROM consumer_repairs", 0).await;
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+
+    db.run("DELETE FROM outbox_events").await;
+    let text = outbox_ok(&db, &command[..5]).await.stdout;
+    let omitted = format!(": finished\n  omitted the effects of donor.enrolled {}\n\n", events[0].context.event_id);
+    for part in ["by ada: requested", "Cleared in donor.enrolled: address", "types: donor.thanked", &omitted] {
+        assert!(text.contains(part), "{text}");
+    }
+    assert!(!text.contains("Not yet published"), "{text}");
+}

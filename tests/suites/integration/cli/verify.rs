@@ -1,0 +1,121 @@
+//! `outbox verify`, and the display of its stored result.
+
+use std::process::ExitCode;
+
+use outbox_cli::{Cli, clap::Parser as _};
+use outbox_runtime::{
+    Consumer,
+    admin::{self, Severity},
+};
+use serde_json::json;
+
+use super::outbox::{CliOutput, outbox, outbox_ok};
+use crate::{
+    admin::{
+        sampler::sampled_gauges,
+        verify::{billing, run_and_stop},
+    },
+    consumer::{
+        fixture::{Broker, effects, within},
+        shop::{book, shop},
+    },
+    support::{Kind, TestDb},
+};
+
+async fn verify(db: &TestDb, flags: &str) -> CliOutput {
+    let line = format!("verify --consumer billing --actor ada --reason ticket --json {flags}");
+    Box::pin(outbox(db, &line.split_whitespace().collect::<Vec<_>>())).await
+}
+
+async fn assert_shown(db: &TestDb, verdict: Option<&str>, severity: Severity, gauge: &str) {
+    let list = outbox_ok(db, &["consumers", "list", "--json"]).await.json();
+    assert_eq!(list[0]["verification"]["verdict"].as_str(), verdict);
+    let findings = admin::examine_quickly(&db.conn).await.unwrap();
+    assert_eq!(findings.iter().find(|finding| finding.subject == "verification").unwrap().severity, severity);
+    let gauges = sampled_gauges(db).await;
+    assert_eq!(gauges["outbox_verify_result{consumer=billing}"].to_string(), gauge);
+    assert_eq!(gauges["outbox_verify_age_seconds{consumer=billing}"].is_nan(), verdict.is_none());
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn each_result_has_an_exit_code_a_finding_and_a_gauge(inbox: TestDb) {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (_, live) = shop(&db, 1, 3).await;
+    let run = async |flags: &str| verify(&inbox, &format!("--outbox {} {flags}", db.url)).await;
+    assert_eq!(run("").await.code, ExitCode::FAILURE);
+    run_and_stop(billing(&inbox), &live[..1]).await;
+    Box::pin(assert_shown(&inbox, None, Severity::Note, "NaN")).await;
+
+    assert_eq!(run("").await.code, ExitCode::from(5));
+    Box::pin(assert_shown(&inbox, Some("unknown"), Severity::Warning, "1")).await;
+
+    let found = run("--assume-drained").await;
+    assert_eq!((found.code, &found.json()["events"]), (ExitCode::from(3), &json!({ "missing": 2 })));
+    Box::pin(assert_shown(&inbox, Some("lost"), Severity::Problem, "2")).await;
+
+    assert_eq!(run("--assume-drained --repair").await.code, ExitCode::from(4));
+    assert_eq!(run("--assume-drained --repair --dry-run").await.json()["affected"], 2);
+    assert_eq!(inbox.count("SELECT count(*) FROM consumer_parked").await, 0);
+    let repaired = run("--assume-drained --repair --yes").await;
+    assert_eq!((repaired.code, &repaired.json()["resolved"]), (ExitCode::from(5), &json!(2)));
+
+    let (_broker, source) = Broker::new();
+    let consumer = within(billing(&inbox).start(source)).await.unwrap();
+    inbox.until("SELECT count(*) FROM consumer_parked", 0).await;
+    assert_eq!(run("").await.code, ExitCode::SUCCESS);
+    Box::pin(assert_shown(&inbox, Some("complete"), Severity::Good, "0")).await;
+    consumer.stop().await.unwrap();
+}
+
+#[databases(sqlite)]
+async fn missed_events_are_counted_and_then_run_or_dismissed(db: TestDb) {
+    let (ids, live) = shop(&db, 1, 3).await;
+    run_and_stop(billing(&db), &live).await;
+    let mark = |index: usize| {
+        let id = live[index].context.event_id;
+        format!("UPDATE consumer_processed SET missed_type = 'order.raised' WHERE event_id = '{id}'")
+    };
+    db.run(&mark(1)).await;
+    let later = verify(&db, "--dismiss --since 2999-01-01T00:00:00Z --yes").await;
+    assert_eq!((later.code, &later.json()["resolved"]), (ExitCode::from(3), &json!(0)));
+    let dismissed = verify(&db, "--dismiss --yes").await;
+    assert_eq!((dismissed.code, &dismissed.json()["resolved"]), (ExitCode::SUCCESS, &json!(1)));
+
+    db.run(&mark(2)).await;
+    let asked = verify(&db, "--run-missed --since 2000-01-01T00:00:00Z").await;
+    assert!(asked.stderr.contains("run 1 event of `billing` out of order, with effects"), "{asked:?}");
+    assert_eq!(verify(&db, "--run-missed --since 2000-01-01T00:00:00Z --yes").await.json()["resolved"], 1);
+    let (_broker, source) = Broker::new();
+    let consumer = within(Consumer::builder(db.conn.clone(), "billing").on(book).start(source)).await.unwrap();
+    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [3]);
+    consumer.stop().await.unwrap();
+}
+
+#[databases(sqlite)]
+async fn unavailable_outbox_gives_an_unknown_result_and_prevents_changes(db: TestDb) {
+    let empty = TestDb::empty(Kind::Sqlite).await;
+    let (_, live) = shop(&db, 1, 2).await;
+    run_and_stop(billing(&db), &live[..1]).await;
+    let flags = format!("--assume-drained --outbox {} --outbox {}", empty.url, db.url);
+    let output = verify(&db, &flags).await;
+    assert_eq!(output.code, ExitCode::from(5), "{output:?}");
+    assert_eq!(output.json()["unavailable_outboxes"][0]["database"], admin::database_name(&empty.conn));
+    assert_eq!(verify(&db, &format!("{flags} --repair --yes")).await.code, ExitCode::FAILURE);
+    assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
+}
+
+#[test]
+fn incomplete_and_conflicting_actions_are_refused() {
+    for (flags, is_valid) in [
+        ("--acknowledge --reason ticket", true),
+        ("--acknowledge", false),
+        ("--run-missed --reason ticket", false),
+        ("--repair --dismiss --reason ticket", false),
+        ("--repair --since 2000-01-01T00:00:00Z --reason ticket", false),
+        ("--since 2000-01-01T00:00:00Z", false),
+    ] {
+        let line = format!("outbox verify --consumer billing --actor ada {flags}");
+        assert_eq!(Cli::try_parse_from(line.split(' ')).is_ok(), is_valid, "{flags}");
+    }
+}

@@ -1,0 +1,85 @@
+//! The history of failed attempts, in the dashboard and on the command line.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use outbox_runtime::{
+    Consumer, Delivery, HandlerError, Tx, admin,
+    consumer::{ConsumerBuilder, safe},
+    testing::advance_clock,
+};
+use serde_json::json;
+
+use super::{Billing, CardCharged, SECRET, Site, charge};
+use crate::{
+    cli::outbox::outbox_ok,
+    consumer::fixture::{Broker, event_of, fast_retries, until},
+    support::TestDb,
+};
+
+const SAFE: &str = "gateway returned HTTP 503";
+
+/// Returns a consumer whose first calls fail with an error that quotes the card number.
+fn flaky(db: &TestDb, failures: u32) -> ConsumerBuilder {
+    let calls = Arc::new(AtomicU32::new(0));
+    Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(10)).on(
+        async move |event: CardCharged, _: Delivery, _: &Tx| {
+            let has_recovered = calls.fetch_add(1, Ordering::Relaxed) >= failures;
+            anyhow::ensure!(has_recovered, HandlerError::msg(event.number).context(safe(SAFE)));
+            Ok(())
+        },
+    )
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn errors_survive_a_successful_retry_until_they_are_erased(db: TestDb) {
+    let (consumer, event) = (flaky(&db, 6), charge("a", 1, 5));
+    let (mut broker, source) = Broker::new();
+    let consumer = consumer.start(source).await.unwrap();
+    let mut status = consumer.status();
+    broker.settle(&event).await;
+    until(&mut status, |status| status.applied == 1).await;
+    let attempts = admin::attempts(&db.conn, "billing", event.context.event_id).await.unwrap();
+    assert_eq!(attempts.iter().map(|attempt| attempt.number).collect::<Vec<_>>(), [2, 3, 4, 5, 6]);
+    assert_eq!(attempts[0].instance_id, admin::consumer_health(&db.conn).await.unwrap()[0].instances[0].id);
+
+    let (site, id) = (Site::start(&db.conn).await, event.context.event_id.to_string());
+    let (path, args) = (format!("event?id={id}"), ["consumers", "attempts", "billing", id.as_str(), "--reveal"]);
+    for text in [site.get("admin", &path).await.body, outbox_ok(&db, &args[..4]).await.stdout] {
+        assert!(text.contains(SAFE) && !text.contains(SECRET), "{text}");
+    }
+    site.get("admin", &format!("{path}&reveal=true")).await.assert(200, SECRET);
+    let shown = outbox_ok(&db, &args).await;
+    assert!(shown.stdout.contains(SECRET) && shown.stderr.contains("revealing"), "{shown:?}");
+
+    let mut marker = event_of("outbox.erased", 1, "a", 2);
+    marker.payload = json!({});
+    broker.settle(&marker).await;
+    db.until("SELECT count(*) FROM consumer_effects WHERE last_error = '[erased]'", 5).await;
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn attempts_expire_after_seven_days(db: TestDb) {
+    let (mut billing, mut ids) = (Billing::start(&db), Vec::new());
+    for (card, days) in [("a", 2), ("b", 6)] {
+        ids.push(billing.poison(card).await);
+        advance_clock(&db.conn, Duration::from_hours(24 * days)).await.unwrap();
+    }
+    // An instance looks for expired attempts once a minute.
+    let deletion = async {
+        while db.rows("consumer_effects").await == 2 {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_mins(2), deletion).await.unwrap();
+    let site = Site::start(&db.conn).await;
+    for (id, is_kept) in ids.iter().zip([false, true]) {
+        let page = site.get("reader", &format!("quarantined-event?consumer=billing&id={id}")).await;
+        assert_eq!((page.status, page.body.contains("Failed attempts")), (200, is_kept), "{page:?}");
+    }
+}
