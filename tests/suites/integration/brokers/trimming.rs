@@ -63,7 +63,7 @@ async fn events_trimmed_while_consumer_was_stopped_are_repaired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn loss_differs_from_lag_on_a_busy_kafka_topic() {
-    let (broker, db) = (Kafka::start().await, TestDb::new(Kind::Sqlite).await);
+    let (broker, db) = (Kafka::start().await.subscribing(), TestDb::new(Kind::Sqlite).await);
     let publisher = broker.publisher().await.unwrap();
     let (_, events) = shop(&db, 1, 3).await;
     for event in &events[..2] {
