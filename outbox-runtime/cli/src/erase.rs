@@ -213,6 +213,9 @@ fn describe(report: &ErasureReport) -> (String, Value) {
             Some(ErasureState::Finished) => "finished",
         };
         lines.push(format!("Consumer {} in {}: {}", found.consumer, found.database, state.replace('_', " ")));
+        if found.state.is_some() && !found.has_handler {
+            lines.push("  has no handler for outbox.erased, so its own tables are unchanged".to_owned());
+        }
         for omission in &found.omissions {
             let part = if omission.only_effects { "the effects of " } else { "" };
             let doubt = if omission.in_doubt { "; an earlier call may have taken effect" } else { "" };
@@ -220,6 +223,7 @@ fn describe(report: &ErasureReport) -> (String, Value) {
         }
         consumers.push(json!({
             "consumer": found.consumer, "database": found.database, "state": state, "omissions": found.omissions,
+            "has_handler": found.has_handler,
         }));
     }
     let json = json!({

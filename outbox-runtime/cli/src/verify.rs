@@ -135,14 +135,12 @@ fn explain(state: EventState, is_projection: bool) -> &'static str {
     match state {
         EventState::Missing => "published, but never received. Use --repair",
         EventState::Unhandled | EventState::Skipped if is_projection => "not applied. Rebuild, or use --dismiss",
-        EventState::Unhandled => "passed without a handler. Use --run-missed --since TIME, or --dismiss",
+        EventState::Unhandled => "passed without being applied. Use --run-missed --since TIME, or --dismiss",
         EventState::Skipped => "skipped by an operator. Use --run-missed --since TIME, or --dismiss",
         EventState::Unrecoverable => {
             "not in the log. Use --acknowledge, or `outbox consumers reset-positions` after a producer's restore"
         }
-        EventState::Pending => {
-            "unpublished, parked or possibly in transit. Repeat the command; see also --assume-drained"
-        }
+        EventState::Pending => "unpublished, parked or possibly in transit. Check `outbox doctor`, and verify again",
         EventState::Unknown => "no evidence remains. Use --acknowledge, or --aggregate-type with several destinations",
         _ => "",
     }

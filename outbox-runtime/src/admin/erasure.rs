@@ -14,7 +14,7 @@ pub use crate::store::{
 use crate::{
     aggregate::{EraseRequest, Erasure, SaveError, erase_aggregate},
     db::{StoreError, Tx, read_committed},
-    event::{AggregateDescriptor, MAX_AGGREGATE_ID, TENANT_HEADER, erase_headers},
+    event::{AggregateDescriptor, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
     saga::Phase,
     store::{
         inbox::{erasure::progress, registry, sagas::Sagas},
@@ -63,6 +63,8 @@ pub struct ConsumerErasure {
     pub consumer: String,
     /// The state of the least advanced marker, or `None` if the consumer does not read the aggregate.
     pub state: Option<ErasureState>,
+    /// Whether it currently handles [`Erased`]. Without that handler, only the library's tables are cleared.
+    pub has_handler: bool,
     /// The events that the consumer has omitted, or applied without their effects.
     pub omissions: Vec<Omission>,
 }
@@ -161,8 +163,9 @@ async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<Co
         }
         let Some(state) = states.into_iter().min() else { break };
         let state = (state != ErasureState::NotReceived || entry.record.reads(&erasure.sequence_name)).then_some(state);
+        let has_handler = entry.record.handles(Erased::TYPE);
         let consumer = entry.alias.unwrap_or(entry.name);
-        consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, omissions });
+        consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, has_handler, omissions });
     }
     Ok(consumers)
 }

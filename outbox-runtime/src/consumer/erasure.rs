@@ -50,7 +50,7 @@ pub(super) async fn rejection(
     Ok(Box::pin(instance.store.erasures.is_omittable(db, event)).await?.then_some(rejection))
 }
 
-fn classify(failure: &Failure) -> Option<Rejection> {
+pub(super) fn classify(failure: &Failure) -> Option<Rejection> {
     let error: &(dyn Error + 'static) = match failure {
         Failure::Decode(DecodeError::Payload { .. } | DecodeError::Upcast { .. }) => return Some(Rejection::Final),
         Failure::Handler(error) if !failure.is_timeout() && failure.outage_delay().is_none() => &**error,

@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::{
     config::{Gap, GapAction, OrderPolicy},
+    erasure::{Rejection, classify},
     instance::{Instance, Turn},
     memory::Reservation,
     ordering::{self, Arrival, DeliveryDecision, RetryDecision, Standing},
@@ -208,6 +209,10 @@ impl<'a> InboxTx<'a> {
                 self.record_attempt(ready, failure).await?;
             }
             let (consumer, event_id) = (&*self.instance.name, ready.event.context.event_id);
+            if rejection.and_then(classify) == Some(Rejection::IfRepeated) {
+                // The error may have been transient, so an operator must run or dismiss the event.
+                self.store.processed.mark_unhandled(self.tx, &ready.event.event_type, &[event_id]).await?;
+            }
             let only_effects = rejection.is_none();
             tracing::warn!(consumer, %event_id, only_effects, "omitting an event of an erased aggregate");
             self.store.erasures.omit(self.tx, &ready.event, only_effects).await

@@ -1368,6 +1368,10 @@ async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: K
     Box::pin(clinic.run(consumer(), &events[3..], &[])).await;
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
     assert_eq!(clinic.omissions().await, ["omit"; 2]);
+    // Only the second error was marked as permanent.
+    let verification = Verify::new(clinic.db.conn.clone(), "clinic").wait(Duration::ZERO).outbox(db.conn.clone());
+    let report = Box::pin(verification.run()).await.unwrap();
+    super::verify::assert_report(&report, admin::verify::Verdict::Lost, &["1 unhandled"]);
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -186,7 +186,8 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
 
     db.run("DELETE FROM outbox_events").await;
     let text = outbox_ok(&db, &command[..5]).await.stdout;
-    let omitted = format!(": finished\n  omitted the effects of donor.enrolled {}\n\n", events[0].context.event_id);
+    assert!(text.contains(": finished\n  has no handler for outbox.erased"), "{text}");
+    let omitted = format!("\n  omitted the effects of donor.enrolled {}\n\n", events[0].context.event_id);
     for part in ["by ada: requested", "Cleared in donor.enrolled: address", "types: donor.thanked", &omitted] {
         assert!(text.contains(part), "{text}");
     }
