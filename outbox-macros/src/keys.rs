@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn suggests_closest_key() {
-        let valid = ["root", "name", "events", "reads", "version", "formerly", "nested", "crate"];
+        let valid = ["root", "name", "events", "reads", "version", "formerly", "children", "crate"];
         for (typo, expected) in
             [("rot", "root"), ("nmae", "name"), ("event", "events"), ("read", "reads"), ("formely", "formerly")]
         {

@@ -184,8 +184,8 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// pub struct Order;
 ///
 /// impl Order {
-///     pub fn place(total_cents: i64) -> Self {
-///         let mut order = Order::new(entity::order::ActiveModel { id: NotSet, total_cents: Set(total_cents) });
+///     pub fn place(id: Uuid, total_cents: i64) -> Self {
+///         let mut order = Order::new(entity::order::Model { id, total_cents });
 ///         order.emit(OrderPlaced { total_cents });
 ///         order
 ///     }
@@ -193,7 +193,8 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// ```
 ///
 /// This makes `Order` the root, implements `Clone` and `Debug` for it, and generates the enum `OrderEvent`, which
-/// implements `EventSet`.
+/// implements `EventSet`. The root dereferences to the entity's `Model`, and `save` writes the columns that changed.
+/// If the database generates the key or another column, create the row with `new_draft` instead of `new`.
 ///
 /// For a handwritten entity, you can instead put `#[aggregate(root = Order, name = "order", …)]` on its `Model`, above
 /// or below SeaORM's attributes. If the model has no `#[sea_orm(…)]` attribute, put it above the derives.
@@ -202,26 +203,27 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 ///
 /// - `entity = path` (required on a unit struct): the module that contains `Entity`, `Model` and `ActiveModel`.
 /// - `key = Type`: replaces `entity` for events that have no entity, and requires `name`. The struct then supports only
-///   the methods of `Append`.
+///   `history` and the methods of `Append`.
 /// - `root = Name` (required on a `Model`): the name of the generated root.
 /// - `name = "…"`: the aggregate type, which is stored with every event. It has 1 to 64 ASCII characters: a letter
 ///   followed by letters, digits, `.`, `_` or `-`. Defaults to the last segment of `entity`. Required on a `Model`.
 /// - `events(A, path::B)`: the events that the root can emit.
 /// - `reads(Retired, split(Old, with = path))`: additional events that the enum decodes. `split` converts an old event
 ///   into zero or more others, with a `fn(Old, &EventContext) -> Result<Vec<NameEvent>, BoxError>`.
+/// - `event_derives(Clone, PartialEq)`: derives for the enum, in addition to `Debug`.
 /// - `version = column`: enables optimistic locking with an integer column that every save increments. `load` takes no
 ///   lock, and `save` reports a concurrent change as a conflict.
 /// - `formerly = "…"`: the aggregate's original `name`, so that its sequences continue after a rename. With
 ///   `sequence`, repeat it for each former name, so that an erasure finds the events.
 /// - `sequence = "…"`: numbers the events together with those of all aggregates that name this sequence, so that they
 ///   are published and applied in commit order. Transactions that write to a shared sequence run one at a time.
-/// - `nested`: uses `ActiveModelEx` as the row, so that child rows are saved too, and passes `ModelEx` to `emit_with`
-///   and `Saved`. Requires `#[sea_orm::model]`. With `nested(lines, lines.discounts)`, `load` also reads these
-///   relations, and `delete` leaves the root's other relations alone.
+/// - `children(lines: Vec<line::Model>, address: Option<address::Model>)`: fields of the root whose rows are loaded,
+///   saved and deleted with it. Each child entity must implement `Related` for its parent. For a further level, write
+///   `Vec<WithChildren<line::Model, Vec<discount::Model>>>`. For many-to-many, list the junction entity.
 /// - `skip_hooks`: saves and deletes without calling the entity's `ActiveModelBehavior`, like SeaORM's `insert_many`.
 ///   On PostgreSQL, this lets `save` store the row and its events in one statement, and `save_all` insert new rows
 ///   together. Outside a transaction, that statement may still commit after its `save` was cancelled. Cannot be
-///   combined with `nested`.
+///   combined with `children`.
 /// - `tenant`: makes `save`, `delete`, `append`, `erase` and the methods for timers fail outside `with_tenant`,
 ///   where they would use another sequence. It applies to every aggregate with this `name` in the program.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.

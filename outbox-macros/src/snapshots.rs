@@ -11,7 +11,7 @@ use proc_macro2::TokenStream;
 use quote::ToTokens as _;
 use syn::{Attribute, Item, Meta};
 
-const SNAPSHOTS: [&str; 5] = ["changelog.rs", "event_set.rs", "nested.rs", "unit_struct.rs", "version.rs"];
+const SNAPSHOTS: [&str; 5] = ["changelog.rs", "children.rs", "event_set.rs", "unit_struct.rs", "version.rs"];
 
 #[test]
 fn expansions_match_snapshots() {

@@ -1,8 +1,10 @@
 // An example aggregate that doctests import with `include!`.
 #[allow(dead_code)]
 mod order {
+    use std::sync::atomic::{AtomicI64, Ordering};
+
     use outbox_runtime::prelude::*;
-    use sea_orm::{Set, entity::prelude::*};
+    use sea_orm::entity::prelude::*;
 
     #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
     #[event(type = "order.placed", version = 1)]
@@ -30,14 +32,14 @@ mod order {
 
     impl Order {
         pub fn place(total_cents: i64) -> Self {
-            let mut order = Order::new(ActiveModel { total_cents: Set(total_cents), ..Default::default() });
+            static NEXT_ID: AtomicI64 = AtomicI64::new(1);
+            let mut order = Order::new(Model { id: NEXT_ID.fetch_add(1, Ordering::Relaxed), total_cents });
             order.emit(OrderPlaced { total_cents });
             order
         }
 
         pub fn raise(&mut self, by_cents: i64) {
-            let total = *self.total_cents.as_ref();
-            self.total_cents = Set(total + by_cents);
+            self.total_cents += by_cents;
             self.emit(OrderRaised { by_cents });
         }
     }

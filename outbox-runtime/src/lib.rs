@@ -140,7 +140,7 @@ pub use outbox_macros::EventSet;
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
-/// use sea_orm::{Set, entity::prelude::*};
+/// use sea_orm::entity::prelude::*;
 ///
 /// #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "seat.taken", version = 1)]
@@ -162,7 +162,7 @@ pub use outbox_macros::EventSet;
 ///
 /// impl Seat {
 ///     pub fn take(&mut self, by: &str) {
-///         self.taken_by = Set(Some(by.to_owned()));
+///         self.taken_by = Some(by.to_owned());
 ///         self.emit(SeatTaken { by: by.to_owned() });
 ///     }
 /// }

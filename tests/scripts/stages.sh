@@ -258,8 +258,8 @@ stage_randomized() {
   require_databases
   # With `--stress-count`, nextest can exit successfully although an earlier iteration failed.
   for _ in {1..3}; do
-    OUTBOX_TEST_FULL=1 nextest 'test(/^end_to_end::invariants|^aggregate::model|^retention::cleanup::randomized/)' \
-      --profile full
+    OUTBOX_TEST_FULL=1 nextest \
+      'test(/^end_to_end::invariants|^aggregate::(model|random_edits)|^retention::cleanup::randomized/)' --profile full
   done
   OUTBOX_TEST_FULL=1 nextest 'test(/^end_to_end::state_machine::/)' --profile full
 }

@@ -28,6 +28,9 @@ struct DefiningEvents;
 #[doc = include_str!("../../book/src/aggregates.md")]
 struct Aggregates;
 
+#[doc = include_str!("../../book/src/children.md")]
+struct Children;
+
 #[doc = include_str!("../../book/src/recipes.md")]
 struct Recipes;
 

@@ -23,7 +23,7 @@ async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> Result<(), H
 
 async fn place_order(db: &DatabaseConnection, dish: String) -> Result<i64, DbErr> {
     let row = entity::orders::ActiveModel { dish: Set(dish), ..Default::default() };
-    let mut order = Order::new(row);
+    let mut order = Order::new_draft(row);
     order.emit_with(|row| OrderPlaced { dish: row.dish.clone() });
     Ok(order.save(db).await?.id)
 }

@@ -43,7 +43,7 @@ impl ActiveModelBehavior for ActiveModel {}
 
 impl Parcel {
     fn pass(&mut self, town: &str) {
-        self.town = Set(town.to_owned());
+        self.town = town.into();
         self.emit(Passed { town: town.to_owned() });
     }
 }
@@ -87,7 +87,7 @@ async fn main() -> Result<(), BoxError> {
     let relay = Relay::builder(db.clone(), spool.clone()).start().await?;
     let towns = ["Ghent", "Lille", "Paris", "Lyon"];
     for id in 1..=3 {
-        let mut parcel = Parcel::new(ActiveModel { id: Set(id), ..Default::default() });
+        let mut parcel = Parcel::new(Model { id, town: String::new() });
         for town in towns {
             parcel.pass(town);
         }

@@ -43,8 +43,8 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Order {
-    fn place(cents: i64) -> Self {
-        let mut order = Self::new(ActiveModel { cents: Set(cents), ..Default::default() });
+    fn place(cents: i64) -> Draft<Self> {
+        let mut order = Self::new_draft(ActiveModel { cents: Set(cents), ..Default::default() });
         order.emit(OrderPlaced { cents });
         order
     }
@@ -63,7 +63,7 @@ async fn charge(client: &Client, url: &str, key: Uuid, cents: i64) -> Result<i64
 async fn store_receipt(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let id: i64 = delivery.aggregate_key()?;
     let mut order = Order::load(tx, id).await?;
-    order.receipt = Set(delivery.response("charge")?);
+    order.receipt = delivery.response("charge")?;
     order.save(tx).await?;
     Ok(())
 }

@@ -29,8 +29,8 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Parcel {
-    fn send(town: &str) -> Self {
-        let mut parcel = Self::new(ActiveModel { town: Set(town.into()), ..Default::default() });
+    fn send(town: &str) -> Draft<Self> {
+        let mut parcel = Self::new_draft(ActiveModel { town: Set(town.into()), ..Default::default() });
         parcel.emit(ParcelSent { town: town.into() });
         parcel
     }
@@ -49,7 +49,7 @@ pub async fn send(db: &DatabaseConnection, fault: Option<Fault>) {
             // Keep running during a database outage, and discard the unsaved events.
             Err(error) => {
                 tracing::warn!(%error, "failed to save parcels");
-                parcels.into_iter().for_each(Parcel::discard);
+                parcels.into_iter().for_each(Draft::discard);
             }
         }
     }

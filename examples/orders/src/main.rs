@@ -6,7 +6,9 @@
 //!                     └───────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Each order reserves stock and is billed exactly once, even if the client retries its request.
+//! Each order reserves stock and is billed exactly once, even if the client retries its request. Unless
+//! `PUT /orders/{id}/payment` arrives in time, a timer cancels the order, which releases its stock and voids its bill.
+//! A projection totals the paid orders for `GET /sales`.
 //!
 //! ```text
 //! examples/orders/run          # start the services, place 20 orders and print their final state
@@ -38,11 +40,13 @@ async fn main() -> Result<(), BoxError> {
     let running = match std::env::args().nth(1).as_deref() {
         Some("ordering") => return ordering::run().await,
         Some("inventory") => {
-            let db = service::database("inventory", orders_inventory::Entity).await?;
+            let db = service::database("inventory").await?;
+            service::create_table(&db, orders_inventory::Entity).await?;
             orders_inventory::start(db, service::nats().await?).await?
         }
         Some("billing") => {
-            let db = service::database("billing", orders_billing::Entity).await?;
+            let db = service::database("billing").await?;
+            service::create_table(&db, orders_billing::Entity).await?;
             orders_billing::start(db, service::nats().await?).await?
         }
         _ => return Err("usage: orders <ordering|inventory|billing>".into()),

@@ -10,8 +10,8 @@ use outbox_runtime::BoxError;
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, EntityTrait, Schema};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Connects to the service's schema and creates the outbox, inbox and aggregate tables if they do not exist.
-pub async fn database(service: &str, aggregate: impl EntityTrait) -> Result<DatabaseConnection, BoxError> {
+/// Connects to the service's schema and creates the outbox and inbox tables if they do not exist.
+pub async fn database(service: &str) -> Result<DatabaseConnection, BoxError> {
     let url = env::var("DATABASE_URL").unwrap_or_else(|_| "postgres://postgres@127.0.0.1:5432/orders".into());
     // Identifiers cannot be bound as parameters, so quote the name and escape any quotes in it.
     let schema = format!("\"{}\"", service.replace('"', "\"\""));
@@ -20,10 +20,14 @@ pub async fn database(service: &str, aggregate: impl EntityTrait) -> Result<Data
     let db = Database::connect(options).await?;
     db.execute_unprepared(&format!("CREATE SCHEMA IF NOT EXISTS {schema}")).await?;
     outbox_runtime::migrate(&db).await?;
-    // A real application would use a migration here.
-    let table = Schema::new(db.get_database_backend()).create_table_from_entity(aggregate).if_not_exists().take();
-    db.execute(&table).await?;
     Ok(db)
+}
+
+/// Creates the entity's table if it does not exist. A real application would use a migration.
+pub async fn create_table(db: &DatabaseConnection, entity: impl EntityTrait) -> Result<(), BoxError> {
+    let table = Schema::new(db.get_database_backend()).create_table_from_entity(entity).if_not_exists().take();
+    db.execute(&table).await?;
+    Ok(())
 }
 
 /// Connects to NATS in the background, so a service starts while NATS is down. All services publish to one stream, in

@@ -8,7 +8,7 @@ use std::time::Duration;
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{RetryPolicy, prelude::*};
 use sea_orm::{
-    ConnectionTrait as _, DatabaseConnection, DbErr, Schema, Set, Statement, entity::prelude::*, sea_query::Value,
+    ConnectionTrait as _, DatabaseConnection, DbErr, Schema, Statement, entity::prelude::*, sea_query::Value,
 };
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -49,12 +49,7 @@ pub const REMINDER_DELAY: TimeDelta = TimeDelta::days(21);
 
 impl Loan {
     pub fn begin(id: i64, reader: &str, book: &str) -> Self {
-        let mut loan = Self::new(ActiveModel {
-            id: Set(id),
-            reader: Set(reader.to_owned()),
-            book: Set(book.to_owned()),
-            is_out: Set(true),
-        });
+        let mut loan = Self::new(Model { id, reader: reader.to_owned(), book: book.to_owned(), is_out: true });
         loan.emit(Begun { reader: reader.to_owned(), book: book.to_owned() });
         loan.schedule_timer("reminder", Utc::now() + REMINDER_DELAY, EndsSoon { reader: reader.to_owned() });
         loan
@@ -62,10 +57,9 @@ impl Loan {
 
     /// Ends the loan and cancels its reminder. Does nothing if it has already ended.
     pub fn end(&mut self) {
-        if *self.is_out.as_ref() {
-            self.is_out = Set(false);
-            let reader = self.reader.as_ref().clone();
-            self.emit(Ended { reader });
+        if self.is_out {
+            self.is_out = false;
+            self.emit(Ended { reader: self.reader.clone() });
             self.cancel_timer("reminder");
         }
     }

@@ -4,26 +4,24 @@ use heck::ToUpperCamelCase as _;
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens as _, format_ident, quote};
 use syn::{
-    Attribute, Generics, ItemStruct, LitStr, Path, PathArguments, Type, TypePath, Visibility, ext::IdentExt as _,
+    Attribute, GenericArgument, Generics, ItemStruct, LitStr, Path, PathArguments, Type, TypePath, Visibility,
+    ext::IdentExt as _,
 };
 
 use super::{
-    entity::{FieldKind, Target},
-    parse::{self, Args, Nested, ReadEntry},
+    entity::Target,
+    parse::{Args, Child, ReadEntry},
 };
 use crate::{
     diagnostics::Diagnostics,
     event_set::{EventSet, EventVariant, Split},
     names,
-    syntax::source_text,
+    syntax::{source_text, ungroup},
 };
 
 /// Type names that SeaORM uses in an entity module.
 const SEA_ORM_NAMES: [&str; 8] =
     ["Model", "ModelEx", "ActiveModel", "ActiveModelEx", "Entity", "Column", "PrimaryKey", "Relation"];
-
-const NESTED_ON_COMPACT: &str = "`nested` requires `#[sea_orm::model]`, because SeaORM cannot save the children of a \
-                                 compact entity; convert the entity to the dense format, or remove `nested`";
 
 /// A validated aggregate. Invalid parts are omitted or replaced by defaults.
 #[derive(Debug)]
@@ -43,10 +41,9 @@ pub(super) struct Aggregate {
     pub(super) events: Vec<Path>,
     /// The event enum. `None` if there are no events or an event has the enum's name.
     pub(super) set: Option<EventSet>,
+    pub(super) event_derives: Vec<Path>,
     pub(super) version: Option<Version>,
-    pub(super) nested: Option<Nested>,
-    /// The model's fields, if the attribute is on the model.
-    pub(super) fields: Vec<(Ident, FieldKind)>,
+    pub(super) children: Vec<Child>,
     pub(super) skips_hooks: bool,
     pub(super) requires_tenant: bool,
     pub(super) krate: TokenStream,
@@ -71,16 +68,16 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
             let module = if is_rootless { check_rootless(&args, errors) } else { entity_module(&mut args, errors) };
             (&item.vis, attributes, module, Some(item.ident.clone()))
         }
-        Target::Model { vis, is_dense, .. } => {
-            if let Some(nested) = args.nested.take_if(|_| !*is_dense) {
-                errors.push_at(nested.span, NESTED_ON_COMPACT);
-            }
+        Target::Model(vis) => {
             check_model_keys(&args, errors);
             let is_root_valid = check_root(args.root.as_ref(), errors);
             (vis, Vec::new(), Some(TokenStream::new()), args.root.take().filter(|_| is_root_valid))
         }
     };
     check_names(&args, errors);
+    if let Some(derive) = args.event_derives.first().filter(|_| args.events.is_empty() && args.reads.is_empty()) {
+        errors.push_spanned(derive, "an aggregate without events has no event enum; remove `event_derives`");
+    }
     let version = args.version.as_ref().and_then(|field| check_version(field, errors));
     let skips_hooks = skips_hooks(&args, errors);
     let krate = args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream());
@@ -116,20 +113,38 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
         requires_tenant: args.requires_tenant,
         events,
         set: builder.build(&krate),
+        event_derives: args.event_derives,
         version,
-        nested: args.nested,
-        fields: if let Target::Model { fields, .. } = target { fields.clone() } else { Vec::new() },
+        children: check_children(args.children, errors),
         krate,
     })
 }
 
-/// Rejects `nested` below `#[sea_orm::compact_model]`. The attribute on `Model` reports all other errors.
-pub(super) fn check_compact_model_ex(args: TokenStream, errors: &Diagnostics) {
-    let duplicates = Diagnostics::new();
-    if let Some(nested) = parse::args(args, &duplicates).nested {
-        errors.push_at(nested.span, NESTED_ON_COMPACT);
+/// Reports and omits each child that repeats a name or a model. Two fields of one model would load the same rows.
+fn check_children(children: Vec<Child>, errors: &Diagnostics) -> Vec<Child> {
+    let mut valid: Vec<Child> = Vec::new();
+    for child in children {
+        let model = child_model(&child.ty);
+        if valid.iter().any(|other| other.name == child.name) {
+            errors.push_spanned(&child.name, format!("`{}` is already listed in `children`", child.name));
+        } else if let Some(Child { name, .. }) = valid.iter().find(|other| child_model(&other.ty) == model) {
+            errors.push_spanned(&child.ty, format!("`{name}` already holds the rows of `{model}`; remove one field"));
+        } else {
+            valid.push(child);
+        }
     }
-    drop(duplicates.into_compile_errors());
+    valid
+}
+
+/// Returns the innermost first type argument, such as `line::Model` for `Vec<WithChildren<line::Model, _>>`.
+fn child_model(ty: &Type) -> String {
+    if let Type::Path(path) = ungroup(ty)
+        && let Some(PathArguments::AngleBracketed(list)) = path.path.segments.last().map(|last| &last.arguments)
+        && let Some(GenericArgument::Type(inner)) = list.args.first()
+    {
+        return child_model(inner);
+    }
+    source_text(ty)
 }
 
 /// Validates the struct that becomes the root, and returns the attributes to keep.
@@ -178,9 +193,9 @@ fn entity_module(args: &mut Args, errors: &Diagnostics) -> Option<TokenStream> {
 fn check_rootless(args: &Args, errors: &Diagnostics) -> Option<TokenStream> {
     require_name(args, errors);
     let key = args.key.as_ref()?;
-    if args.nested.is_some() || args.version.is_some() {
-        errors
-            .push_spanned(key, "`version` and `nested` require an entity; remove them, or replace `key` with `entity`");
+    if !args.children.is_empty() || args.version.is_some() {
+        let message = "`version` and `children` require an entity; remove them, or replace `key` with `entity`";
+        errors.push_spanned(key, message);
     }
     Some(TokenStream::new())
 }
@@ -233,10 +248,8 @@ fn check_names(args: &Args, errors: &Diagnostics) {
 
 fn skips_hooks(args: &Args, errors: &Diagnostics) -> bool {
     let Some(span) = args.skip_hooks else { return false };
-    if args.nested.is_some() {
-        let message =
-            "`skip_hooks` cannot be combined with `nested`, because SeaORM always runs the hooks of nested rows";
-        errors.push_at(span, message);
+    if !args.children.is_empty() {
+        errors.push_at(span, "`skip_hooks` cannot be combined with `children`; remove `skip_hooks`");
     } else if args.key.is_some() {
         errors.push_at(span, "`skip_hooks` requires an entity; remove it");
     }

@@ -1,7 +1,6 @@
 //! Checks that `#[aggregate]` is applied to a unit struct or a SeaORM entity. SeaORM validates the fields.
 
-use proc_macro2::{Ident, TokenStream, TokenTree};
-use quote::ToTokens as _;
+use proc_macro2::{Ident, TokenStream};
 use syn::{
     Attribute, Fields, ItemStruct, Meta, Path, Token, Visibility,
     ext::IdentExt as _,
@@ -24,35 +23,7 @@ pub(super) enum Target {
     /// A unit struct, which is replaced by the root.
     Root(Box<ItemStruct>),
     /// An entity's model, next to which the root is generated.
-    Model { vis: Visibility, is_dense: bool, fields: Vec<(Ident, FieldKind)> },
-}
-
-/// The kind of a model's field, which determines the builder methods that SeaORM generates for it.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum FieldKind {
-    /// A column or a required relation.
-    Value,
-    OptionalRelation,
-    List,
-}
-
-/// Returns the named fields of `item`, except for those that SeaORM ignores.
-fn fields(item: TokenStream) -> Vec<(Ident, FieldKind)> {
-    let Ok(item) = syn::parse2::<ItemStruct>(item) else { return Vec::new() };
-    let fields = item.fields.into_iter().filter(|field| !has_attribute(&field.attrs, &["ignore"]));
-    fields
-        .filter_map(|field| {
-            let mentions = |name: &str| has_ident(field.ty.to_token_stream(), &[name]);
-            let kind = if mentions("HasMany") {
-                FieldKind::List
-            } else if mentions("HasOne") || (mentions("BelongsTo") && mentions("Option")) {
-                FieldKind::OptionalRelation
-            } else {
-                FieldKind::Value
-            };
-            Some((field.ident?, kind))
-        })
-        .collect()
+    Model(Visibility),
 }
 
 /// Returns `None` for [`MODEL_EX`], to which an enclosing `#[sea_orm::model]` copies the attribute.
@@ -64,9 +35,8 @@ pub(super) fn parse(item: TokenStream) -> syn::Result<Option<Target>> {
         return Ok(Some(Target::Root(Box::new(item))));
     }
     let may_be_entity = may_be_entity(item.clone());
-    let fields = fields(item.clone());
     let parser = |input: ParseStream<'_>| {
-        let attributes = input.call(Attribute::parse_outer)?;
+        input.call(Attribute::parse_outer)?;
         let vis = input.parse()?;
         let is_struct = input.peek(Token![struct]);
         let keyword = input.call(Ident::parse_any)?;
@@ -82,30 +52,9 @@ pub(super) fn parse(item: TokenStream) -> syn::Result<Option<Target>> {
                            or entity derive; if the derive is above `#[aggregate]`, move it below";
             return Err(syn::Error::new(ident.span(), message));
         }
-        // An enclosing `#[sea_orm::model]` has already replaced itself with `#[sea_orm(model_ex)]`.
-        let is_dense = has_attribute(&attributes, &["model", "sea_orm_model", "model_ex"]);
-        Ok((ident == MODEL).then_some(Target::Model { vis, is_dense, fields }))
+        Ok((ident == MODEL).then_some(Target::Model(vis)))
     };
     parser.parse2(item)
-}
-
-/// Returns whether `item` is the [`MODEL_EX`] of an enclosing `#[sea_orm::compact_model]`, which marks only that copy.
-pub(super) fn is_compact_model_ex(item: TokenStream) -> bool {
-    syn::parse2::<ItemStruct>(item)
-        .is_ok_and(|item| item.ident == MODEL_EX && has_attribute(&item.attrs, &["compact_model"]))
-}
-
-/// Returns whether one of `names` occurs in the path or the arguments of an attribute.
-fn has_attribute(attributes: &[Attribute], names: &[&str]) -> bool {
-    attributes.iter().any(|attribute| has_ident(attribute.to_token_stream(), names))
-}
-
-fn has_ident(tokens: TokenStream, names: &[&str]) -> bool {
-    tokens.into_iter().any(|token| match token {
-        TokenTree::Ident(ident) => names.iter().any(|name| ident == name),
-        TokenTree::Group(group) => has_ident(group.stream(), names),
-        TokenTree::Punct(_) | TokenTree::Literal(_) => false,
-    })
 }
 
 /// Returns `false` if neither the struct nor its fields have a SeaORM attribute.
@@ -144,7 +93,7 @@ fn ends_with_any(path: &Path, names: &[&str]) -> bool {
 mod tests {
     #![allow(clippy::expect_used)]
 
-    use proc_macro2::{Delimiter, Group};
+    use proc_macro2::{Delimiter, Group, TokenTree};
     use quote::quote;
 
     use super::*;
@@ -183,20 +132,6 @@ mod tests {
             r#"#[cfg_attr(feature = "sea_orm", derive(Debug))] struct Model { id: i64 }"#,
         ] {
             assert!(!is_accepted(item), "{item}");
-        }
-    }
-
-    #[test]
-    fn recognizes_dense_entities() {
-        for (attribute, expected) in [
-            (quote!(#[sea_orm::model]), true),
-            (quote!(#[sea_orm(model_ex)]), true),
-            (quote!(#[cfg_attr(unix, sea_orm::model)]), true),
-            (quote!(#[sea_orm::compact_model]), false),
-            (quote!(#[sea_orm(table_name = "model")]), false),
-        ] {
-            let target = parse(quote!(#attribute struct Model { model: i64 })).expect("an entity");
-            assert_eq!(matches!(target, Some(Target::Model { is_dense: true, .. })), expected, "{attribute}");
         }
     }
 

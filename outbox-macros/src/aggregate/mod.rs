@@ -14,9 +14,6 @@ use crate::diagnostics::Diagnostics;
 pub(crate) fn attribute(args: TokenStream, item: &TokenStream) -> TokenStream {
     let errors = Diagnostics::new();
     let target = errors.ok_or_push(entity::parse(item.clone())).flatten();
-    if entity::is_compact_model_ex(item.clone()) {
-        check::check_compact_model_ex(args.clone(), &errors);
-    }
     // Expand the valid parts even after an error, to avoid follow-up errors where the root is used.
     let aggregate = target.as_ref().and_then(|target| check::check(target, parse::args(args, &errors), &errors));
     let generated = aggregate.as_ref().map(expand::aggregate);

@@ -12,23 +12,25 @@ use crate::{
     keys::{self, SingleValue},
 };
 
-const KEYS: [&str; 13] = [
+const KEYS: [&str; 14] = [
     "entity",
     "key",
     "root",
     "name",
     "events",
     "reads",
+    "event_derives",
     "version",
     "formerly",
     "sequence",
-    "nested",
+    "children",
     "skip_hooks",
     "tenant",
     "crate",
 ];
 const EVENTS_EXAMPLE: &str = "events(OrderPlaced, OrderPaid)";
-const NESTED_EXAMPLE: &str = "nested(lines, lines.discounts)";
+const CHILDREN_EXAMPLE: &str = "children(lines: Vec<line::Model>)";
+const DERIVES_EXAMPLE: &str = "event_derives(Clone, PartialEq)";
 const READS_EXAMPLE: &str = "reads(OldEvent, split(OlderEvent, with = path))";
 
 /// The parsed arguments, before validation.
@@ -40,10 +42,11 @@ pub(super) struct Args {
     pub(super) name: Option<LitStr>,
     pub(super) events: Vec<Path>,
     pub(super) reads: Vec<ReadEntry>,
+    pub(super) event_derives: Vec<Path>,
     pub(super) version: Option<Ident>,
     pub(super) formerly: Vec<LitStr>,
     pub(super) sequence: Option<LitStr>,
-    pub(super) nested: Option<Nested>,
+    pub(super) children: Vec<Child>,
     pub(super) skip_hooks: Option<Span>,
     pub(super) requires_tenant: bool,
     pub(super) krate: Option<Path>,
@@ -51,12 +54,11 @@ pub(super) struct Args {
     pub(super) seen_keys: Vec<&'static str>,
 }
 
-/// The argument `nested` or `nested(…)`.
+/// An entry of `children(…)`, which becomes a field of the root.
 #[derive(Debug)]
-pub(super) struct Nested {
-    pub(super) span: Span,
-    /// The relation fields that `load` reads, each with an optional relation field of the child.
-    pub(super) children: Vec<(Ident, Option<Ident>)>,
+pub(super) struct Child {
+    pub(super) name: Ident,
+    pub(super) ty: Type,
 }
 
 /// An entry of `reads(…)`.
@@ -71,9 +73,9 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
     let (mut root, mut name, mut events, mut reads) =
         (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
-    let (mut version, mut formerly, mut nested, mut krate) =
+    let (mut version, mut formerly, mut children, mut krate) =
         (SingleValue::default(), Vec::new(), SingleValue::default(), SingleValue::default());
-    let mut tenant = SingleValue::default();
+    let (mut tenant, mut event_derives) = (SingleValue::default(), SingleValue::default());
     let parser = |input: ParseStream<'_>| {
         keys::each_key(input, &KEYS, errors, |key, input| {
             match key.name {
@@ -86,13 +88,11 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                 "version" => version.set(key, key.ident(input, "version = column")?, errors),
                 "formerly" => formerly.push(key.string(input, r#"formerly = "old_name""#)?),
                 "sequence" => sequence.set(key, key.string(input, r#"sequence = "ledger""#)?, errors),
-                "nested" => {
-                    let children = if input.peek(syn::token::Paren) || input.peek(Token![=]) {
-                        key.list(input, NESTED_EXAMPLE, |list| child_list(list, errors))?
-                    } else {
-                        Vec::new()
-                    };
-                    nested.set(key, Nested { span: key.span, children }, errors);
+                "event_derives" => {
+                    event_derives.set(key, key.list(input, DERIVES_EXAMPLE, |list| derive_list(list, errors))?, errors);
+                }
+                "children" => {
+                    children.set(key, key.list(input, CHILDREN_EXAMPLE, |list| child_list(list, errors))?, errors);
                 }
                 "skip_hooks" => skip_hooks.set(key, key.flag(input).map(|()| key.span)?, errors),
                 "tenant" => tenant.set(key, key.flag(input).map(|()| key.span)?, errors),
@@ -109,10 +109,11 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         name: name.into_inner(),
         events: events.into_inner().unwrap_or_default(),
         reads: reads.into_inner().unwrap_or_default(),
+        event_derives: event_derives.into_inner().unwrap_or_default(),
         version: version.into_inner(),
         formerly,
         sequence: sequence.into_inner(),
-        nested: nested.into_inner(),
+        children: children.into_inner().unwrap_or_default(),
         skip_hooks: skip_hooks.into_inner(),
         requires_tenant: tenant.into_inner().is_some(),
         krate: krate.into_inner(),
@@ -121,19 +122,27 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
     }
 }
 
-fn child_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<(Ident, Option<Ident>)>> {
+fn child_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Child>> {
     let mut children = Vec::new();
     keys::each_item(list, errors, |item| {
-        let child: Ident = item.parse()?;
-        let dot: Option<Token![.]> = item.parse()?;
-        let grandchild = if dot.is_some() { Some(item.parse::<Ident>()?) } else { None };
-        if item.peek(Token![.]) {
-            return Err(item.error(format!("SeaORM loads at most two levels of children, as in `{NESTED_EXAMPLE}`")));
+        let name = keys::field_name(item, CHILDREN_EXAMPLE)?;
+        if item.peek(Token![::]) || item.parse::<Token![:]>().is_err() {
+            let message = format!("expected a field name and its type, as in `{CHILDREN_EXAMPLE}`");
+            return Err(syn::Error::new(name.span(), message));
         }
-        children.push((child, grandchild));
+        children.push(Child { name, ty: item.parse()? });
         Ok(())
     })?;
     Ok(children)
+}
+
+fn derive_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Path>> {
+    let mut derives = Vec::new();
+    keys::each_item(list, errors, |item| {
+        derives.push(keys::path(item, &format!("expected a derive macro, as in `{DERIVES_EXAMPLE}`"))?);
+        Ok(())
+    })?;
+    Ok(derives)
 }
 
 fn event_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Path>> {

@@ -1,181 +1,373 @@
-//! Inspects and rearranges the relations that are listed in `nested(…)`.
-#![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
+//! Loads the rows listed in `children(…)`, and writes their differences from the loaded copy.
 
-use std::fmt::Debug;
+use std::{
+    collections::{HashMap, HashSet},
+    fmt::Debug,
+    ops::{Deref, DerefMut},
+};
 
-use sea_orm::{ActiveBelongsTo, ActiveHasMany, ActiveHasOne, ActiveModelTrait, BelongsToCardinality, EntityTrait};
+use futures_util::future::BoxFuture;
+use sea_orm::{
+    ActiveModelBehavior, ActiveModelTrait as _, ConnectionTrait, EntityTrait, FromQueryResult, IntoActiveModel,
+    Iterable as _, ModelTrait, PrimaryKeyToColumn as _, Related, Value, sea_query::ValueTuple,
+};
 
-use super::row::{WriteError, has_unchanged_key};
+use super::{
+    foreign_key::{ForeignKey, children_error},
+    row::{Write, WriteError, delete_row, diff, has_zero_key, same_row, write_row},
+};
+use crate::db::ConnectionRef;
 
-/// The state of a relation field.
+type RowFuture<'a, T = ()> = BoxFuture<'a, Result<T, WriteError>>;
+
+/// A child row that has children of its own. Dereferences to the row.
+///
+/// For example, `children(lines: Vec<WithChildren<line::Model, Vec<discount::Model>>>)` loads and saves each line with
+/// its discounts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WithChildren<M, C> {
+    /// The child's row.
+    pub model: M,
+    /// The rows that reference it: a `Vec`, an `Option`, or a pair of these.
+    pub children: C,
+}
+
+impl<M, C> Deref for WithChildren<M, C> {
+    type Target = M;
+    fn deref(&self) -> &M {
+        &self.model
+    }
+}
+
+impl<M, C> DerefMut for WithChildren<M, C> {
+    fn deref_mut(&mut self) -> &mut M {
+        &mut self.model
+    }
+}
+
+/// An integer type whose values the database can generate as the keys of child rows.
+pub trait GeneratedKey {
+    /// The key of a new child until `save` replaces it: the type's minimum, or its maximum if it is unsigned.
+    ///
+    /// A save fails with [`SaveError::Children`](super::SaveError::Children) if an event or timer contains this
+    /// placeholder while a child has it.
+    const GENERATED: Self;
+}
+
+impl GeneratedKey for i32 {
+    const GENERATED: Self = Self::MIN;
+}
+
+impl GeneratedKey for i64 {
+    const GENERATED: Self = Self::MIN;
+}
+
+impl GeneratedKey for u32 {
+    const GENERATED: Self = Self::MAX;
+}
+
+impl GeneratedKey for u64 {
+    const GENERATED: Self = Self::MAX;
+}
+
+/// Returns the model's key if it is [`GeneratedKey::GENERATED`].
+pub(super) fn placeholder<M: ModelTrait>(model: &M) -> Option<Value> {
+    let ValueTuple::One(key) = model.get_primary_key_value() else { return None };
+    let all = [Value::from(i32::GENERATED), i64::GENERATED.into(), u32::GENERATED.into(), u64::GENERATED.into()];
+    all.contains(&key).then_some(key)
+}
+
+/// One child: a model or a [`WithChildren`].
+pub trait Child: Clone + Debug + Send + Sync + 'static {
+    /// The child's entity.
+    type Entity: EntityTrait<Model = Self::Model>;
+    /// The entity's model.
+    type Model: ModelTrait<Entity = Self::Entity> + FromQueryResult + IntoActiveModel<Self::Row> + Sync;
+    /// The entity's active model.
+    type Row: ActiveModelBehavior<Entity = Self::Entity> + Send + Sync;
+    /// The child's own children.
+    type Children: Children<Self::Model>;
+
+    /// Reverses [`Child::parts`].
+    fn assemble(model: Self::Model, children: Self::Children) -> Self;
+    /// Returns the row and its children.
+    fn parts(&self) -> (&Self::Model, &Self::Children);
+}
+
+impl<M, E> Child for M
+where
+    M: ModelTrait<Entity = E> + FromQueryResult + IntoActiveModel<E::ActiveModel> + Sync + 'static,
+    E: EntityTrait<Model = M>,
+    E::ActiveModel: Send + Sync,
+{
+    type Entity = E;
+    type Model = M;
+    type Row = E::ActiveModel;
+    type Children = ();
+
+    fn assemble(model: M, (): ()) -> Self {
+        model
+    }
+    fn parts(&self) -> (&M, &()) {
+        (self, &())
+    }
+}
+
+impl<M, E, C> Child for WithChildren<M, C>
+where
+    M: ModelTrait<Entity = E> + FromQueryResult + IntoActiveModel<E::ActiveModel> + Sync + 'static,
+    E: EntityTrait<Model = M>,
+    E::ActiveModel: Send + Sync,
+    C: Children<M>,
+{
+    type Entity = E;
+    type Model = M;
+    type Row = E::ActiveModel;
+    type Children = C;
+
+    fn assemble(model: M, children: C) -> Self {
+        Self { model, children }
+    }
+    fn parts(&self) -> (&M, &C) {
+        (&self.model, &self.children)
+    }
+}
+
+/// A pass over all children of a root. Each pass can reuse the unique values that the previous ones released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contents {
-    /// Nothing, and saving cannot delete rows that look absent.
-    Nothing,
-    /// A list that looks empty, although its stored parent may have children.
-    Unloaded,
-    /// Rows to save.
-    Rows,
-    /// A list that replaces the stored one.
-    Replacement,
+pub enum Pass {
+    /// Deletes removed children, deepest first.
+    Delete,
+    /// Updates changed children.
+    Update,
+    /// Inserts new children.
+    Insert,
 }
 
-/// The name and contents of each listed relation field in a row and its children. Parents precede their children.
-pub type Relations = Vec<(&'static str, Contents)>;
+/// The children of a row of type `P`.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot hold the children of `{P}`",
+    note = "use a `Vec` or an `Option` of a model whose entity `belongs_to` the parent, or of a `WithChildren`"
+)]
+pub trait Children<P: ModelTrait + Sync>: Clone + Debug + Default + Send + Sync + 'static {
+    /// Whether no children are listed.
+    const IS_NONE: bool = false;
 
-/// A relation field that is listed in `nested(…)`. The defaults describe a relation that owns no rows.
-pub trait Children {
-    /// The active model of a child.
-    type Row;
+    /// Returns whether both have equal rows in the same order.
+    fn same(&self, other: &Self) -> bool;
 
-    /// Describes the field, which belongs to `parent`.
-    fn contents<P: ActiveModelTrait>(&self, _parent: &P) -> Contents {
-        Contents::Nothing
+    /// Returns the table of a child whose key is a placeholder that occurs in the JSON text `payload`.
+    fn find_placeholder(&self, payload: &str) -> Option<&'static str>;
+
+    /// Returns the children of each of the distinct `parents`. `latest` bypasses MySQL's snapshot.
+    fn load<'a, C: ConnectionTrait>(parents: &'a [P], db: &'a C, latest: bool) -> RowFuture<'a, Vec<Self>>;
+
+    /// Writes the differences from `loaded` that belong to `pass`.
+    fn apply<'a>(&'a self, pass: Pass, loaded: &'a Self, parent: &'a P, tx: ConnectionRef<'a>) -> RowFuture<'a>;
+
+    /// Deletes the children that only `loaded` has.
+    fn delete_removed<'a>(&'a self, loaded: &'a Self, parent: &'a P, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+        self.apply(Pass::Delete, loaded, parent, tx)
     }
 
-    /// Returns the children.
-    fn rows(&self) -> &[Self::Row] {
-        &[]
+    /// Updates the children that differ from `loaded`, then inserts those that it lacks.
+    fn write<'a>(&'a self, loaded: &'a Self, parent: &'a P, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+        Box::pin(async move {
+            self.apply(Pass::Update, loaded, parent, tx).await?;
+            self.apply(Pass::Insert, loaded, parent, tx).await
+        })
     }
-
-    /// Returns the children for modification.
-    fn rows_mut(&mut self) -> &mut [Self::Row] {
-        &mut []
-    }
-
-    /// Removes the children that were not read from the database, and returns them with their positions.
-    fn take_new(&mut self) -> Vec<(usize, Self::Row)> {
-        Vec::new()
-    }
-
-    /// Reverses [`Children::take_new`].
-    fn restore(&mut self, _new: Vec<(usize, Self::Row)>) {}
-
-    /// Makes the next save of the parent remove the related rows that it owns.
-    fn remove_all(&mut self) {}
 }
 
-impl<E: EntityTrait> Children for ActiveHasMany<E> {
-    type Row = E::ActiveModelEx;
+impl<P: ModelTrait + Sync> Children<P> for () {
+    const IS_NONE: bool = true;
 
-    fn contents<P: ActiveModelTrait>(&self, parent: &P) -> Contents {
-        match self {
-            Self::NotSet if has_unchanged_key(parent) => Contents::Unloaded,
-            Self::NotSet => Contents::Nothing,
-            Self::Replace(_) => Contents::Replacement,
-            _ => Contents::Rows,
+    fn same(&self, (): &Self) -> bool {
+        true
+    }
+
+    fn find_placeholder(&self, _: &str) -> Option<&'static str> {
+        None
+    }
+
+    fn load<'a, C: ConnectionTrait>(parents: &'a [P], _: &'a C, _: bool) -> RowFuture<'a, Vec<Self>> {
+        Box::pin(async move { Ok(vec![(); parents.len()]) })
+    }
+
+    fn apply<'a>(&'a self, _: Pass, (): &'a Self, _: &'a P, _: ConnectionRef<'a>) -> RowFuture<'a> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+impl<P: ModelTrait + Sync, A: Children<P>, B: Children<P>> Children<P> for (A, B) {
+    fn same(&self, other: &Self) -> bool {
+        self.0.same(&other.0) && self.1.same(&other.1)
+    }
+
+    fn find_placeholder(&self, payload: &str) -> Option<&'static str> {
+        self.0.find_placeholder(payload).or_else(|| self.1.find_placeholder(payload))
+    }
+
+    fn load<'a, C: ConnectionTrait>(parents: &'a [P], db: &'a C, latest: bool) -> RowFuture<'a, Vec<Self>> {
+        Box::pin(async move {
+            let first = A::load(parents, db, latest).await?;
+            let second = B::load(parents, db, latest).await?;
+            Ok(first.into_iter().zip(second).collect())
+        })
+    }
+
+    fn apply<'a>(&'a self, pass: Pass, loaded: &'a Self, parent: &'a P, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+        let first = self.0.apply(pass, &loaded.0, parent, tx);
+        let second = self.1.apply(pass, &loaded.1, parent, tx);
+        // The rows of a later field may reference those of an earlier one.
+        let (first, second) = if pass == Pass::Delete { (second, first) } else { (first, second) };
+        Box::pin(async move {
+            first.await?;
+            second.await
+        })
+    }
+}
+
+impl<P: ModelTrait + Sync, T: Child<Entity: Related<P::Entity>>> Children<P> for Vec<T> {
+    fn same(&self, other: &Self) -> bool {
+        same_list::<T>(self, other)
+    }
+
+    fn find_placeholder(&self, payload: &str) -> Option<&'static str> {
+        find_placeholder::<T>(self, payload)
+    }
+
+    fn load<'a, C: ConnectionTrait>(parents: &'a [P], db: &'a C, latest: bool) -> RowFuture<'a, Vec<Self>> {
+        Box::pin(async move {
+            let foreign_key = ForeignKey::<T::Entity, P>::new()?;
+            let groups = foreign_key.select(parents, db, latest).await?;
+            let counts: Vec<usize> = groups.iter().map(Vec::len).collect();
+            let models: Vec<T::Model> = groups.into_iter().flatten().collect();
+            let nested = <T::Children as Children<T::Model>>::load(&models, db, latest).await?;
+            let mut children = models.into_iter().zip(nested).map(|(model, nested)| T::assemble(model, nested));
+            Ok(counts.into_iter().map(|count| children.by_ref().take(count).collect()).collect())
+        })
+    }
+
+    fn apply<'a>(&'a self, pass: Pass, loaded: &'a Self, parent: &'a P, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+        Box::pin(apply_list::<P, T>(self, pass, loaded, parent, tx))
+    }
+}
+
+impl<P: ModelTrait + Sync, T: Child<Entity: Related<P::Entity>>> Children<P> for Option<T> {
+    fn same(&self, other: &Self) -> bool {
+        same_list(self.as_slice(), other.as_slice())
+    }
+
+    fn find_placeholder(&self, payload: &str) -> Option<&'static str> {
+        find_placeholder(self.as_slice(), payload)
+    }
+
+    fn load<'a, C: ConnectionTrait>(parents: &'a [P], db: &'a C, latest: bool) -> RowFuture<'a, Vec<Self>> {
+        Box::pin(async move {
+            let lists = <Vec<T> as Children<P>>::load(parents, db, latest).await?;
+            if lists.iter().any(|list| list.len() > 1) {
+                return Err(children_error::<T::Entity>("an `Option` has several rows; use a `Vec` or a unique index"));
+            }
+            Ok(lists.into_iter().map(|mut list| list.pop()).collect())
+        })
+    }
+
+    fn apply<'a>(&'a self, pass: Pass, loaded: &'a Self, parent: &'a P, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+        Box::pin(apply_list::<P, T>(self.as_slice(), pass, loaded.as_slice(), parent, tx))
+    }
+}
+
+fn same_list<T: Child>(a: &[T], b: &[T]) -> bool {
+    let mut pairs = a.iter().map(T::parts).zip(b.iter().map(T::parts));
+    a.len() == b.len() && pairs.all(|(a, b)| same_row(a.0, b.0) && a.1.same(b.1))
+}
+
+fn find_placeholder<T: Child>(children: &[T], payload: &str) -> Option<&'static str> {
+    children.iter().map(T::parts).find_map(|(model, nested)| match placeholder(model) {
+        Some(key) if payload.contains(&key.to_string()) => Some(sea_orm::EntityName::table_name(&T::Entity::default())),
+        _ => nested.find_placeholder(payload),
+    })
+}
+
+/// A child's current and loaded states. A removed child lacks the first, and a new child the second.
+type Pair<'a, T> = (Option<&'a T>, Option<&'a T>);
+
+/// Matches `children` with `loaded` by primary key.
+fn pair_by_key<'a, P: ModelTrait, T: Child>(
+    children: &'a [T],
+    loaded: &'a [T],
+    foreign_key: &ForeignKey<T::Entity, P>,
+) -> Result<Vec<Pair<'a, T>>, WriteError> {
+    let key_of = |child: &T| foreign_key.key_within_parent(child.parts().0);
+    let stored: HashMap<_, _> = loaded.iter().map(|old| (key_of(old), old)).collect();
+    let (mut keys, mut pairs) = (HashSet::new(), Vec::new());
+    for child in children {
+        let key = key_of(child);
+        let old = stored.get(&key).copied();
+        let has_key = old.is_some() || placeholder(child.parts().0).is_none();
+        if old.is_none() && has_zero_key(child.parts().0) {
+            return Err(children_error::<T::Entity>("a new auto-increment key is 0; use `GeneratedKey::GENERATED`"));
         }
-    }
-
-    fn rows(&self) -> &[Self::Row] {
-        self.as_slice()
-    }
-
-    fn rows_mut(&mut self) -> &mut [Self::Row] {
-        match self {
-            Self::Replace(rows) | Self::Append(rows) => rows.as_mut_slice(),
-            _ => &mut [],
+        if has_key && !keys.insert(key) {
+            return Err(children_error::<T::Entity>("two children have the same primary key"));
         }
+        pairs.push((Some(child), old));
     }
+    pairs.extend(loaded.iter().filter(|&old| !keys.contains(&key_of(old))).map(|old| (None, Some(old))));
+    Ok(pairs)
+}
 
-    fn take_new(&mut self) -> Vec<(usize, Self::Row)> {
-        let mut new = Vec::new();
-        if let Self::Replace(rows) | Self::Append(rows) = self {
-            for (position, row) in std::mem::take(rows).into_iter().enumerate() {
-                if has_unchanged_key(&row) {
-                    rows.push(row);
-                } else {
-                    new.push((position, row));
+async fn apply_list<P: ModelTrait + Sync, T: Child<Entity: Related<P::Entity>>>(
+    children: &[T],
+    pass: Pass,
+    loaded: &[T],
+    parent: &P,
+    tx: ConnectionRef<'_>,
+) -> Result<(), WriteError> {
+    let foreign_key = ForeignKey::<T::Entity, P>::new()?;
+    let empty = T::Children::default();
+    let pairs = pair_by_key::<P, T>(children, loaded, &foreign_key)?;
+    // The foreign key serves as the version check, so a child that was deleted or moved is a conflict.
+    for pair in pairs {
+        match pair {
+            (None, Some(old)) if pass == Pass::Delete => {
+                let (old, old_nested) = old.parts();
+                empty.apply(pass, old_nested, old, tx).await?;
+                delete_row(diff::<T::Row>(old, Some(old)), Some(foreign_key.references(parent)), true, tx).await?;
+            }
+            (Some(child), Some(old)) => {
+                let ((model, nested), (old, old_nested)) = (child.parts(), old.parts());
+                if pass == Pass::Update {
+                    let model = foreign_key.keep(model, old)?;
+                    if !same_row(&model, old) {
+                        let row = diff::<T::Row>(&model, Some(old));
+                        write_row(row, Write::Update, Some(foreign_key.references(parent)), true, tx).await?;
+                    }
+                }
+                if !nested.same(old_nested) {
+                    nested.apply(pass, old_nested, old, tx).await?;
                 }
             }
-        }
-        new
-    }
-
-    fn restore(&mut self, new: Vec<(usize, Self::Row)>) {
-        for (position, row) in new {
-            let rows = self.as_mut_vec();
-            rows.insert(position.min(rows.len()), row);
-        }
-    }
-
-    fn remove_all(&mut self) {
-        *self = Self::Replace(Vec::new());
-    }
-}
-
-impl<E: EntityTrait> Children for ActiveHasOne<E> {
-    type Row = E::ActiveModelEx;
-
-    fn contents<P: ActiveModelTrait>(&self, _: &P) -> Contents {
-        if self.is_set() { Contents::Rows } else { Contents::Nothing }
-    }
-
-    fn rows(&self) -> &[Self::Row] {
-        match self {
-            Self::Set(Some(row)) => std::slice::from_ref(&**row),
-            _ => &[],
-        }
-    }
-
-    fn rows_mut(&mut self) -> &mut [Self::Row] {
-        match self {
-            Self::Set(Some(row)) => std::slice::from_mut(&mut **row),
-            _ => &mut [],
-        }
-    }
-
-    fn take_new(&mut self) -> Vec<(usize, Self::Row)> {
-        let Self::Set(slot) = self else { return Vec::new() };
-        slot.take_if(|row| !has_unchanged_key(&**row)).into_iter().map(|row| (0, *row)).collect()
-    }
-
-    fn restore(&mut self, mut new: Vec<(usize, Self::Row)>) {
-        if let Some((_, row)) = new.pop() {
-            *self = Self::Set(Some(Box::new(row)));
-        }
-    }
-
-    fn remove_all(&mut self) {
-        *self = Self::Set(None);
-    }
-}
-
-impl<T: BelongsToCardinality> Children for ActiveBelongsTo<T> {
-    type Row = <<T as BelongsToCardinality>::Entity as EntityTrait>::ActiveModelEx;
-}
-
-/// Fails if a relation is missing from the row that SeaORM returned, which is the only sign that it was not saved.
-pub fn check_saved(before: Relations, after: Relations) -> Result<(), WriteError> {
-    let is_set = |contents: Contents| matches!(contents, Contents::Rows | Contents::Replacement);
-    for ((name, before), (_, after)) in before.into_iter().zip(after) {
-        if is_set(before) && !is_set(after) {
-            return Err(WriteError::UnsupportedRelation(name));
+            (Some(child), None) if pass == Pass::Insert => {
+                let (model, nested) = child.parts();
+                let row = new_row::<T>(&foreign_key.fill(model, parent)?);
+                let inserted = write_row(row, Write::Insert, None, true, tx).await?;
+                nested.apply(pass, &empty, &inserted, tx).await?;
+            }
+            _ => {}
         }
     }
     Ok(())
 }
 
-/// The numbers of rows and of replaced lists in an `ActiveModelEx`, across all of its relations.
-#[derive(Clone, Copy, Debug)]
-pub struct RelatedCounts {
-    rows: usize,
-    replacements: usize,
-}
-
-impl RelatedCounts {
-    /// Counts in the derived `Debug` output, because SeaORM has no other way to visit a relation without naming it.
-    pub fn of(row: &impl Debug) -> Self {
-        let text = format!("{row:?}");
-        Self { rows: text.matches("ActiveModelEx {").count(), replacements: text.matches(": Replace([").count() }
-    }
-
-    /// Extends [`check_saved`] to the relations that are not listed in `nested(…)`.
-    pub fn check_saved(self, written: &impl Debug) -> Result<(), WriteError> {
-        let after = Self::of(written);
-        if after.rows < self.rows || after.replacements < self.replacements {
-            return Err(WriteError::UnsupportedRelation("<unlisted relation>"));
+/// Returns the row to insert, leaving a generated key to the database.
+fn new_row<T: Child>(model: &T::Model) -> T::Row {
+    let mut row = diff::<T::Row>(model, None);
+    if placeholder(model).is_some() {
+        for key in <T::Entity as EntityTrait>::PrimaryKey::iter() {
+            row.not_set(key.into_column());
         }
-        Ok(())
     }
+    row
 }

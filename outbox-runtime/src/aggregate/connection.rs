@@ -68,7 +68,7 @@ pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// # use outbox_runtime::aggregate::{LoadError, OutboxTransaction};
 /// async fn total<T: OutboxTransaction>(tx: &T, id: i64) -> Result<i64, LoadError> {
-///     Ok(*Order::load(tx, id).await?.total_cents.as_ref())
+///     Ok(Order::load(tx, id).await?.total_cents)
 /// }
 /// # fn main() {}
 /// ```

@@ -7,7 +7,8 @@ use sea_orm::{
 };
 
 use super::{
-    root::Aggregate,
+    change::Change,
+    root::{Aggregate, RootState},
     row::{Write, WriteError, has_changes},
 };
 use crate::{db::ConnectionRef, event::is_shared_sequence};
@@ -16,21 +17,22 @@ use crate::{db::ConnectionRef, event::is_shared_sequence};
 const MAX_PARAMETERS: usize = u16::MAX as usize;
 
 /// The text in the database error of a statement whose row was stored under another key than its events.
-const KEY_CHANGED: &str = "a trigger changed the key; leave the key `NotSet` or remove `skip_hooks`";
+const KEY_CHANGED: &str = "a trigger changed the key; leave it `NotSet` in a draft or remove `skip_hooks`";
 
 pub(super) fn is_supported<A: Aggregate>(db: &impl ConnectionTrait) -> bool {
     A::__SKIPS_HOOKS && db.get_database_backend() == DbBackend::Postgres
 }
 
 /// Returns whether the root's events can be built before its row is written, and appended in the same statement.
-pub(super) fn fits_one_statement<A: Aggregate>(root: &A, write: Write) -> bool {
-    let (row, state) = root.__parts();
+pub(super) fn fits_one_statement<A: Aggregate>(change: &Change<A>, state: &RootState<A>) -> bool {
+    let row = &change.row;
     // The database may normalize other keys, such as `char(n)` or timestamps, and events must use the stored form.
     let is_exact = |value| {
         matches!(value, Value::SmallInt(Some(_)) | Value::Int(Some(_)) | Value::BigInt(Some(_)) | Value::Uuid(Some(_)))
     };
     row.get_primary_key_value().is_some_and(|key| key.into_iter().all(is_exact))
-        && (write == Write::Insert || has_changes(row))
+        && !change.may_be_stale
+        && (change.kind() == Write::Insert || has_changes(row))
         && state.timers().is_empty()
         && !state.pending().is_empty()
         && !state.pending().iter().any(super::pending::PendingEvent::needs_row)
@@ -42,7 +44,7 @@ pub(super) fn fits_one_statement<A: Aggregate>(root: &A, write: Write) -> bool {
 ///
 /// The statement fails with [`KEY_CHANGED`] unless the stored row has `key`.
 pub(super) fn write_statement<A: Aggregate>(
-    root: &A,
+    mut row: A::Row,
     write: Write,
     key: ValueTuple,
 ) -> Result<(Statement, bool), WriteError> {
@@ -52,7 +54,6 @@ pub(super) fn write_statement<A: Aggregate>(
     // The statement may commit by itself, so the server must raise the error. A failing cast does that in plain SQL.
     let check = format!("CAST(CASE WHEN $1 THEN NULL ELSE '{KEY_CHANGED}' END AS integer) AS outbox_key_check");
     let returning = Query::returning().exprs(all_columns::<A>().chain([Expr::cust_with_expr(check, has_key)]));
-    let mut row = root.__parts().0.clone();
     let version_check = A::__advance_version(&mut row, write)?;
     let is_versioned = version_check.is_some();
     let statement = match write {
@@ -92,11 +93,6 @@ pub(super) async fn insert_all<A: Aggregate>(
     }
     // A trigger can suppress an insert.
     if models.len() == count { Ok(models) } else { Err(DbErr::RecordNotInserted.into()) }
-}
-
-/// Converts a stored model to the row that its root holds after a save.
-pub(super) fn to_row<A: Aggregate>(model: &A::Model) -> A::Row {
-    A::from(A::SavedModel::from(model.clone())).__parts().0.clone()
 }
 
 fn all_columns<A: Aggregate>() -> impl Iterator<Item = Expr> {

@@ -47,6 +47,9 @@ pub enum SaveError {
     /// [`Retention::None`](crate::retention::Retention::None), they remain only until they are published.
     #[error(transparent)]
     Tx(#[from] TxError),
+    /// A root could not be loaded. This variant lets a `transact` closure use `?` on both loads and saves.
+    #[error(transparent)]
+    Load(#[from] LoadError),
     /// An event's payload is invalid. Remove the event with `retract(event_id)` and emit a valid one.
     #[error("invalid payload in event `{event_type}` ({event_id})")]
     #[non_exhaustive]
@@ -73,58 +76,46 @@ pub enum SaveError {
         source: HeaderError,
     },
     /// The row to update or delete does not exist.
-    #[error(
-        "aggregate `{aggregate}` not found: its row was deleted or never inserted; to insert one, use `{root}::new` \
-         with a `Set` or `NotSet` key"
-    )]
+    #[error("aggregate `{aggregate}` not found: its row was deleted or never inserted")]
     #[non_exhaustive]
     NotFound {
         /// The aggregate's name.
         aggregate: &'static str,
-        /// The name of the aggregate's root type.
-        root: &'static str,
     },
-    /// Another transaction changed the row after it was read, or the version that a client supplied is stale.
-    /// `transact` retries on this error, unless the previous attempt expected the same version.
-    #[error("aggregate `{aggregate}` was modified by another transaction; reload it, or use `transact` to retry")]
+    /// The row or its children changed after they were read, or the version differs from `expect_version`.
+    /// `transact` retries on this error, except after `expect_version` or if the previous attempt expected the same
+    /// version.
+    #[error("aggregate `{aggregate}` has changed since it was read; load it again, or report the conflict")]
     #[doc(alias("optimistic locking", "optimistic concurrency"))]
     #[non_exhaustive]
     Conflict {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The version column is not set or would overflow.
+    /// The version column was assigned or would overflow.
     #[error(
-        "version column of aggregate `{aggregate}` is not set or would overflow; load the root from the database, or \
-         use a wider integer type"
+        "version column of aggregate `{aggregate}` was assigned or would overflow; call `expect_version` instead of \
+         assigning it, or use a wider integer type"
     )]
     #[non_exhaustive]
     Version {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The root was created without the children that `replace_all` would delete. Use `load`.
-    #[error("cannot replace `{relation}` of aggregate `{aggregate}`: the root was created without them; use `load`")]
+    /// The relation to a child is not supported, or the children do not fit it.
+    #[error("cannot save children `{table}` of aggregate `{aggregate}`: {problem}")]
     #[non_exhaustive]
-    ChildrenNotLoaded {
+    Children {
         /// The aggregate's name.
         aggregate: &'static str,
-        /// The relation, as listed in `nested(…)`.
-        relation: &'static str,
-    },
-    /// SeaORM ignored a relation of a `nested` root, so the save was rolled back.
-    #[error(
-        "SeaORM does not save `{relation}` of aggregate `{aggregate}`; a child relation must be the only one to its \
-         entity and have no `relation_enum`"
-    )]
-    #[non_exhaustive]
-    UnsupportedRelation {
-        /// The aggregate's name.
-        aggregate: &'static str,
-        /// The relation, as listed in `nested(…)`, or `<unlisted relation>`.
-        relation: &'static str,
+        /// The children's table.
+        table: &'static str,
+        /// The cause.
+        problem: &'static str,
     },
     /// The root's last save was rolled back or is not known to have committed. Load the root again.
+    ///
+    /// A draft is spent after any successful save. Continue with the root that the save returned.
     #[error("aggregate `{aggregate}` was already saved in a transaction that may have rolled back; reload it")]
     #[non_exhaustive]
     Spent {
@@ -209,13 +200,6 @@ pub enum SaveError {
         /// The ID of the first event in the save.
         event_id: Uuid,
     },
-    /// `delete` cannot store an event from `emit_with`, which requires the saved row.
-    #[error("cannot store event `{event_type}` on `delete`: `emit_with` requires the saved row; use `emit` instead")]
-    #[non_exhaustive]
-    NoRow {
-        /// The event's type.
-        event_type: &'static str,
-    },
     /// A timer's name is empty, too long or contains a control character.
     #[error("invalid timer name {name:?}: use 1 to 128 characters, without control characters")]
     #[non_exhaustive]
@@ -238,7 +222,8 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The primary key cannot be encoded as an aggregate ID.
+    /// The primary key cannot be encoded as an aggregate ID, was changed, is an auto-increment key of 0, or belongs to
+    /// two loaded roots in one [`save_all`](crate::aggregate::save_all).
     #[error("cannot use the primary key of aggregate `{aggregate}` as an aggregate ID: {problem}")]
     #[non_exhaustive]
     Key {
@@ -272,7 +257,7 @@ pub enum SaveError {
     },
     /// [`erase`](crate::aggregate::Append::erase) has found events of the same ID from before the aggregate was
     /// declared with `tenant`. They could belong to any tenant, so nothing was erased. Use
-    /// [`erase_partial`](crate::admin::erasure::erase_partial) to erase or keep them.
+    /// [`EraseOptions::partial`](crate::admin::erasure::EraseOptions::partial) to erase or keep them.
     #[error(
         "cannot erase aggregate `{aggregate}`: its ID also has events without a tenant; if they are this tenant's, \
          first run `outbox erase --partial` without `--tenant`; to keep them, pass both options"
@@ -302,6 +287,7 @@ impl From<SaveError> for DbErr {
         match error {
             SaveError::Db { source, .. } => source,
             SaveError::Tx(error) => error.into(),
+            SaveError::Load(error) => error.into(),
             SaveError::NotFound { .. } => Self::RecordNotUpdated,
             error => wrap_in_db_err("SaveError", error),
         }
@@ -329,7 +315,7 @@ fn hint(error: &DbErr) -> &'static str {
     }
 }
 
-/// An error returned by a root's `load` or `find`.
+/// An error returned by a root's `load`, `find`, `find_one` or `find_all`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
@@ -359,6 +345,17 @@ pub enum LoadError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
+    /// The relation to a child is not supported, or the children do not fit it.
+    #[error("cannot load children `{table}` of aggregate `{aggregate}`: {problem}")]
+    #[non_exhaustive]
+    Children {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The children's table.
+        table: &'static str,
+        /// The cause.
+        problem: &'static str,
+    },
     /// The query failed, or the database was unreachable.
     #[error("failed to load aggregate `{aggregate}`{}", setup_hint(.source))]
     #[non_exhaustive]
@@ -377,7 +374,7 @@ impl From<LoadError> for DbErr {
         match error {
             LoadError::Db { source, .. } => source,
             LoadError::NotFound { .. } => Self::RecordNotFound(error.to_string()),
-            LoadError::SavepointOpen { .. } | LoadError::OutsideTransaction { .. } => {
+            LoadError::SavepointOpen { .. } | LoadError::OutsideTransaction { .. } | LoadError::Children { .. } => {
                 wrap_in_db_err("LoadError", error)
             }
         }
@@ -411,13 +408,14 @@ pub fn find_cause<'e, T: Error + 'static>(error: &'e (dyn Error + 'static)) -> O
     successors(Some(error), |&error| direct_cause(error)).find_map(<dyn Error>::downcast_ref::<T>)
 }
 
-/// Like `source`, but does not skip the error inside an `Arc` or a [`SaveError::Tx`].
+/// Like `source`, but does not skip the error inside an `Arc` or a transparent variant of [`SaveError`].
 fn direct_cause<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e (dyn Error + 'static)> {
     if let Some(shared) = error.downcast_ref::<Arc<dyn Error + Send + Sync>>() {
         return Some(&**shared);
     }
-    if let Some(SaveError::Tx(inner)) = error.downcast_ref::<SaveError>() {
-        return Some(inner);
+    match error.downcast_ref::<SaveError>() {
+        Some(SaveError::Tx(inner)) => Some(inner),
+        Some(SaveError::Load(inner)) => Some(inner),
+        _ => error.source(),
     }
-    error.source()
 }

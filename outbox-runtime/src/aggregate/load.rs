@@ -1,97 +1,29 @@
-//! Loads roots by primary key.
+//! Loads roots with their children, by primary key or by query.
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
-use async_trait::async_trait;
+use std::collections::HashSet;
+
 use sea_orm::{
-    ConnectionTrait, DbBackend, DbErr, EntityTrait, ExecResult, PrimaryKeyTrait, QueryResult, QuerySelect as _, Select,
-    Statement,
-    sea_query::{FromValueTuple as _, IntoValueTuple as _},
+    ConnectionTrait, DbBackend, DbErr, EntityName as _, EntityTrait, ModelTrait as _, PrimaryKeyTrait, QuerySelect,
+    Select,
+    sea_query::{FromValueTuple as _, IntoValueTuple as _, LockType, ValueTuple},
 };
 
 use super::{
-    connection::{OutboxConnection, OutboxTransaction, sealed::ConnectionKind},
+    children::Children,
+    connection::{OutboxConnection, sealed::ConnectionKind},
     error::LoadError,
-    hook_connection::bypass_snapshot,
     key, locks,
-    root::Aggregate,
+    root::{Aggregate, adopt},
+    row::WriteError,
 };
-use crate::{db::ConnectionRef, event::is_shared_sequence, store::outbox::append::lock_shared_sequence};
+use crate::{
+    db::{ConnectionRef, Tx},
+    event::is_shared_sequence,
+    store::outbox::append::lock_shared_sequence,
+};
 
-type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
-
-/// Reads the row on `db`, then its children on `children`.
-///
-/// The order matters: the row's lock or version must be older than the children that it protects.
-async fn read<A, C, D>(query: Select<A::Entity>, db: &C, children: &D) -> Result<Option<A>, LoadError>
-where
-    A: Aggregate,
-    C: ConnectionTrait,
-    D: ConnectionTrait,
-{
-    let failed = |source: DbErr| LoadError::Db { aggregate: A::NAME, source };
-    let Some(model) = query.one(db).await.map_err(failed)? else { return Ok(None) };
-    A::__load(model, children).await.map_err(failed)
-}
-
-fn required<A: Aggregate>(found: Option<A>) -> Result<A, LoadError> {
-    found.ok_or(LoadError::NotFound { aggregate: A::NAME })
-}
-
-/// Reads and locks the row until the transaction ends.
-pub async fn find_locked<A, C, K>(tx: &C, id: K) -> Result<Option<A>, LoadError>
-where
-    A: Aggregate,
-    C: OutboxTransaction,
-    K: Into<KeyOf<A>> + Send,
-{
-    if matches!(tx.connection_kind(), ConnectionKind::Tx(tx) if tx.has_open_savepoint()) {
-        return Err(LoadError::SavepointOpen { aggregate: A::NAME });
-    }
-    let id: KeyOf<A> = id.into();
-    let id = id.into_value_tuple();
-    let aggregate_id = key::encode(A::NAME, id.clone()).unwrap_or_default();
-    if locks::would_wait_forever(tx, A::SEQUENCE_NAME, || aggregate_id.clone()) {
-        return Err(LoadError::OutsideTransaction { aggregate: A::NAME });
-    }
-    lock_shared_sequence(tx, A::SEQUENCE_NAME).await.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
-    // SQLite has no row locks. A `Tx` begins with `BEGIN IMMEDIATE`, which already excludes other writers.
-    let query = A::Entity::find_by_id(KeyOf::<A>::from_value_tuple(id)).lock_exclusive();
-    let found: Option<A> = read(query, tx, &LatestRows(tx)).await?;
-    // PostgreSQL does not lock a missing row.
-    if found.is_some() || is_shared_sequence(A::SEQUENCE_NAME) || tx.get_database_backend() != DbBackend::Postgres {
-        locks::record(tx, A::SEQUENCE_NAME, &aggregate_id);
-    }
-    Ok(found)
-}
-
-/// Calls [`find_locked`] and fails if the row does not exist.
-pub async fn load_locked<A, C, K>(tx: &C, id: K) -> Result<A, LoadError>
-where
-    A: Aggregate,
-    C: OutboxTransaction,
-    K: Into<KeyOf<A>> + Send,
-{
-    required(find_locked(tx, id).await?)
-}
-
-/// Reads the row without locking it. Used for versioned roots, which detect conflicts on `save`.
-pub async fn find<A, C, K>(db: &C, id: K) -> Result<Option<A>, LoadError>
-where
-    A: Aggregate,
-    C: OutboxConnection,
-    K: Into<KeyOf<A>> + Send,
-{
-    let query = A::Entity::find_by_id(id);
-    match db.connection_kind() {
-        ConnectionKind::Pool(pool) => {
-            let pool = ConnectionRef::pool(pool);
-            read(query, &pool, &pool).await
-        }
-        ConnectionKind::Transaction(_) | ConnectionKind::NotCancelSafe(_) | ConnectionKind::Tx(_) => {
-            read(query, db, db).await
-        }
-    }
-}
+pub(super) type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
 
 /// Calls [`find`] and fails if the row does not exist.
 pub async fn load<A, C, K>(db: &C, id: K) -> Result<A, LoadError>
@@ -100,30 +32,127 @@ where
     C: OutboxConnection,
     K: Into<KeyOf<A>> + Send,
 {
-    required(find(db, id).await?)
+    find::<A, C, K>(db, id).await?.ok_or(LoadError::NotFound { aggregate: A::NAME })
 }
 
-/// A connection on which SeaORM's entity loader, which has no option for locks, reads the children of a locked row.
-///
-/// At MySQL's default isolation level, a locking read returns the latest row, but a plain read uses the transaction's
-/// snapshot. The root would otherwise get outdated children.
-struct LatestRows<'c, C>(&'c C);
+/// Implements the generated `find` method.
+pub async fn find<A, C, K>(db: &C, id: K) -> Result<Option<A>, LoadError>
+where
+    A: Aggregate,
+    C: OutboxConnection,
+    K: Into<KeyOf<A>> + Send,
+{
+    let id: KeyOf<A> = id.into();
+    Ok(Box::pin(read::<A, C>(db, Lookup::key(id.into_value_tuple()))).await?.pop())
+}
 
-#[async_trait]
-impl<C: ConnectionTrait> ConnectionTrait for LatestRows<'_, C> {
-    fn get_database_backend(&self) -> DbBackend {
-        self.0.get_database_backend()
+/// Implements the generated `find_one` method.
+pub async fn find_one<A: Aggregate, C: OutboxConnection>(
+    db: &C,
+    query: Select<A::Entity>,
+) -> Result<Option<A>, LoadError> {
+    Ok(find_all::<A, C>(db, query.limit(1)).await?.pop())
+}
+
+/// Implements the generated `find_all` method.
+pub async fn find_all<A: Aggregate, C: OutboxConnection>(
+    db: &C,
+    query: Select<A::Entity>,
+) -> Result<Vec<A>, LoadError> {
+    Box::pin(read::<A, C>(db, Lookup::matching(query))).await
+}
+
+/// The rows to load.
+pub(super) struct Lookup<A: Aggregate> {
+    query: Select<A::Entity>,
+    /// Known only for a lookup by key.
+    aggregate_id: Option<String>,
+}
+
+impl<A: Aggregate> Lookup<A> {
+    pub(super) fn key(id: ValueTuple) -> Self {
+        let aggregate_id = key::encode(A::NAME, id.clone()).ok();
+        Self { query: A::Entity::find_by_id(KeyOf::<A>::from_value_tuple(id)).limit(1), aggregate_id }
     }
-    async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
-        self.0.execute_raw(statement).await
+
+    /// Breaks ties by key, so that concurrent loads lock their rows in the same order.
+    pub(super) fn matching(query: Select<A::Entity>) -> Self {
+        Self { query: query.order_by_id_asc(), aggregate_id: None }
     }
-    async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
-        self.0.execute_unprepared(sql).await
+}
+
+/// Reads roots, and locks them unless they have a version.
+async fn read<A: Aggregate, C: OutboxConnection>(db: &C, lookup: Lookup<A>) -> Result<Vec<A>, LoadError> {
+    if A::__VERSION.is_none() {
+        return read_locked(db, lookup).await;
     }
-    async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
-        self.0.query_one_raw(bypass_snapshot(statement)).await
+    if let ConnectionKind::Pool(pool) = db.connection_kind() {
+        let pool = ConnectionRef::pool(pool);
+        let models = lookup.query.all(&pool).await.map_err(failed::<A>)?;
+        return assemble::<A, _>(models, &pool, false, None).await;
     }
-    async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
-        self.0.query_all_raw(bypass_snapshot(statement)).await
+    let models = lookup.query.all(db).await.map_err(failed::<A>)?;
+    assemble::<A, C>(models, db, false, None).await
+}
+
+/// Reads roots and locks their rows until the transaction ends.
+pub(super) async fn read_locked<A: Aggregate, C: OutboxConnection>(
+    db: &C,
+    lookup: Lookup<A>,
+) -> Result<Vec<A>, LoadError> {
+    let Lookup { mut query, aggregate_id } = lookup;
+    let tx = if let ConnectionKind::Tx(tx) = db.connection_kind() { Some(tx) } else { None };
+    if tx.is_some_and(Tx::has_open_savepoint) {
+        return Err(LoadError::SavepointOpen { aggregate: A::NAME });
     }
+    let is_shared = is_shared_sequence(A::SEQUENCE_NAME);
+    // The lock of a shared sequence does not depend on the ID.
+    let known_lock = aggregate_id.as_deref().or(is_shared.then_some(""));
+    if known_lock.is_some_and(|id| locks::would_wait_forever(db, A::SEQUENCE_NAME, || id.to_owned())) {
+        return Err(LoadError::OutsideTransaction { aggregate: A::NAME });
+    }
+    lock_shared_sequence(db, A::SEQUENCE_NAME).await.map_err(failed::<A>)?;
+    let is_postgres = db.get_database_backend() == DbBackend::Postgres;
+    // PostgreSQL refuses to lock all tables of an outer join. SQLite has no row locks, but a `Tx` begins with
+    // `BEGIN IMMEDIATE`, which already excludes other writers.
+    let table = (is_postgres && aggregate_id.is_none()).then(|| A::Entity::default().table_name());
+    QuerySelect::query(&mut query).lock_with_tables(LockType::Update, table);
+    let models = query.all(db).await.map_err(failed::<A>)?;
+    for model in &models {
+        locks::record(db, A::SEQUENCE_NAME, &key::encode(A::NAME, model.get_primary_key_value()).unwrap_or_default());
+    }
+    // PostgreSQL does not lock a missing row.
+    if let Some(id) = known_lock.filter(|_| models.is_empty() && (is_shared || !is_postgres)) {
+        locks::record(db, A::SEQUENCE_NAME, id);
+    }
+    assemble::<A, C>(models, db, true, tx).await
+}
+
+/// Reads the children of `models`. The order matters: a row's lock or version must be older than its children.
+async fn assemble<A: Aggregate, C: ConnectionTrait>(
+    mut models: Vec<A::Model>,
+    db: &C,
+    is_locked: bool,
+    locked_in: Option<&Tx>,
+) -> Result<Vec<A>, LoadError> {
+    if models.len() > 1 {
+        // A join can repeat a row.
+        let mut keys = HashSet::new();
+        models.retain(|model| keys.insert(model.get_primary_key_value()));
+    }
+    let children = if <A::Children as Children<A::Model>>::IS_NONE || models.is_empty() {
+        vec![A::Children::default(); models.len()]
+    } else {
+        <A::Children as Children<A::Model>>::load(&models, db, is_locked).await.map_err(|error| match error {
+            WriteError::Db(source) => failed::<A>(source),
+            WriteError::Children { table, problem } => LoadError::Children { aggregate: A::NAME, table, problem },
+            // Only writes return the other variants.
+            other => failed::<A>(DbErr::Custom(format!("{other:?}"))),
+        })?
+    };
+    Ok(models.into_iter().zip(children).map(|(model, children)| adopt::<A>(model, children, locked_in)).collect())
+}
+
+fn failed<A: Aggregate>(source: DbErr) -> LoadError {
+    LoadError::Db { aggregate: A::NAME, source }
 }

@@ -1,23 +1,27 @@
 //! Aggregate roots, which buffer emitted events and save them in the same transaction as their row.
 //!
-//! [`#[aggregate]`](macro@crate::aggregate) generates a root for an entity. Load, change and save it inside
-//! [`transact()`], or inside [`transact_once`] if a client may repeat the request. [`Append`] stores events without a
-//! root.
+//! [`#[aggregate]`](macro@crate::aggregate) generates a root for an entity. Change it with its `modify` method, or
+//! load, change and save it inside [`transact()`]. Use [`transact_once`] if a client may repeat the request. A
+//! [`Draft`] inserts a row that the database completes, and [`Append`] stores events without a root.
 
 mod append;
+mod change;
 mod children;
 mod connection;
 mod direct;
+mod draft;
 mod erase;
 mod error;
+mod foreign_key;
+mod history;
 mod hook_connection;
 mod idempotency;
 pub(crate) mod key;
 mod load;
 mod locks;
+mod modify;
 mod pending;
 mod root;
-mod root_row;
 mod row;
 mod save;
 mod save_transaction;
@@ -25,32 +29,35 @@ mod timers;
 mod transact;
 
 pub use append::Append;
+pub use children::{GeneratedKey, WithChildren};
 pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
+pub use draft::Draft;
 pub use erase::Erasure;
 pub(crate) use erase::{EraseRequest, erase_aggregate};
 pub use error::{LoadError, SaveError, find_cause};
+pub use history::{History, HistoryEntry, HistoryError};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
-pub use pending::{PendingEvent, PendingTimer};
+pub use modify::{MethodResult, ModifyError};
+pub use pending::{Emit, PendingEvent, PendingTimer};
 pub use root::Aggregate;
-pub use save::{Deleted, Saved, StoredEvent, save_all};
+#[cfg(feature = "testing")]
+pub(crate) use root::adopt;
+pub use save::{Deleted, Save, Saved, StoredEvent, save_all};
 pub use transact::{FromTxError, TxPolicy, transact};
 
 pub use crate::{store::outbox::timers::Timer, telemetry::propagation::with_tenant};
 
 /// Items used by the code that `#[aggregate]` generates.
 pub(crate) mod generated {
-    pub use sea_orm::ActiveModelAction;
-
     pub use super::{
-        children::{Children, Contents, RelatedCounts, Relations, check_saved},
-        hook_connection::{HookConnection, NoSavepoints},
-        load::{find, find_locked, load, load_locked},
-        root::{LoadFuture, RootState, record_unloaded},
-        root_row::{BuilderWithoutEvents, RootRow, WithoutEvents},
-        row::{
-            DenseEntity, VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row, lock_row,
-            next_version, require_dense_entity, write_row,
-        },
+        children::Children,
+        draft::new_draft,
+        history::history,
+        load::{find, find_all, find_one, load},
+        modify::{find_or_create, modify},
+        pending::{Emit, refused_event},
+        root::RootState,
+        row::{VersionCheck, VersionNumber, Write, WriteError, next_version},
         save::{delete, save},
     };
 }

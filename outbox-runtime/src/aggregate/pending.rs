@@ -7,9 +7,35 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::{
-    event::{COMPATIBLE_VERSION_HEADER, DomainEvent, HeaderBuilder, HeaderError, Headers, PayloadError, to_payload},
+    event::{
+        COMPATIBLE_VERSION_HEADER, DomainEvent, EventOf, HeaderBuilder, HeaderError, Headers, Payload, PayloadError,
+        to_payload,
+    },
     telemetry::propagation,
 };
+
+/// A value that `Root` can emit: one of its events, or its event enum.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an event of the aggregate `{Root}`",
+    label = "`{Root}` cannot emit `{Self}`",
+    note = "list it in the `#[aggregate(…, events({Self}))]` attribute of `{Root}`"
+)]
+pub trait Emit<Root> {
+    #[doc(hidden)]
+    fn __pending(&self) -> PendingEvent<Root>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<Root, E: EventOf<Root>> Emit<Root> for E {
+    fn __pending(&self) -> PendingEvent<Root> {
+        PendingEvent::ready(self)
+    }
+}
+
+/// Returns an event that fails the save, for a variant that is listed in `reads(…)`.
+pub fn refused_event<R, P: Payload>() -> PendingEvent<R> {
+    PendingEvent::with_body::<P>(Body::Ready(Err(PayloadError::ReadOnly)))
+}
 
 /// An event that has been emitted but not saved.
 ///
@@ -55,7 +81,7 @@ impl<M> PendingEvent<M> {
         Self::with_body::<E>(Body::FromRow(Arc::new(move |model| to_payload(&build(model)))))
     }
 
-    fn with_body<E: DomainEvent>(body: Body<M>) -> Self {
+    fn with_body<E: Payload>(body: Body<M>) -> Self {
         let now = Utc::now();
         let mut headers = propagation::headers();
         if E::COMPATIBLE_VERSION < E::VERSION {
@@ -112,13 +138,20 @@ impl<M> PendingEvent<M> {
         matches!(self.body, Body::FromRow(_))
     }
 
-    /// Returns the payload to store, or `None` if it requires the saved row and `model` is `None`.
-    pub(super) fn build(&self, model: Option<&M>) -> Option<Result<Value, PayloadError>> {
-        match (&self.body, model) {
-            (Body::Ready(payload), _) => Some(payload.clone()),
-            (Body::FromRow(build), Some(model)) => Some(build(model)),
-            (Body::FromRow(_), None) => None,
+    /// Returns the payload to store. An event of `emit_with` requires the saved `root`.
+    pub(super) fn build(&self, root: Option<&M>) -> Result<Value, PayloadError> {
+        match (&self.body, root) {
+            (Body::Ready(payload), _) => payload.clone(),
+            (Body::FromRow(build), Some(root)) => build(root),
+            (Body::FromRow(_), None) => {
+                Err(PayloadError::Serialize { path: ".".into(), message: "`emit_with` requires the saved row".into() })
+            }
         }
+    }
+
+    #[cfg(feature = "testing")]
+    pub(super) fn resolve(&mut self, root: &M) {
+        self.body = Body::Ready(self.build(Some(root)));
     }
 
     /// Returns the valid headers captured by `emit` or set by `with_header`. Excludes those that `save` adds from its

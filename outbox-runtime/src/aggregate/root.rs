@@ -1,22 +1,25 @@
 //! The aggregate root trait and the state that each root keeps between saves.
 
-use std::{fmt, future::Future, pin::Pin};
+use std::{fmt, sync::Arc};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ActiveModelTrait, ConnectionTrait, DbErr, EntityTrait, ModelTrait};
+use sea_orm::{ActiveModelBehavior, EntityName as _, EntityTrait, FromQueryResult, IntoActiveModel, ModelTrait};
 use uuid::Uuid;
 
 use super::{
-    children::{Contents, Relations},
-    pending::{PendingEvent, PendingTimer},
+    children::Children,
+    key,
+    pending::{Emit, PendingEvent, PendingTimer},
     row::{VersionCheck, Write, WriteError},
 };
 use crate::{
-    db::{ConnectionRef, Scope},
+    db::{Scope, Tx},
     event::EventOf,
 };
 
-/// A row together with its unsaved events. Generated for a SeaORM entity by [`aggregate`](macro@crate::aggregate).
+/// A row with its children and unsaved events. Generated for a SeaORM entity by [`aggregate`](macro@crate::aggregate).
+///
+/// A root dereferences to its model and keeps the copy that it loaded. `save` writes the differences.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an aggregate root",
     label = "not an aggregate root",
@@ -24,82 +27,73 @@ use crate::{
 )]
 #[doc(alias("aggregate root", "AggregateRoot", "raise", "register_event", "add_domain_event"))]
 #[doc(alias("schedule", "delayed message"))]
-pub trait Aggregate: From<Self::SavedModel> + Sized + Send + Sync + 'static {
+pub trait Aggregate: Clone + fmt::Debug + Send + Sync + 'static {
     /// The aggregate's type, stored in every outbox row.
     const NAME: &'static str;
     /// The aggregate's original name, which identifies its sequences across renames, or `outbox.shared.<name>`.
     const SEQUENCE_NAME: &'static str;
     #[doc(hidden)]
-    const __ROOT_NAME: &'static str;
+    const __VERSION: Option<<Self::Entity as EntityTrait>::Column> = None;
     #[doc(hidden)]
     const __SKIPS_HOOKS: bool = false;
     /// The SeaORM entity.
     type Entity: EntityTrait<Model = Self::Model>;
-    /// The entity's model.
-    type Model: ModelTrait<Entity = Self::Entity> + sea_orm::FromQueryResult + Send + Sync;
-    /// The type that the root dereferences to: `ActiveModel`, or `ActiveModelEx` with `nested`.
-    type Row: ActiveModelTrait<Entity = Self::Entity> + Send + Sync;
-    /// The model that `save` returns and `emit_with` receives: `Model`, or `ModelEx` with `nested`.
-    type SavedModel: ModelTrait<Entity = Self::Entity> + From<Self::Model> + Send + Sync;
+    /// The entity's model, to which the root dereferences.
+    type Model: ModelTrait<Entity = Self::Entity> + FromQueryResult + IntoActiveModel<Self::Row> + Send + Sync;
+    /// The entity's active model, which `new_draft` and hooks receive.
+    type Row: ActiveModelBehavior<Entity = Self::Entity> + Send + Sync;
+    /// The fields in `children(…)`, as nested pairs.
+    #[doc(hidden)]
+    type Children: Children<Self::Model>;
 
     #[doc(hidden)]
-    fn __parts(&self) -> (&Self::Row, &RootState<Self::SavedModel>);
+    fn __assemble(model: Self::Model, children: Self::Children, state: RootState<Self>) -> Self;
     #[doc(hidden)]
-    fn __parts_mut(&mut self) -> (&mut Self::Row, &mut RootState<Self::SavedModel>);
+    fn __children(&self) -> Self::Children;
     #[doc(hidden)]
-    fn __load<C: ConnectionTrait>(model: Self::Model, _: &C) -> LoadFuture<'_, Self> {
-        Box::pin(std::future::ready(Ok(Some(Self::from(Self::SavedModel::from(model))))))
-    }
+    fn __parts(&self) -> (&Self::Model, &RootState<Self>);
     #[doc(hidden)]
-    fn __relations(_: &Self::Row) -> Relations {
-        Vec::new()
-    }
+    fn __parts_mut(&mut self) -> (&mut Self::Model, &mut RootState<Self>);
     #[doc(hidden)]
     fn __advance_version(_: &mut Self::Row, _: Write) -> Result<VersionCheck, WriteError> {
         Ok(None)
     }
-    #[doc(hidden)]
-    fn __write(
-        row: Self::Row,
-        write: Write,
-        tx: ConnectionRef<'_>,
-    ) -> impl Future<Output = Result<(Self::Row, Self::SavedModel), WriteError>> + Send;
-    #[doc(hidden)]
-    fn __delete(row: Self::Row, tx: ConnectionRef<'_>) -> impl Future<Output = Result<u64, WriteError>> + Send;
 }
 
-/// Records which listed relations a root lacks when it is created, because `replace_all` erases that fact.
-pub fn record_unloaded<A: Aggregate>(mut root: A) -> A {
-    let (row, state) = root.__parts_mut();
-    let unloaded = A::__relations(row).into_iter().filter(|(_, contents)| *contents == Contents::Unloaded);
-    state.unloaded = unloaded.map(|(name, _)| name).collect();
-    root
+/// Creates the root of a stored row. `locked_in` is the transaction that has just read the row under a lock.
+pub(crate) fn adopt<A: Aggregate>(model: A::Model, children: A::Children, locked_in: Option<&Tx>) -> A {
+    let mut state = RootState::<A>::fresh();
+    state.loaded = Some(Arc::new(Loaded { model: model.clone(), children: children.clone() }));
+    if let (Some(tx), Some(row)) = (locked_in, state.row_id()) {
+        state.lock = Some((tx.scope().clone(), tx.locks().write_count(&row)));
+    }
+    A::__assemble(model, children, state)
 }
 
-/// A future that reads the children of a row and returns the root.
-pub type LoadFuture<'a, A> = Pin<Box<dyn Future<Output = Result<Option<A>, DbErr>> + Send + 'a>>;
+/// A row and its children, as the database last returned them.
+#[derive(Debug)]
+pub(super) struct Loaded<A: Aggregate> {
+    pub(super) model: A::Model,
+    pub(super) children: A::Children,
+}
 
 /// The persistence state and unsaved events of a generated root.
-pub struct RootState<M> {
-    row_status: RowStatus,
-    /// The status of the transaction that last set `row_status`.
+#[derive(Clone)]
+pub struct RootState<A: Aggregate> {
+    /// `None` until the row is inserted.
+    loaded: Option<Arc<Loaded<A>>>,
+    /// The transaction or savepoint that locked the row, and how often roots had written the row by then.
+    lock: Option<(Scope, u64)>,
+    expected_version: Option<i128>,
+    is_deleted: bool,
+    /// The status of the transaction that last saved or deleted the root.
     commit_status: CommitStatus,
     /// Whether a save was attempted since the last `emit`. Suppresses the warning on drop.
     save_attempted: bool,
-    pending: Vec<PendingEvent<M>>,
+    pending: Vec<PendingEvent<A>>,
     timers: Vec<PendingTimer>,
     /// Whether a timer was queued after the last event, so that a header belongs to it.
     is_timer_last: bool,
-    /// The listed relations that were not loaded when the root was created.
-    pub(super) unloaded: Vec<&'static str>,
-}
-
-/// Whether a root's row exists in the database.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum RowStatus {
-    New,
-    Stored,
-    Deleted,
 }
 
 /// The status of the transaction at the time a save returned.
@@ -112,38 +106,43 @@ pub(super) enum CommitStatus {
     Unknown,
 }
 
-impl<M> RootState<M> {
-    /// Creates the state of a root whose row is new, unless its key is `Unchanged`.
+impl<A: Aggregate> RootState<A> {
+    /// Creates the state of a root whose row is new.
     pub fn fresh() -> Self {
-        Self::new(RowStatus::New)
-    }
-
-    /// Creates the state of a root whose row was read from the database.
-    pub fn loaded() -> Self {
-        Self::new(RowStatus::Stored)
-    }
-
-    fn new(row_status: RowStatus) -> Self {
         Self {
-            row_status,
+            loaded: None,
+            lock: None,
+            expected_version: None,
+            is_deleted: false,
             commit_status: CommitStatus::Committed,
             save_attempted: false,
             pending: Vec::new(),
             timers: Vec::new(),
             is_timer_last: false,
-            unloaded: Vec::new(),
         }
     }
 
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[PendingEvent<M>] {
+    pub fn pending(&self) -> &[PendingEvent<A>] {
         &self.pending
     }
 
-    /// Queues an event of the root `R`.
-    pub fn emit<R, E: EventOf<R>>(&mut self, event: &E) {
+    /// Queues an event.
+    pub fn emit<E: Emit<A>>(&mut self, event: &E) {
+        self.push_event(event.__pending());
+    }
+
+    pub(super) fn push_event(&mut self, event: PendingEvent<A>) {
         (self.save_attempted, self.is_timer_last) = (false, false);
-        self.pending.push(PendingEvent::ready(event));
+        self.pending.push(event);
+    }
+
+    /// Builds the payloads of `emit_with` from `root`.
+    #[cfg(feature = "testing")]
+    pub(super) fn resolve(&mut self, root: &A) {
+        for event in &mut self.pending {
+            event.resolve(root);
+        }
     }
 
     /// Returns the unsaved changes to timers, with at most one per name.
@@ -151,8 +150,8 @@ impl<M> RootState<M> {
         &self.timers
     }
 
-    /// Queues a timer of the root `R`.
-    pub fn schedule_timer<R, E: EventOf<R>>(&mut self, name: &str, due_at: DateTime<Utc>, event: &E) {
+    /// Queues a timer.
+    pub fn schedule_timer<E: EventOf<A>>(&mut self, name: &str, due_at: DateTime<Utc>, event: &E) {
         self.push_timer(PendingTimer::scheduled(name, due_at, event));
     }
 
@@ -165,12 +164,6 @@ impl<M> RootState<M> {
         (self.save_attempted, self.is_timer_last) = (false, true);
         self.timers.retain(|other| other.name() != timer.name());
         self.timers.push(timer);
-    }
-
-    /// Queues an event of the root `R` whose payload is built from the row as the database returns it.
-    pub fn emit_with<R, E: EventOf<R>>(&mut self, build: impl Fn(&M) -> E + Send + Sync + 'static) {
-        (self.save_attempted, self.is_timer_last) = (false, false);
-        self.pending.push(PendingEvent::from_row(build));
     }
 
     /// Sets a custom header on the last unsaved event. Logs a warning if there is none.
@@ -197,56 +190,76 @@ impl<M> RootState<M> {
         self.timers.clear();
     }
 
-    /// Returns the row's status as seen from the `current` transaction, or `None` if the last save may have been
-    /// rolled back.
-    pub(super) fn row_status(&self, current: Option<&Scope>) -> Option<RowStatus> {
-        let is_visible = match &self.commit_status {
+    /// Makes the next save or delete fail unless the root was loaded with `version`.
+    pub fn expect_version(&mut self, version: i128) {
+        self.expected_version = Some(version);
+    }
+
+    pub(super) fn expected_version(&self) -> Option<i128> {
+        self.expected_version
+    }
+
+    pub(super) fn loaded(&self) -> Option<&Arc<Loaded<A>>> {
+        self.loaded.as_ref()
+    }
+
+    pub(super) fn is_deleted(&self) -> bool {
+        self.is_deleted
+    }
+
+    /// Returns the table and encoded key of a stored row.
+    pub(super) fn row_id(&self) -> Option<(&'static str, String)> {
+        let key = key::encode(A::NAME, self.loaded.as_ref()?.model.get_primary_key_value()).ok()?;
+        Some((A::Entity::default().table_name(), key))
+    }
+
+    /// Returns whether `tx` has held the row's lock since the row was read, and no other root has written it.
+    pub(super) fn is_current_in(&self, tx: &Tx) -> bool {
+        self.lock.as_ref().is_some_and(|(scope, count)| {
+            scope.is_same(tx.scope()) && self.row_id().is_some_and(|row| tx.locks().write_count(&row) == *count)
+        })
+    }
+
+    /// Returns whether the last save, if any, has committed or belongs to the `current` transaction.
+    pub(super) fn is_visible(&self, current: Option<&Scope>) -> bool {
+        match &self.commit_status {
             CommitStatus::Committed => true,
             CommitStatus::Pending(scope) => {
                 scope.is_committed() || current.is_some_and(|current| current.is_same(scope))
             }
             CommitStatus::Unknown => false,
-        };
-        is_visible.then_some(self.row_status)
+        }
     }
 
     pub(super) fn mark_save_attempted(&mut self) {
         self.save_attempted = true;
     }
 
-    /// Records a successful save or delete and clears the pending events.
-    pub(super) fn mark_saved(&mut self, row_status: RowStatus, commit_status: CommitStatus) {
+    /// Records a successful save and clears the pending events. Other roots of the row are no longer current in `tx`.
+    pub(super) fn mark_saved(&mut self, commit_status: CommitStatus, tx: Option<&Tx>) {
         self.clear();
-        self.row_status = row_status;
         self.commit_status = commit_status;
+        self.lock = tx.and_then(|tx| Some((tx.scope().clone(), tx.locks().record_write(self.row_id()?))));
+    }
+
+    pub(super) fn mark_deleted(&mut self, commit_status: CommitStatus, tx: Option<&Tx>) {
+        self.mark_saved(commit_status, tx);
+        self.is_deleted = true;
     }
 }
 
-impl<M> Clone for RootState<M> {
-    fn clone(&self) -> Self {
-        Self {
-            row_status: self.row_status,
-            commit_status: self.commit_status.clone(),
-            save_attempted: self.save_attempted,
-            pending: self.pending.clone(),
-            timers: self.timers.clone(),
-            is_timer_last: self.is_timer_last,
-            unloaded: self.unloaded.clone(),
-        }
-    }
-}
-
-impl<M> fmt::Debug for RootState<M> {
+impl<A: Aggregate> fmt::Debug for RootState<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RootState")
-            .field("row_status", &self.row_status)
+            .field("is_new", &self.loaded.is_none())
+            .field("is_deleted", &self.is_deleted)
             .field("commit_status", &self.commit_status)
             .field("pending", &self.pending)
             .finish_non_exhaustive()
     }
 }
 
-impl<M> Drop for RootState<M> {
+impl<A: Aggregate> Drop for RootState<A> {
     fn drop(&mut self) {
         if (!self.pending.is_empty() || !self.timers.is_empty()) && !self.save_attempted && !std::thread::panicking() {
             tracing::warn!(

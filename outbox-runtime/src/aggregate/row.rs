@@ -3,8 +3,8 @@
 
 use sea_orm::{
     ActiveModelBehavior, ActiveModelTrait, ActiveValue, ConnectionTrait as _, DbBackend, DbErr, EntityTrait,
-    IntoActiveModel, Iterable as _, PrimaryKeyToColumn as _, PrimaryKeyTrait, QueryFilter as _, QuerySelect as _,
-    Value,
+    IntoActiveModel, Iterable as _, ModelTrait, PrimaryKeyToColumn as _, PrimaryKeyTrait, QueryFilter as _,
+    QuerySelect as _, Value,
     sea_query::{FromValueTuple, LockType, SimpleExpr, ValueTuple},
 };
 
@@ -16,7 +16,7 @@ use crate::db::ConnectionRef;
 pub enum Write {
     /// The root is new.
     Insert,
-    /// The root was loaded, or its key is `Unchanged`.
+    /// The root was loaded or saved before.
     Update,
 }
 
@@ -41,8 +41,15 @@ pub enum WriteError {
     },
     /// The version column is not set or would overflow.
     Version,
-    /// SeaORM ignored the relation with this name.
-    UnsupportedRelation(&'static str),
+    /// A hook changed the primary key of a stored row.
+    KeyChanged,
+    /// The relation to a child is not supported, or the children do not fit it.
+    Children {
+        /// The children's table.
+        table: &'static str,
+        /// The cause.
+        problem: &'static str,
+    },
 }
 
 impl From<DbErr> for WriteError {
@@ -60,25 +67,29 @@ pub type VersionCheck = Option<SimpleExpr>;
 ///
 /// Mirrors `ActiveModelTrait::insert` and `update`, but adds the version check and distinguishes a missing row from a
 /// hook's error.
-pub async fn write_row<R>(
+pub(super) async fn write_row<R>(
     row: R,
     write: Write,
     version_check: VersionCheck,
     runs_hooks: bool,
     tx: ConnectionRef<'_>,
-) -> Result<(R, ModelOf<R>), WriteError>
+) -> Result<ModelOf<R>, WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
-    ModelOf<R>: IntoActiveModel<R> + Clone + Send,
+    ModelOf<R>: IntoActiveModel<R>,
 {
     let hooks = HookConnection::new(tx);
     let model = match write {
         Write::Insert if runs_hooks => row.insert(&hooks).await?,
         Write::Insert => R::Entity::insert(row).exec_with_returning(&tx).await?,
         Write::Update => {
+            let key = row.get_primary_key_value();
             let row = if runs_hooks { ActiveModelBehavior::before_save(row, &hooks, false).await? } else { row };
             hooks.check_usable().await?;
-            let (key, is_changed) = (row.get_primary_key_value(), has_changes(&row));
+            if row.get_primary_key_value() != key {
+                return Err(WriteError::KeyChanged);
+            }
+            let is_changed = has_changes(&row);
             let mut update = R::Entity::update(row).validate()?;
             let versioned = version_check.is_some();
             if let Some(version_check) = version_check {
@@ -99,17 +110,22 @@ where
                 Ok(Some(model)) => model,
                 Err(error) => return Err(error.into()),
             };
-            if runs_hooks { R::after_save(model, &hooks, false).await? } else { model }
+            let stored_key = model.get_primary_key_value();
+            let model = if runs_hooks { R::after_save(model, &hooks, false).await? } else { model };
+            if model.get_primary_key_value() != stored_key {
+                return Err(WriteError::KeyChanged);
+            }
+            model
         }
     };
     hooks.check_usable().await?;
-    Ok((model.clone().into_active_model(), model))
+    Ok(model)
 }
 
 /// Deletes the row by primary key and returns the number of deleted rows.
 ///
 /// Mirrors `ActiveModelTrait::delete`, but skips `after_delete` if no row was deleted.
-pub async fn delete_row<R>(
+pub(super) async fn delete_row<R>(
     row: R,
     version_check: VersionCheck,
     runs_hooks: bool,
@@ -119,8 +135,12 @@ where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
 {
     let hooks = HookConnection::new(tx);
+    let key = row.get_primary_key_value();
     let row = if runs_hooks { ActiveModelBehavior::before_delete(row, &hooks).await? } else { row };
     hooks.check_usable().await?;
+    if row.get_primary_key_value() != key {
+        return Err(WriteError::KeyChanged);
+    }
     let deleted_row = row.clone();
     let mut delete = R::Entity::delete(row).validate()?;
     let versioned = version_check.is_some();
@@ -138,9 +158,41 @@ where
     Ok(deleted)
 }
 
-/// Returns whether the whole primary key is `Unchanged`, which in SeaORM means that it was read from the database.
-pub(super) fn has_unchanged_key<R: ActiveModelTrait>(row: &R) -> bool {
-    <R::Entity as EntityTrait>::PrimaryKey::iter().all(|key| row.get(key.into_column()).is_unchanged())
+/// Returns whether all columns are equal. Ignored fields do not count, and NaN equals NaN.
+pub(super) fn same_row<M: ModelTrait>(a: &M, b: &M) -> bool {
+    <M::Entity as EntityTrait>::Column::iter().all(|column| a.get(column) == b.get(column))
+}
+
+/// Returns whether the model has an auto-increment key of 0.
+pub(super) fn has_zero_key<M: ModelTrait>(model: &M) -> bool {
+    <M::Entity as EntityTrait>::PrimaryKey::auto_increment()
+        && matches!(
+            model.get_primary_key_value(),
+            ValueTuple::One(
+                Value::TinyInt(Some(0))
+                    | Value::SmallInt(Some(0))
+                    | Value::Int(Some(0))
+                    | Value::BigInt(Some(0))
+                    | Value::TinyUnsigned(Some(0))
+                    | Value::SmallUnsigned(Some(0))
+                    | Value::Unsigned(Some(0))
+                    | Value::BigUnsigned(Some(0))
+            )
+        )
+}
+
+/// Returns a row in which the columns that differ from `loaded` are `Set`. Without `loaded`, all columns are.
+pub(super) fn diff<R: ActiveModelTrait>(model: &ModelOf<R>, loaded: Option<&ModelOf<R>>) -> R
+where
+    ModelOf<R>: IntoActiveModel<R>,
+{
+    let mut row: R = model.clone().into_active_model();
+    for column in <R::Entity as EntityTrait>::Column::iter() {
+        if loaded.is_none_or(|loaded| loaded.get(column) != model.get(column)) {
+            row.reset(column);
+        }
+    }
+    row
 }
 
 /// Returns whether a column outside the primary key is set. Otherwise SeaORM skips the `UPDATE`.
@@ -167,11 +219,8 @@ async fn select_for_update<E: EntityTrait>(
     select.one(&tx).await
 }
 
-/// Locks and returns the row of a `nested` root, and checks that it exists and has the expected version.
-///
-/// SeaORM cannot add a condition to a nested write, and does not access the row if no column has changed. Its error for
-/// a missing row could also come from a child or a hook.
-pub async fn lock_row<R: ActiveModelTrait>(
+/// Locks and returns the row, and checks that it exists and has the expected version.
+pub(super) async fn lock_row<R: ActiveModelTrait>(
     row: &R,
     version_check: VersionCheck,
     tx: ConnectionRef<'_>,
@@ -180,21 +229,6 @@ pub async fn lock_row<R: ActiveModelTrait>(
     let model = select_for_update::<R::Entity>(row.get_primary_key_value(), version_check, tx).await?;
     model.ok_or_else(|| no_match_error(versioned, false))
 }
-
-/// The `RelatedEntity` enum of an entity in SeaORM's dense format.
-#[diagnostic::on_unimplemented(
-    message = "`nested` requires `#[sea_orm::model]`, because SeaORM cannot save the children of a compact entity",
-    label = "the entity is not in the dense format",
-    note = "regenerate the entity with `sea-orm-cli generate entity --entity-format dense`, or remove `nested`"
-)]
-pub trait DenseEntity {}
-
-#[diagnostic::do_not_recommend]
-impl<T: Copy> DenseEntity for T {}
-
-/// Fails to compile if `T` is the stand-in that `#[aggregate]` defines for a missing `RelatedEntity`.
-#[allow(clippy::extra_unused_type_parameters, reason = "the bound is the check")]
-pub const fn require_dense_entity<T: DenseEntity>() {}
 
 /// Returns the error for an update or delete that matched no row.
 pub(super) fn no_match_error(versioned: bool, hook_ran_sql: bool) -> WriteError {
@@ -241,15 +275,5 @@ pub fn next_version<V: VersionNumber>(column: &mut ActiveValue<V>, write: Write)
             Ok(number)
         }
         (Write::Update, None) => Err(WriteError::Version),
-    }
-}
-
-/// Returns the version that a delete must find in the database.
-///
-/// Only [`next_version`] requires [`VersionNumber`], so that an unsupported column type causes a single compile error.
-pub fn current_version<V: Clone + Into<Value>>(column: &ActiveValue<V>) -> Result<V, WriteError> {
-    match column {
-        ActiveValue::Set(number) | ActiveValue::Unchanged(number) => Ok(number.clone()),
-        ActiveValue::NotSet => Err(WriteError::Version),
     }
 }

@@ -1,6 +1,6 @@
 //! Saves and deletes roots together with their pending events.
 
-use std::ops::Deref;
+use std::{collections::HashSet, ops::Deref};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{ActiveModelTrait as _, ConnectionTrait as _, DbErr, FromQueryResult as _, ModelTrait as _};
@@ -8,18 +8,18 @@ use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
-    children::Contents,
+    change::{Change, version_of},
     connection::{OutboxConnection, sealed::ConnectionKind},
     direct,
     error::SaveError,
     key, locks,
     pending::{PendingEvent, PendingTimer},
-    root::{Aggregate, RowStatus},
-    row::{Write, has_unchanged_key, no_match_error},
+    root::{Aggregate, RootState, adopt},
+    row::{Write, no_match_error},
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
-    db::ConnectionRef,
+    db::{ConnectionRef, Tx},
     event::{MAX_AGGREGATE_ID, with_tenant_prefix},
     store::outbox::{
         append::{NewEvent, append, append_after, is_duplicate_event, lock_shared_sequence},
@@ -54,8 +54,8 @@ pub struct StoredEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Saved<M> {
-    /// The row as returned by the database, including generated keys and defaults. With `nested`, it includes the
-    /// children that the root holds.
+    /// The row as returned by the database, including generated keys and defaults. For a draft and for `modify`, this
+    /// is the root.
     pub model: M,
     /// The encoded primary key, which is stored with each event.
     pub aggregate_id: String,
@@ -64,6 +64,13 @@ pub struct Saved<M> {
     /// The names passed to `cancel_timer` whose timers were still waiting. Any other has already fired, or was never
     /// saved.
     pub cancelled_timers: Vec<String>,
+}
+
+impl<M> Saved<M> {
+    /// Returns the saved model or root.
+    pub fn into_inner(self) -> M {
+        self.model
+    }
 }
 
 impl<M> Deref for Saved<M> {
@@ -83,14 +90,54 @@ pub struct Deleted {
     pub events: Vec<StoredEvent>,
 }
 
-/// Implements the generated `save` method.
-#[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
-pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<A::SavedModel>, SaveError> {
-    let mut saved = save_all(std::slice::from_mut(root), db).await?;
-    saved.pop().ok_or(SaveError::NotFound { aggregate: A::NAME, root: A::__ROOT_NAME })
+/// A root or a [`Draft`](crate::aggregate::Draft).
+#[diagnostic::on_unimplemented(message = "`{Self}` is not an aggregate root or a draft")]
+pub trait Save: Send + Sync + 'static {
+    /// The aggregate's root.
+    type Root: Aggregate;
+    /// The value that a save returns: the model of a root, or the root of a draft.
+    type Output: Send;
+
+    #[doc(hidden)]
+    fn __state(&self) -> &RootState<Self::Root>;
+    #[doc(hidden)]
+    fn __state_mut(&mut self) -> &mut RootState<Self::Root>;
+    #[doc(hidden)]
+    fn __change(&self, tx: Option<&Tx>) -> Result<Change<Self::Root>, SaveError>;
+    #[doc(hidden)]
+    fn __finish(&mut self, stored: Self::Root) -> Self::Output;
 }
 
-/// Saves several roots of the same type in one transaction and appends their events as one batch.
+impl<A: Aggregate> Save for A {
+    type Root = A;
+    type Output = A::Model;
+
+    fn __state(&self) -> &RootState<A> {
+        self.__parts().1
+    }
+
+    fn __state_mut(&mut self) -> &mut RootState<A> {
+        self.__parts_mut().1
+    }
+
+    fn __change(&self, tx: Option<&Tx>) -> Result<Change<A>, SaveError> {
+        Change::of(self, tx)
+    }
+
+    fn __finish(&mut self, stored: A) -> A::Model {
+        *self = stored;
+        self.__parts().0.clone()
+    }
+}
+
+/// Implements the generated `save` method.
+#[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
+pub async fn save<S: Save, C: OutboxConnection>(root: &mut S, db: &C) -> Result<Saved<S::Output>, SaveError> {
+    let mut saved = save_all(std::slice::from_mut(root), db).await?;
+    saved.pop().ok_or(SaveError::NotFound { aggregate: S::Root::NAME })
+}
+
+/// Saves several roots or drafts of the same type in one transaction and appends their events as one batch.
 ///
 /// Rows are written individually so that hooks run, and in a consistent key order so that concurrent calls do not
 /// deadlock. With `skip_hooks` on PostgreSQL, new rows that set the same columns are inserted together. The results
@@ -112,43 +159,44 @@ pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Re
 /// # Ok(()) }
 /// # fn main() {}
 /// ```
-pub async fn save_all<A: Aggregate, C: OutboxConnection>(
-    roots: &mut [A],
+pub async fn save_all<S: Save, C: OutboxConnection>(
+    roots: &mut [S],
     db: &C,
-) -> Result<Vec<Saved<A::SavedModel>>, SaveError> {
+) -> Result<Vec<Saved<S::Output>>, SaveError> {
     if roots.is_empty() {
         return Ok(Vec::new());
     }
-    let writes = roots.iter_mut().map(|root| prepare(root, db)).collect::<Result<Vec<_>, _>>()?;
-    roots.iter().try_for_each(check_replacements::<A>)?;
-    let events = EventIds::of(roots);
-    let shared: &[A] = roots;
-    let writes = &writes;
-    let span = span::save(A::NAME, roots.iter().map(|root| root.__parts().1.pending().len()).sum());
-    let single = match (shared, &**writes) {
-        ([root], &[write])
-            if direct::is_supported::<A>(db) && !db.is_mock_connection() && direct::fits_one_statement(root, write) =>
-        {
-            Some((root, write))
-        }
+    let aggregate = S::Root::NAME;
+    let changes = roots.iter_mut().map(|root| prepare(root, db)).collect::<Result<Vec<_>, _>>()?;
+    let shared: &[S] = roots;
+    check_distinct(shared)?;
+    let events = EventIds::of(shared.iter().map(|root| root.__state().pending()));
+    let span = span::save(aggregate, shared.iter().map(|root| root.__state().pending().len()).sum());
+    let is_direct = direct::is_supported::<S::Root>(db) && !db.is_mock_connection();
+    let single = match (shared, changes.as_slice()) {
+        ([root], [change]) if is_direct && direct::fits_one_statement(change, root.__state()) => Some(root.__state()),
         _ => None,
     };
-    let work = async move |tx: ConnectionRef<'_>| match single {
-        Some((root, write)) if A::__SKIPS_HOOKS => Ok(vec![write_in_one_statement(root, write, tx).await?]),
-        _ => write_all(shared, writes, tx).await,
+    let work = async move |tx: ConnectionRef<'_>| {
+        let mut changes = changes;
+        if S::Root::__SKIPS_HOOKS
+            && let Some(state) = single
+            && let Some(change) = changes.pop()
+        {
+            return Ok(vec![write_in_one_statement(state, change, tx).await?]);
+        }
+        write_all(shared, changes, tx).await
     };
     let statements = if single.is_some() { Statements::One } else { Statements::Several };
-    let (written, commit_status) = save_transaction::run(A::NAME, db, events, statements, work)
+    let (written, commit_status) = save_transaction::run(aggregate, db, events, statements, work)
         .instrument(span)
         .await
         .inspect_err(|error| record_conflict(error, shared, db))?;
     let mut results = Vec::with_capacity(roots.len());
-    for (root, (row, saved)) in roots.iter_mut().zip(written) {
-        locks::record(db, A::SEQUENCE_NAME, &saved.aggregate_id);
-        let (old, state) = root.__parts_mut();
-        *old = row;
-        state.mark_saved(RowStatus::Stored, commit_status.clone());
-        results.push(saved);
+    for (root, Saved { model: mut stored, aggregate_id, events, cancelled_timers }) in roots.iter_mut().zip(written) {
+        locks::record(db, S::Root::SEQUENCE_NAME, &aggregate_id);
+        stored.__parts_mut().1.mark_saved(commit_status.clone(), as_tx(db));
+        results.push(Saved { model: root.__finish(stored), aggregate_id, events, cancelled_timers });
     }
     Ok(results)
 }
@@ -156,13 +204,9 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
 /// Implements the generated `delete` method.
 #[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
 pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Deleted, SaveError> {
-    prepare(root, db)?;
-    let (row, state) = root.__parts();
-    if let Some(event) = state.pending().iter().find(|event| event.needs_row()) {
-        return Err(SaveError::NoRow { event_type: event.event_type() });
-    }
-    let unset = || SaveError::Key { aggregate: A::NAME, problem: "key is not set".into() };
-    let aggregate_id = key::encode(A::NAME, row.get_primary_key_value().ok_or_else(unset)?)?;
+    let change = prepare::<A, A, C>(root, db)?;
+    let (model, state) = root.__parts();
+    let aggregate_id = key::encode(A::NAME, model.get_primary_key_value())?;
     let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
     let mut timers = Vec::new();
     // A projection may delete its rows, for which it cannot have scheduled timers.
@@ -170,47 +214,49 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
         timers.push((timer_owner(A::NAME, A::SEQUENCE_NAME, &aggregate_id)?, TimerChange::CancelAll));
     }
     timers.extend(build_timers(A::NAME, A::SEQUENCE_NAME, state.timers(), &aggregate_id)?);
-    let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);
+    let (id, new_events) = (aggregate_id.as_str(), &new_events);
     let work = async move |tx: ConnectionRef<'_>| {
         lock_shared_sequence(&tx, A::SEQUENCE_NAME)
             .await
             .map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
-        match A::__delete(row, tx).await {
-            // Only a `nested` delete returns 0. Its hooks have run and may have written data.
-            Ok(0) => return Err(SaveError::NotFound { aggregate: A::NAME, root: A::__ROOT_NAME }.into()),
-            Ok(_) => {}
-            Err(error) => return Err(SaveFailure::from_write::<A>(error, false)),
-        }
+        change.delete(tx).await?;
         let events = append_events(A::NAME, tx, new_events).await?;
         change_timers(A::NAME, tx, timers).await?;
         Ok(Deleted { aggregate_id: id.to_owned(), events })
     };
-    let events = EventIds::of(std::slice::from_ref(root));
+    let events = EventIds::of(std::iter::once(state.pending()));
     let span = span::save(A::NAME, state.pending().len());
     let (deleted, commit_status) = save_transaction::run(A::NAME, db, events, Statements::Several, work)
         .instrument(span)
         .await
         .inspect_err(|error| record_conflict(error, std::slice::from_ref(&*root), db))?;
     locks::record(db, A::SEQUENCE_NAME, &deleted.aggregate_id);
-    root.__parts_mut().1.mark_saved(RowStatus::Deleted, commit_status);
+    root.__parts_mut().1.mark_deleted(commit_status, as_tx(db));
     Ok(deleted)
 }
 
-/// Records which versions a conflicting save expected, so that `transact` can detect that a retry expects them again.
-fn record_conflict<A: Aggregate, C: OutboxConnection>(error: &SaveError, roots: &[A], db: &C) {
-    if let (SaveError::Conflict { .. }, ConnectionKind::Tx(tx)) = (error, db.connection_kind()) {
-        let expected = roots.iter().filter_map(|root| {
-            let mut row = root.__parts().0.clone();
-            let version = A::__advance_version(&mut row, Write::Update).ok()?;
-            Some((row.get_primary_key_value(), version))
-        });
-        tx.record_version_conflict(format!("{} {:?}", A::NAME, expected.collect::<Vec<_>>()));
+fn as_tx(db: &impl OutboxConnection) -> Option<&Tx> {
+    match db.connection_kind() {
+        ConnectionKind::Tx(tx) => Some(tx),
+        ConnectionKind::Pool(_) | ConnectionKind::Transaction(_) | ConnectionKind::NotCancelSafe(_) => None,
     }
 }
 
-/// Runs the checks that need no SQL and chooses between insert and update.
-fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Write, SaveError> {
-    let (row, state) = root.__parts_mut();
+/// Records which versions a conflicting save expected, so that `transact` can detect that a retry expects them again.
+fn record_conflict<S: Save, C: OutboxConnection>(error: &SaveError, roots: &[S], db: &C) {
+    let (SaveError::Conflict { aggregate }, Some(tx)) = (error, as_tx(db)) else { return };
+    // A retry cannot restore the version that the caller has stated.
+    let retryable = roots.iter().map(S::__state).filter(|state| state.expected_version().is_none());
+    let expected: Vec<_> =
+        retryable.filter_map(|state| Some((state.row_id(), version_of::<S::Root>(&state.loaded()?.model)))).collect();
+    if !expected.is_empty() {
+        tx.record_version_conflict(format!("{aggregate} {expected:?}"));
+    }
+}
+
+/// Runs the checks that need no SQL, and returns the change to write.
+fn prepare<A: Aggregate, S: Save<Root = A>, C: OutboxConnection>(root: &mut S, db: &C) -> Result<Change<A>, SaveError> {
+    let state = root.__state_mut();
     state.mark_save_attempted();
     if !state.pending().is_empty() || !state.timers().is_empty() {
         check_may_append(db, A::NAME)?;
@@ -225,97 +271,98 @@ fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Wr
     if propagation::is_tenant_missing(A::NAME) {
         return Err(SaveError::TenantRequired { aggregate: A::NAME });
     }
-    let scope = match db.connection_kind() {
-        ConnectionKind::Tx(tx) if tx.has_open_savepoint() => {
-            return Err(SaveError::SavepointOpen { aggregate: A::NAME });
-        }
-        ConnectionKind::Tx(tx) => Some(tx.scope()),
-        ConnectionKind::Pool(_) | ConnectionKind::Transaction(_) | ConnectionKind::NotCancelSafe(_) => None,
-    };
-    let aggregate_id = || row.get_primary_key_value().and_then(|id| key::encode(A::NAME, id).ok()).unwrap_or_default();
-    let is_blocked = locks::would_wait_forever(db, A::SEQUENCE_NAME, aggregate_id);
-    match state.row_status(scope) {
-        Some(_) if is_blocked => Err(SaveError::OutsideTransaction { aggregate: A::NAME }),
-        Some(RowStatus::New) if !has_unchanged_key(&*row) => Ok(Write::Insert),
-        Some(RowStatus::New | RowStatus::Stored) => Ok(Write::Update),
-        Some(RowStatus::Deleted) => Err(SaveError::Deleted { aggregate: A::NAME }),
-        None => Err(SaveError::Spent { aggregate: A::NAME }),
+    let tx = as_tx(db);
+    if tx.is_some_and(Tx::has_open_savepoint) {
+        return Err(SaveError::SavepointOpen { aggregate: A::NAME });
     }
+    if !state.is_visible(tx.map(Tx::scope)) {
+        return Err(SaveError::Spent { aggregate: A::NAME });
+    }
+    if state.is_deleted() {
+        return Err(SaveError::Deleted { aggregate: A::NAME });
+    }
+    let change = root.__change(tx)?;
+    let id = || change.row.get_primary_key_value().and_then(|id| key::encode(A::NAME, id).ok()).unwrap_or_default();
+    if locks::would_wait_forever(db, A::SEQUENCE_NAME, id) {
+        return Err(SaveError::OutsideTransaction { aggregate: A::NAME });
+    }
+    Ok(change)
 }
 
-/// Fails if the save would delete children that the root never held.
-fn check_replacements<A: Aggregate>(root: &A) -> Result<(), SaveError> {
-    let (row, state) = root.__parts();
-    for (relation, contents) in A::__relations(row) {
-        if contents == Contents::Replacement && state.unloaded.contains(&relation) {
-            return Err(SaveError::ChildrenNotLoaded { aggregate: A::NAME, relation });
-        }
+/// Fails if two roots were loaded from one row, because writing the first would make the second stale.
+fn check_distinct<S: Save>(roots: &[S]) -> Result<(), SaveError> {
+    let mut seen = HashSet::new();
+    if roots.len() > 1 && !roots.iter().filter_map(|root| root.__state().row_id()).all(|row| seen.insert(row)) {
+        let problem = "two roots have the same key; make all changes on one of them".into();
+        return Err(SaveError::Key { aggregate: S::Root::NAME, problem });
     }
     Ok(())
 }
 
-/// Writes all rows in key order, then appends all events. Returns the results in the order of `roots`.
-async fn write_all<A: Aggregate>(
-    roots: &[A],
-    writes: &[Write],
+/// Writes all rows in key order, then appends all events. Returns the stored roots in the order of `roots`.
+async fn write_all<A: Aggregate, S: Save<Root = A>>(
+    roots: &[S],
+    changes: Vec<Change<A>>,
     tx: ConnectionRef<'_>,
-) -> Result<Vec<(A::Row, Saved<A::SavedModel>)>, SaveFailure> {
+) -> Result<Vec<Saved<A>>, SaveFailure> {
     lock_shared_sequence(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
-    let mut in_key_order: Vec<_> = roots.iter().zip(writes).enumerate().collect();
+    let is_bulk_insert = direct::is_supported::<A>(&tx)
+        && changes.iter().all(|change| change.kind() == Write::Insert)
+        && direct::have_same_columns(changes.iter().map(|change| &change.row));
+    let mut in_key_order: Vec<_> = changes.into_iter().enumerate().collect();
     if roots.len() > 1 {
-        in_key_order.sort_by_cached_key(|(_, (root, _))| {
+        in_key_order.sort_by_cached_key(|(_, change)| {
             // Rows with database-generated keys cannot conflict, so they go last.
-            let key = root.__parts().0.get_primary_key_value().map(|key| format!("{key:?}"));
+            let key = change.row.get_primary_key_value().map(|key| format!("{key:?}"));
             (key.is_none(), key)
         });
     }
     let mut written = Vec::with_capacity(roots.len());
-    let rows = || in_key_order.iter().map(|(_, (root, _))| root.__parts().0);
     let mut inserted = Vec::new().into_iter();
-    if direct::is_supported::<A>(&tx) && !writes.contains(&Write::Update) && direct::have_same_columns(rows()) {
-        let models = direct::insert_all::<A>(rows().cloned().collect(), tx).await;
+    if is_bulk_insert {
+        let rows = in_key_order.iter().map(|(_, change)| change.row.clone()).collect();
+        let models = direct::insert_all::<A>(rows, tx).await;
         inserted = models.map_err(|error| SaveFailure::from_write::<A>(error, true))?.into_iter();
     }
-    for (index, (root, write)) in in_key_order {
-        let result = match inserted.next() {
-            Some(model) => Ok((direct::to_row::<A>(&model), A::SavedModel::from(model))),
-            None => A::__write(root.__parts().0.clone(), *write, tx).await,
+    for (index, change) in in_key_order {
+        let root = match inserted.next() {
+            Some(model) => adopt::<A>(model, A::Children::default(), None),
+            None => change.write(!written.is_empty(), tx).await?,
         };
-        let (row, model) = result.map_err(|error| SaveFailure::from_write::<A>(error, !written.is_empty()))?;
-        let aggregate_id = key::encode(A::NAME, model.get_primary_key_value())?;
-        written.push((index, row, Saved { model, aggregate_id, events: Vec::new(), cancelled_timers: Vec::new() }));
+        let aggregate_id = key::encode(A::NAME, root.__parts().0.get_primary_key_value())?;
+        written.push((index, Saved { model: root, aggregate_id, events: Vec::new(), cancelled_timers: Vec::new() }));
     }
-    written.sort_by_key(|(index, ..)| *index);
+    written.sort_by_key(|(index, _)| *index);
 
     let mut new_events = Vec::new();
-    for (root, (.., saved)) in roots.iter().zip(&written) {
-        let pending = root.__parts().1.pending();
+    for (root, (_, saved)) in roots.iter().zip(&written) {
+        let pending = root.__state().pending();
         new_events.extend(build_events(A::NAME, A::SEQUENCE_NAME, pending, &saved.aggregate_id, Some(&saved.model))?);
     }
     let mut stored = append_events(A::NAME, tx, &new_events).await?.into_iter();
     let mut results = Vec::with_capacity(roots.len());
-    for (root, (_, row, mut saved)) in roots.iter().zip(written) {
-        let state = root.__parts().1;
+    for (root, (_, mut saved)) in roots.iter().zip(written) {
+        let state = root.__state();
         saved.events = stored.by_ref().take(state.pending().len()).collect();
         let timers = build_timers(A::NAME, A::SEQUENCE_NAME, state.timers(), &saved.aggregate_id)?;
         saved.cancelled_timers = change_timers(A::NAME, tx, timers).await?;
-        results.push((row, saved));
+        results.push(saved);
     }
     Ok(results)
 }
 
 /// Writes a root that [fits one statement](direct::fits_one_statement).
 async fn write_in_one_statement<A: Aggregate>(
-    root: &A,
-    write: Write,
+    state: &RootState<A>,
+    change: Change<A>,
     tx: ConnectionRef<'_>,
-) -> Result<(A::Row, Saved<A::SavedModel>), SaveFailure> {
-    let (row, state) = root.__parts();
+) -> Result<Saved<A>, SaveFailure> {
+    let (write, row) = (change.kind(), change.row);
     let failure = |error| SaveFailure::from_write::<A>(error, false);
     let key = row.get_primary_key_value().ok_or_else(|| failure(DbErr::UpdateGetPrimaryKey.into()))?;
     let aggregate_id = key::encode(A::NAME, key.clone())?;
     let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
-    let (statement, is_versioned) = direct::write_statement(root, write, key).map_err(failure)?;
+    let (statement, is_versioned) = direct::write_statement::<A>(row, write, key).map_err(failure)?;
     let result = append_after(&tx, statement, &new_events).await;
     let Some((row, sequences)) = result.map_err(|source| append_failure(A::NAME, tx, &new_events, source))? else {
         return Err(failure(match write {
@@ -324,9 +371,9 @@ async fn write_in_one_statement<A: Aggregate>(
         }));
     };
     let model = A::Model::from_query_result(&row, "").map_err(|error| SaveFailure::undecodable(A::NAME, error))?;
-    let row = direct::to_row::<A>(&model);
+    let root = adopt::<A>(model, A::Children::default(), None);
     let events = stored_events(&new_events, sequences);
-    Ok((row, Saved { model: A::SavedModel::from(model), aggregate_id, events, cancelled_timers: Vec::new() }))
+    Ok(Saved { model: root, aggregate_id, events, cancelled_timers: Vec::new() })
 }
 
 pub(super) fn build_events<M>(
@@ -340,10 +387,7 @@ pub(super) fn build_events<M>(
         .iter()
         .map(|event| {
             let (event_type, event_id) = (event.event_type(), event.event_id());
-            let payload = event
-                .build(model)
-                .ok_or(SaveError::NoRow { event_type })?
-                .map_err(|source| SaveError::Payload { event_type, event_id, source })?;
+            let payload = event.build(model).map_err(|source| SaveError::Payload { event_type, event_id, source })?;
             let new_event = NewEvent {
                 event_id,
                 sequence_name,

@@ -36,11 +36,11 @@ impl EventIds {
         Self { ids: events.iter().map(|event| event.event_id).collect(), covers_all_roots: true }
     }
 
-    pub(super) fn of<A: Aggregate>(roots: &[A]) -> Self {
-        let pending = || roots.iter().map(|root| root.__parts().1.pending());
+    /// Collects the IDs from the pending events of each root.
+    pub(super) fn of<'a, A: 'a>(mut roots: impl Iterator<Item = &'a [PendingEvent<A>]> + Clone) -> Self {
         Self {
-            ids: pending().flatten().map(PendingEvent::event_id).collect(),
-            covers_all_roots: !pending().any(<[_]>::is_empty),
+            ids: roots.clone().flatten().map(PendingEvent::event_id).collect(),
+            covers_all_roots: !roots.any(<[_]>::is_empty),
         }
     }
 }
@@ -61,12 +61,11 @@ impl SaveFailure {
     pub(super) fn from_write<A: Aggregate>(error: WriteError, wrote: bool) -> Self {
         let aggregate = A::NAME;
         let (error, may_have_written) = match error {
-            WriteError::NotFound { hook_ran_sql } => {
-                (SaveError::NotFound { aggregate, root: A::__ROOT_NAME }, wrote || hook_ran_sql)
-            }
+            WriteError::NotFound { hook_ran_sql } => (SaveError::NotFound { aggregate }, wrote || hook_ran_sql),
             WriteError::Conflict { hook_ran_sql } => (SaveError::Conflict { aggregate }, wrote || hook_ran_sql),
             WriteError::Version => (SaveError::Version { aggregate }, wrote),
-            WriteError::UnsupportedRelation(relation) => (SaveError::UnsupportedRelation { aggregate, relation }, true),
+            WriteError::Children { table, problem } => (SaveError::Children { aggregate, table, problem }, true),
+            WriteError::KeyChanged => (SaveError::Key { aggregate, problem: "a hook changed the key".into() }, true),
             // The error may come from a hook that ran after the row was written.
             WriteError::Db(source) => (SaveError::Db { aggregate, source }, true),
         };

@@ -68,7 +68,8 @@ impl TxPolicy {
     }
 }
 
-/// An error type that [`transact`] can return: any type that converts from [`DbErr`], and [`SaveError`].
+/// An error type that [`transact`] can return: any type that converts from [`DbErr`], [`SaveError`] and
+/// [`ModifyError`](crate::aggregate::ModifyError).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be the error type of `transact`",
     note = "implement `From<sea_orm::DbErr>` for `{Self}`"
@@ -98,10 +99,10 @@ impl FromTxError for SaveError {
 ///
 /// The closure is retried in a new transaction after a serialization failure, a deadlock, a lock timeout, a busy
 /// database or a [`SaveError::Conflict`]. Create or load roots inside the closure, and make sure that any side effect
-/// outside the transaction is safe to repeat.
+/// outside the transaction is safe to repeat. To change a single root, use its `modify` method instead.
 ///
-/// A conflict is returned as soon as two consecutive attempts expect the same version. That version then comes from
-/// outside the transaction, typically from a client, and no retry can succeed.
+/// A conflict after `expect_version` is never retried. Any other is returned as soon as two consecutive attempts expect
+/// the same version, because the root then comes from outside the transaction and no retry can succeed.
 ///
 /// Inside another `transact` closure or a handler, this opens a second transaction, which can wait for a lock of the
 /// first. On PostgreSQL, its `lock_timeout` is therefore 10 seconds unless the session has one.
@@ -122,18 +123,22 @@ impl FromTxError for SaveError {
 ///
 /// # Examples
 ///
+/// If `?` follows the call, the compiler cannot infer `E`, so name it in the closure's last line. [`SaveError`] covers
+/// loads and saves, and [`BoxError`](crate::BoxError) covers any error.
+///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{aggregate::TxPolicy, transact};
+/// use outbox_runtime::{aggregate::SaveError, prelude::*};
 ///
-/// async fn raise(db: &sea_orm::DatabaseConnection, id: i64) -> Result<(), sea_orm::DbErr> {
+/// async fn raise(db: &sea_orm::DatabaseConnection, id: i64) -> Result<(), BoxError> {
 ///     transact(db, TxPolicy::default(), async |tx| {
 ///         let mut order = Order::load(tx, id).await?; // locks the row
 ///         order.raise(100);
 ///         order.save(tx).await?;
-///         Ok(())
+///         Ok::<_, SaveError>(())
 ///     })
-///     .await
+///     .await?;
+///     Ok(())
 /// }
 /// # fn main() {}
 /// ```

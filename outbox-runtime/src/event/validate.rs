@@ -71,6 +71,9 @@ pub enum PayloadError {
         /// The deserializer's error message.
         message: String,
     },
+    /// `emit` received a variant of the event enum that is listed in `reads(…)`.
+    #[error("the event is listed in `reads(…)`, so it cannot be emitted; emit one that is listed in `events(…)`")]
+    ReadOnly,
 }
 
 impl PayloadError {
@@ -81,7 +84,10 @@ impl PayloadError {
         | Self::TooDeep { path }
         | Self::Serialize { path, .. }
         | Self::DuplicateKey { path }
-        | Self::Unreadable { path, .. }) = &mut self;
+        | Self::Unreadable { path, .. }) = &mut self
+        else {
+            return self;
+        };
         if let Some(redacted_path) = Redactor::new(event_type, version).redact_path(path) {
             *path = redacted_path;
             if let Self::Serialize { message, .. } = &mut self {

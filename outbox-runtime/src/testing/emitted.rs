@@ -4,14 +4,12 @@ use std::fmt;
 
 use serde_json::Value;
 
-use crate::{
-    aggregate::PendingEvent,
-    event::{DomainEvent, to_validated_json},
-};
+use crate::aggregate::{Emit, PendingEvent};
 
 /// Asserts that an aggregate has emitted exactly these events, in order, since it was last loaded or saved.
 ///
-/// For events emitted with `emit_with`, only the type and version are compared, because the payload is built on save.
+/// Accepts a root or a draft, and event structs or variants of the event enum. The payloads of `emit_with` are built on
+/// save, so pass such a draft through [`preview`](crate::testing::preview) first.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -24,13 +22,18 @@ use crate::{
 /// ```
 ///
 /// # Panics
-/// Panics if the events differ, or if an emitted event has a payload that cannot be saved.
+/// Panics if the events differ, or if an emitted event has a payload that cannot be saved or is not built yet.
 #[macro_export]
 macro_rules! assert_emitted {
     ($root:expr, [$($event:expr),* $(,)?]) => {{
-        let expected: ::std::vec::Vec<$crate::testing::Emitted> =
-            ::std::vec![$($crate::testing::Emitted::expected(&$event)),*];
-        ::std::assert_eq!($crate::testing::Emitted::actual($root.pending(), &expected), expected);
+        // Unlike `let`, `match` keeps the temporaries of the root expression alive.
+        match $root.pending() {
+            pending => {
+                let expected: ::std::vec::Vec<$crate::testing::Emitted> =
+                    ::std::vec![$($crate::testing::Emitted::expected(pending, &$event)),*];
+                ::std::assert_eq!($crate::testing::Emitted::actual(pending), expected);
+            }
+        }
     }};
 }
 
@@ -44,25 +47,23 @@ pub struct Emitted {
 }
 
 impl Emitted {
-    pub fn expected<E: DomainEvent>(event: &E) -> Self {
-        let payload = to_validated_json(event).map_err(|error| error.to_string());
-        Self { event_type: E::TYPE, schema_version: E::VERSION, payload }
+    /// Converts an expected event. The first argument only determines the root's type.
+    pub fn expected<R, E: Emit<R>>(_: &[PendingEvent<R>], event: &E) -> Self {
+        Self::of(&event.__pending(), "")
     }
 
-    pub fn actual<M>(pending: &[PendingEvent<M>], expected: &[Self]) -> Vec<Self> {
-        let convert = |(index, event): (usize, &PendingEvent<M>)| {
-            let payload = match (event.payload(), event.payload_error()) {
-                (Some(payload), _) => Ok(payload.clone()),
-                // The prefix makes the assertion fail even if the expected event has the same error.
-                (None, Some(error)) => Err(format!("cannot be saved: {error}")),
-                (None, None) => expected.get(index).map_or_else(
-                    || Err("<computed from the row on save>".to_owned()),
-                    |expected| expected.payload.clone(),
-                ),
-            };
-            Self { event_type: event.event_type(), schema_version: event.schema_version(), payload }
+    pub fn actual<R>(pending: &[PendingEvent<R>]) -> Vec<Self> {
+        // The prefix makes the assertion fail even if the expected event has the same error.
+        pending.iter().map(|event| Self::of(event, "cannot be saved: ")).collect()
+    }
+
+    fn of<R>(event: &PendingEvent<R>, error_prefix: &str) -> Self {
+        let payload = match (event.payload(), event.payload_error()) {
+            (Some(payload), _) => Ok(payload.clone()),
+            (None, Some(error)) => Err(format!("{error_prefix}{error}")),
+            (None, None) => Err("<built by `emit_with` on save; pass the draft to `testing::preview`>".to_owned()),
         };
-        pending.iter().enumerate().map(convert).collect()
+        Self { event_type: event.event_type(), schema_version: event.schema_version(), payload }
     }
 }
 

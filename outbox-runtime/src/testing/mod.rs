@@ -2,7 +2,7 @@
 //!
 //! | To test | Use |
 //! | --- | --- |
-//! | The events that an aggregate emits | [`assert_emitted!`](crate::assert_emitted) |
+//! | The events that an aggregate emits | [`assert_emitted!`](crate::assert_emitted), with [`loaded`] or [`preview`] |
 //! | Code that saves or appends on a `MockDatabase` | [`MockOutbox`] |
 //! | A handler, by calling it | [`DeliveryBuilder`] |
 //! | The effect of a request on consumers | [`deliver_pending`] |
@@ -24,6 +24,7 @@ mod mock;
 mod pending;
 mod rebuild;
 mod recording;
+mod roots;
 mod saga;
 
 pub use clock::advance_clock;
@@ -35,6 +36,7 @@ pub use mock::MockOutbox;
 pub use pending::{DeliverError, deliver_pending};
 pub use rebuild::{RebuildCheckError, TableDifference, check_rebuild};
 pub use recording::RecordingPublisher;
+pub use roots::{loaded, preview};
 pub use saga::SagaTest;
 
 pub mod fault {

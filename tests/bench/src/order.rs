@@ -2,7 +2,7 @@
 #![allow(unreachable_pub, reason = "SeaORM's derives require a public model")]
 
 use outbox_runtime::prelude::*;
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "bench.placed", version = 1)]
@@ -32,14 +32,13 @@ impl ActiveModelBehavior for ActiveModel {}
 
 impl Order {
     pub(crate) fn place(cents: i64) -> Self {
-        let mut order = Self::new(ActiveModel { id: Set(Uuid::now_v7()), cents: Set(cents) });
+        let mut order = Self::new(Model { id: Uuid::now_v7(), cents });
         order.emit(Placed { cents, note: "a payload of an ordinary size".into() });
         order
     }
 
     pub(crate) fn raise(&mut self, by: i64) {
-        let cents = *self.cents.as_ref();
-        self.cents = Set(cents + by);
+        self.cents += by;
         self.emit(Raised { by, note: "a payload of an ordinary size".into() });
     }
 }
@@ -50,7 +49,7 @@ pub struct DirectOrder;
 
 impl DirectOrder {
     pub(crate) fn place(cents: i64) -> Self {
-        let mut order = Self::new(ActiveModel { id: Set(Uuid::now_v7()), cents: Set(cents) });
+        let mut order = Self::new(Model { id: Uuid::now_v7(), cents });
         order.emit(Placed { cents, note: "a payload of an ordinary size".into() });
         order
     }

@@ -207,9 +207,8 @@ async fn update_order(order: &mut Order, variant: Variant, db: &DatabaseConnecti
         return Ok(());
     }
     // Bypassing the aggregate root is safe here because these orders are never saved through it again.
-    let (id, cents) = (*order.id.as_ref(), *order.cents.as_ref() + 1);
-    order.cents = Set(cents);
-    let row = order::ActiveModel { id: sea_orm::Unchanged(id), cents: Set(cents) };
+    order.cents += 1;
+    let row = order::ActiveModel { id: sea_orm::Unchanged(order.id), cents: Set(order.cents) };
     row.update(db).await?;
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use outbox_runtime::prelude::*;
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Schema, Set};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Schema};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
@@ -76,7 +76,7 @@ fn placed() -> Placed {
 }
 
 async fn save_entry(db: &DatabaseConnection) -> Result<()> {
-    let mut entry = Entry::new(order::ActiveModel { id: Set(Uuid::now_v7()), cents: Set(1) });
+    let mut entry = Entry::new(order::Model { id: Uuid::now_v7(), cents: 1 });
     entry.emit(placed());
     entry.save(db).await?;
     Ok(())

@@ -4,7 +4,7 @@
 mod service;
 
 use outbox_runtime::{BoxError, prelude::*};
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "parcel.taken", version = 2)]
@@ -25,7 +25,7 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 fn new_parcel(id: i64) -> Parcel {
-    let mut parcel = Parcel::new(ActiveModel { id: Set(id) });
+    let mut parcel = Parcel::new(Model { id });
     parcel.emit(ParcelTaken { weight: 1_500, express: true });
     parcel.emit(ParcelTaken { weight: 2_500, express: false });
     parcel

@@ -4,7 +4,7 @@
 mod service;
 
 use outbox_runtime::{BoxError, prelude::*};
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "parcel.taken", version = 1)]
@@ -23,7 +23,7 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 fn new_parcel(id: i64) -> Parcel {
-    let mut parcel = Parcel::new(ActiveModel { id: Set(id) });
+    let mut parcel = Parcel::new(Model { id });
     parcel.emit(ParcelTaken { grams: 1_500 });
     parcel.emit(ParcelTaken { grams: 2_500 });
     parcel

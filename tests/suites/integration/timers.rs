@@ -11,7 +11,7 @@ use outbox_runtime::{
     prelude::*,
     testing::{LocalBus, MockOutbox, advance_clock, deliver_pending},
 };
-use sea_orm::{DbBackend, MockDatabase, MockExecResult, Set};
+use sea_orm::{DbBackend, MockDatabase, MockExecResult};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -170,7 +170,7 @@ async fn payment_between_firing_and_handling_is_kept(db: TestDb) {
     async fn delete_unpaid(_: Closed, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
         let id: i64 = delivery.aggregate_key()?;
         let mut tally = Tally::load(tx, id).await?;
-        if !*tally.paid.as_ref() {
+        if !tally.paid {
             tally.delete(tx).await?;
         }
         Ok(())
@@ -454,10 +454,10 @@ async fn timers_fire_in_due_order_across_pages(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn save_with_skip_hooks_changes_timers(db: TestDb) {
     db.create_table(tally::Entity).await;
-    let mut root = Countdown::new(tally::ActiveModel { id: Set(1), total: Set(0), paid: Set(false) });
+    let mut root = Countdown::new(tally::Model { id: 1, total: 0, paid: false });
     root.emit(rang(1)).schedule_timer("kept", later(), rang(3)).schedule_timer("cancelled", later(), rang(4));
     root.save(&db.conn).await.unwrap();
-    root.total = Set(1);
+    root.total = 1;
     let saved = root.emit(rang(2)).cancel_timer("cancelled").save(&db.conn).await.unwrap();
     assert_eq!(saved.cancelled_timers, ["cancelled"]);
     fire(&db).await;

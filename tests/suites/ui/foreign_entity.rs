@@ -2,7 +2,7 @@
 
 use outbox_runtime::{aggregate, aggregate::Aggregate};
 use outbox_ui_tests::{
-    expanded_format, nested,
+    children, expanded_format,
     unit_struct::{CartLine, Purse},
     version,
 };
@@ -13,7 +13,12 @@ struct Compact;
 #[aggregate(entity = ::outbox_ui_tests::version, formerly = "foreign_dense", events(version::AccountDebited))]
 struct Dense;
 
-#[aggregate(entity = nested, name = "foreign_nested", events(nested::LineAdded), nested)]
+#[aggregate(
+    entity = children,
+    name = "foreign_nested",
+    events(children::LineAdded),
+    children(lines: Vec<children::line::Model>),
+)]
 struct Nested;
 
 #[aggregate(entity = expanded_format)]
@@ -29,7 +34,7 @@ fn name_defaults_to_entity_module() {
 
 #[test]
 fn root_of_foreign_entity_emits_foreign_event() {
-    let mut root = Dense::from(version::Model { id: 1, row_version: 1 });
+    let mut root = Dense::new(version::Model { id: 1, row_version: 1 });
     root.emit(version::AccountDebited { cents: 5 });
     assert_eq!(root.pending().len(), 1);
     root.discard();

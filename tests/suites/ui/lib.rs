@@ -10,6 +10,8 @@
 
 #[path = "pass/changelog.rs"]
 pub mod changelog;
+#[path = "pass/children.rs"]
+pub mod children;
 #[path = "pass/crate_override.rs"]
 pub mod crate_override;
 #[path = "pass/enum_key.rs"]
@@ -26,8 +28,6 @@ pub mod formerly;
 pub mod inside_a_macro;
 #[path = "pass/long_chain.rs"]
 pub mod long_chain;
-#[path = "pass/nested.rs"]
-pub mod nested;
 #[path = "pass/new_format_above.rs"]
 pub mod new_format_above;
 #[path = "pass/new_format_below.rs"]

@@ -15,7 +15,11 @@ use outbox_runtime::{
     event::{DecodeError, EventDescriptor},
 };
 use outbox_ui_tests::{
-    event_set::CustomerEvent, formerly::Member, nested::Cart, new_format_above::Order, reads::BillEvent,
+    children::Cart,
+    event_set::CustomerEvent,
+    formerly::Member,
+    new_format_above::Order,
+    reads::{self, Bill, BillEvent, BillPrinted, BillSettled},
 };
 use serde_json::{Value, json};
 
@@ -24,13 +28,16 @@ fn compile_errors_match_snapshots() {
     trybuild::TestCases::new().compile_fail("fail/*.rs");
 }
 
-/// Following a suggestion to clone the row would drop the root's events.
 #[test]
-fn seaorm_methods_on_a_root_suggest_only_save() -> std::io::Result<()> {
-    let errors = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("fail/row_bypassed.stderr"))?;
-    assert_eq!(errors.matches("call `save(db)` on the root instead").count(), 7, "{errors}");
-    assert!(!errors.contains("clone") && !errors.contains("consider"), "{errors}");
-    Ok(())
+fn event_enum_is_emitted_unless_its_variant_is_only_read() {
+    let (settled, printed) = (BillEvent::from(BillSettled {}), BillEvent::from(BillPrinted {}));
+    let mut bill = Bill::new(reads::Model { id: 1 });
+    bill.emit(settled.clone()).emit(printed.clone());
+    assert_ne!(settled, printed);
+    let queued: Vec<_> =
+        bill.pending().iter().map(|event| (event.event_type(), event.payload_error().is_some())).collect();
+    assert_eq!(queued, [("bill.settled", false), ("bill.printed", true)]);
+    bill.discard();
 }
 
 /// A file in `pass/` is only compiled if `lib.rs` declares it as a module.

@@ -1,10 +1,6 @@
 use axum::http::StatusCode;
 use loco_rs::{controller::ErrorDetail, prelude::*};
-use outbox_runtime::{
-    Tx,
-    aggregate::{SaveError, TxPolicy, find_cause},
-    transact,
-};
+use outbox_runtime::aggregate::{LoadError, ModifyError, SaveError};
 use serde::Deserialize;
 
 use crate::models::{orders::Order, tickets};
@@ -14,7 +10,7 @@ struct PlaceParams {
     dish: String,
 }
 
-#[derive(Clone, Deserialize)]
+#[derive(Deserialize)]
 struct ChangeParams {
     dish: String,
     /// The revision that the client last read.
@@ -23,31 +19,24 @@ struct ChangeParams {
 
 async fn place(State(ctx): State<AppContext>, Json(params): Json<PlaceParams>) -> Result<Response> {
     let saved = Order::place(params.dish).save(&ctx.db).await.map_err(DbErr::from)?;
-    format::json(&*saved)
+    format::json(&**saved)
 }
 
 // ANCHOR: transact
 async fn change(
     State(ctx): State<AppContext>,
     Path(id): Path<i64>,
-    Json(params): Json<ChangeParams>,
+    Json(ChangeParams { dish, revision }): Json<ChangeParams>,
 ) -> Result<Response> {
-    let saved = transact(&ctx.db, TxPolicy::default(), async move |tx: &Tx| -> Result<_> {
-        let mut order = Order::find(tx, id).await.map_err(DbErr::from)?.ok_or(Error::NotFound)?;
-        order.revision = Set(params.revision);
-        order.change(params.dish);
-        Ok(order.save(tx).await.map_err(DbErr::from)?)
-    })
-    .await
-    .map_err(map_conflict)?;
-    format::json(&*saved)
-}
-
-fn map_conflict(error: Error) -> Error {
-    if matches!(find_cause::<SaveError>(&error), Some(SaveError::Conflict { .. })) {
-        return Error::CustomError(StatusCode::CONFLICT, ErrorDetail::new("conflict", "The order has changed"));
+    match Order::modify(&ctx.db, id, move |order| order.expect_version(revision).change(dish)).await {
+        Ok(saved) => format::json(&**saved),
+        Err(ModifyError::Load(LoadError::NotFound { .. })) => Err(Error::NotFound),
+        Err(ModifyError::Save(SaveError::Conflict { .. })) => {
+            Err(Error::CustomError(StatusCode::CONFLICT, ErrorDetail::new("conflict", "The order has changed")))
+        }
+        Err(ModifyError::Load(error)) => Err(DbErr::from(error).into()),
+        Err(ModifyError::Save(error)) => Err(DbErr::from(error).into()),
     }
-    error
 }
 // ANCHOR_END: transact
 

@@ -23,14 +23,14 @@ pub struct Order;
 // ANCHOR_END: aggregate
 
 impl Order {
-    pub fn place(dish: String) -> Self {
-        let mut order = Self::new(ActiveModel { dish: Set(dish.clone()), revision: Set(1), ..Default::default() });
+    pub fn place(dish: String) -> Draft<Self> {
+        let mut order = Self::new_draft(ActiveModel { dish: Set(dish.clone()), ..Default::default() });
         order.emit(OrderPlaced { dish });
         order
     }
 
     pub fn change(&mut self, dish: String) {
-        self.dish = Set(dish.clone());
+        self.dish.clone_from(&dish);
         self.emit(OrderChanged { dish });
     }
 }

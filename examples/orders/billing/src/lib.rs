@@ -1,13 +1,13 @@
-//! The billing service: creates a bill for each order.
+//! The billing service: creates a bill for each order, and voids it if the order is cancelled.
 //!
 //! It still reads version 1 of `order.placed`. The producer is at version 3, but declares its changes compatible.
 #![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
-use orders_contracts::BillWritten;
+use orders_contracts::{BillVoided, BillWritten, OrderCancelled};
 use outbox_runtime::{prelude::*, transport::StartFrom};
 use sea_orm::{Set, entity::prelude::*};
 
-#[aggregate(root = Bill, name = "bill", events(BillWritten))]
+#[aggregate(root = Bill, name = "bill", events(BillWritten, BillVoided))]
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
 #[sea_orm(table_name = "bills")]
@@ -17,16 +17,23 @@ pub struct Model {
     /// Deliberately not unique, to show that the inbox alone prevents double billing.
     pub order_id: Uuid,
     pub cents: i64,
+    pub voided: bool,
 }
 
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Bill {
-    fn create(order: Uuid, cents: i64) -> Self {
-        let mut bill = Self::new(ActiveModel { order_id: Set(order), cents: Set(cents), ..Default::default() });
+    fn create(order: Uuid, cents: i64) -> Draft<Self> {
+        let row = ActiveModel { order_id: Set(order), cents: Set(cents), voided: Set(false), ..Default::default() };
+        let mut bill = Self::new_draft(row);
         // The database generates the bill number, so build the event after the insert.
         bill.emit_with(|row| BillWritten { order: row.order_id, bill: row.number });
         bill
+    }
+
+    fn void(&mut self) {
+        self.voided = true;
+        self.emit(BillVoided { order: self.order_id });
     }
 }
 
@@ -38,15 +45,18 @@ struct OrderPlaced {
     cents: i64,
 }
 
-#[derive(Debug, EventSet)]
-enum ConsumedEvent {
-    Placed(OrderPlaced),
+/// Creates the bill. It commits together with its event and the inbox row, so a redelivered order is not billed again.
+async fn bill(event: OrderPlaced, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    Bill::create(event.order, event.cents).save(tx).await?;
+    Ok(())
 }
 
-/// Creates the bill. It commits together with its event and the inbox row, so a redelivered order is not billed again.
-async fn bill(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let ConsumedEvent::Placed(OrderPlaced { order, cents }) = event;
-    Bill::create(order, cents).save(tx).await?;
+/// Voids the bill. It exists already, because the events of an order are handled in sequence.
+async fn void(event: OrderCancelled, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let bill = Bill::find_one(tx, Entity::find().filter(Column::OrderId.eq(event.order))).await?;
+    let mut bill = bill.ok_or_else(|| HandlerError::msg(format!("order {} has no bill", event.order)))?;
+    bill.void();
+    bill.save(tx).await?;
     Ok(())
 }
 
@@ -56,6 +66,6 @@ async fn bill(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerE
 /// Returns an error if the database is unavailable or has not been migrated.
 pub async fn start(db: DatabaseConnection, transport: impl Transport) -> Result<Service, BoxError> {
     // Orders may have been placed before this service first starts.
-    let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(bill);
+    let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(bill).on(void);
     Ok(Service::builder(db, transport).consumer("billing", configure).start().await?)
 }

@@ -1,15 +1,15 @@
-//! The inventory service: reserves stock for each order.
+//! The inventory service: reserves stock for each order, and releases it if the order is cancelled.
 //!
 //! It reads version 3 of `order.placed`, using the struct from the contracts crate.
 #![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
-use orders_contracts::{ITEMS, OrderPlaced, StockReserved};
+use orders_contracts::{ITEMS, Line, OrderCancelled, OrderPlaced, StockReleased, StockReserved};
 use outbox_runtime::{prelude::*, transport::StartFrom};
 use sea_orm::{Set, entity::prelude::*};
 
 const INITIAL_STOCK: i32 = 10_000;
 
-#[aggregate(root = Stock, name = "stock", events(StockReserved))]
+#[aggregate(root = Stock, name = "stock", events(StockReserved, StockReleased))]
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
 #[sea_orm(table_name = "stock")]
@@ -18,7 +18,7 @@ pub struct Model {
     pub item: String,
     /// The quantity in stock. Negative if the item is on backorder.
     pub pieces: i32,
-    /// The number of orders with express delivery.
+    /// The number of orders that were placed with express delivery.
     pub express_orders: i32,
 }
 
@@ -26,22 +26,35 @@ impl ActiveModelBehavior for ActiveModel {}
 
 impl Stock {
     fn reserve(&mut self, order: Uuid, pieces: i32, express: bool) {
-        self.pieces = Set(self.pieces.as_ref() - pieces);
-        self.express_orders = Set(self.express_orders.as_ref() + i32::from(express));
-        self.emit(StockReserved { order });
+        self.pieces -= pieces;
+        self.express_orders += i32::from(express);
+        self.emit(StockReserved { order, item: self.item.clone() });
+    }
+
+    fn release(&mut self, order: Uuid, pieces: i32) {
+        self.pieces += pieces;
+        self.emit(StockReleased { order, item: self.item.clone() });
     }
 }
 
-#[derive(Debug, EventSet)]
-enum ConsumedEvent {
-    Placed(OrderPlaced),
+async fn reserve(event: OrderPlaced, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    update_stock(tx, &event.lines, |stock, pieces| stock.reserve(event.order, pieces, event.express)).await
 }
 
-async fn reserve(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let ConsumedEvent::Placed(OrderPlaced { order, item, pieces, express, .. }) = event;
-    let mut stock = Stock::load(tx, item).await?; // locks the row, which serializes orders for this item
-    stock.reserve(order, pieces, express);
-    stock.save(tx).await?;
+async fn release(event: OrderCancelled, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    update_stock(tx, &event.lines, |stock, pieces| stock.release(event.order, pieces)).await
+}
+
+/// Calls `change` with the stock and the quantity of each line, and saves the results.
+async fn update_stock(tx: &Tx, lines: &[Line], change: impl Fn(&mut Stock, i32)) -> Result<(), HandlerError> {
+    let query = Entity::find().filter(Column::Item.is_in(lines.iter().map(|line| line.item.as_str())));
+    // One query locks the rows in key order, so concurrent orders cannot deadlock.
+    let mut stocks = Stock::find_all(tx, query).await?;
+    for line in lines {
+        let stock = stocks.iter_mut().find(|stock| stock.item == line.item);
+        change(stock.ok_or_else(|| HandlerError::msg(format!("unknown item `{}`", line.item)))?, line.pieces);
+    }
+    save_all(&mut stocks, tx).await?;
     Ok(())
 }
 
@@ -57,6 +70,6 @@ pub async fn start(db: DatabaseConnection, transport: impl Transport) -> Result<
     });
     Entity::insert_many(rows).on_conflict_do_nothing().exec_without_returning(&db).await?;
     // Orders may have been placed before this service first starts.
-    let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(reserve);
+    let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(reserve).on(release);
     Ok(Service::builder(db, transport).consumer("inventory", configure).start().await?)
 }

@@ -2,7 +2,7 @@
 
 use chrono::NaiveDate;
 use outbox_runtime::prelude::*;
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 
 use crate::input::Purchase;
 
@@ -33,18 +33,18 @@ impl ActiveModelBehavior for ActiveModel {}
 
 impl Customer {
     pub fn register(id: i32) -> Self {
-        Self::new(ActiveModel { id: Set(id), purchases: Set(0), spent_cents: Set(0), last_purchase: Set(0) })
+        Self::new(Model { id, purchases: 0, spent_cents: 0, last_purchase: 0 })
     }
 
     /// Updates the totals and emits [`PurchaseMade`]. Ignores purchases that were already recorded.
     pub fn buy(&mut self, purchase: &Purchase) {
         let &Purchase { number, customer, date, discs, cents } = purchase;
-        if number <= *self.last_purchase.as_ref() {
+        if number <= self.last_purchase {
             return;
         }
-        self.purchases = Set(self.purchases.as_ref() + 1);
-        self.spent_cents = Set(self.spent_cents.as_ref() + cents);
-        self.last_purchase = Set(number);
+        self.purchases += 1;
+        self.spent_cents += cents;
+        self.last_purchase = number;
         self.emit(PurchaseMade { number, customer, date, discs, cents });
     }
 }

@@ -3,7 +3,7 @@
 //! This consumer is also a producer. The inbox row, the account and the new event commit in one transaction.
 
 use outbox_runtime::prelude::*;
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 
 use super::customer::{CustomerEvent, PurchaseMade};
 
@@ -55,17 +55,15 @@ impl ActiveModelBehavior for ActiveModel {}
 
 impl LoyaltyAccount {
     pub fn open(customer: i32) -> Self {
-        Self::new(ActiveModel { customer: Set(customer), spent_cents: Set(0), tier: Set(Tier::Basic) })
+        Self::new(Model { customer, spent_cents: 0, tier: Tier::Basic })
     }
 
     pub fn credit(&mut self, cents: i64) {
-        let spent_cents = self.spent_cents.as_ref() + cents;
-        self.spent_cents = Set(spent_cents);
-        let tier = Tier::for_spending(spent_cents);
-        if tier > *self.tier.as_ref() {
-            let customer = *self.customer.as_ref();
-            self.tier = Set(tier);
-            self.emit(TierRaised { customer, tier, spent_cents });
+        self.spent_cents += cents;
+        let tier = Tier::for_spending(self.spent_cents);
+        if tier > self.tier {
+            self.tier = tier;
+            self.emit(TierRaised { customer: self.customer, tier, spent_cents: self.spent_cents });
         }
     }
 }

@@ -1,44 +1,43 @@
 //! Generates the root's inherent methods.
 
-use proc_macro2::TokenStream;
+use proc_macro2::{Ident, Span, TokenStream};
 use quote::quote;
 
-use super::{super::check::Aggregate, builders, root};
+use super::{
+    super::{check::Aggregate, parse::Child},
+    root::child_tuple,
+};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { vis, root, krate, .. } = aggregate;
-    let (row, saved) = (root::row_type(aggregate), root::saved_type(aggregate));
-    let (timers, load) = (timer_methods(aggregate), load_methods(aggregate));
-    let stored = builders::store(aggregate, &quote!(row.into()));
+    let Aggregate { module, vis, root, krate, .. } = aggregate;
+    let (constructors, timers) = (constructors(aggregate), timer_methods(aggregate));
+    let (load, modify) = (load_methods(aggregate), modify_methods(aggregate));
+    let expect_version = aggregate.version.is_some().then(|| {
+        quote! {
+            /// Requires that the root was loaded at `version`, such as the value of an `If-Match` header.
+            ///
+            /// Otherwise the next `save` or `delete` returns `SaveError::Conflict`, which `transact` and `modify` do
+            /// not retry.
+            #vis fn expect_version(
+                &mut self,
+                version: impl ::core::convert::Into<::core::primitive::i128>,
+            ) -> &mut Self {
+                self.__outbox_state.expect_version(version.into());
+                self
+            }
+        }
+    });
     quote! {
         #[automatically_derived]
         #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
         impl #root {
-            /// Creates a root from an active model.
-            ///
-            /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
-            #vis fn new(row: impl ::core::convert::Into<#row>) -> Self {
-                #krate::__private::record_unloaded(Self {
-                    __outbox_row: #stored,
-                    __outbox_state: #krate::__private::RootState::fresh(),
-                })
-            }
+            #constructors
 
             /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
-            #vis fn emit<__E: #krate::event::EventOf<Self>>(&mut self, event: __E) -> &mut Self {
-                self.__outbox_state.emit::<Self, __E>(&event);
-                self
-            }
-
-            /// Queues an event that is built from the saved row, including generated keys and column defaults.
-            #vis fn emit_with<__E: #krate::event::EventOf<Self>>(
-                &mut self,
-                build: impl ::core::ops::Fn(&#saved) -> __E
-                + ::core::marker::Send
-                + ::core::marker::Sync
-                + 'static,
-            ) -> &mut Self {
-                self.__outbox_state.emit_with::<Self, __E>(build);
+            ///
+            /// Also accepts the aggregate's event enum. A variant from `reads(…)` makes the save fail.
+            #vis fn emit<__E: #krate::aggregate::Emit<Self>>(&mut self, event: __E) -> &mut Self {
+                self.__outbox_state.emit(&event);
                 self
             }
 
@@ -55,7 +54,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             }
 
             /// Returns the unsaved events in the order they were emitted.
-            #vis fn pending(&self) -> &[#krate::aggregate::PendingEvent<#saved>] {
+            #vis fn pending(&self) -> &[#krate::aggregate::PendingEvent<Self>] {
                 self.__outbox_state.pending()
             }
 
@@ -69,7 +68,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 self.__outbox_state.clear();
             }
 
-            /// Writes the row and its queued events atomically.
+            /// Writes the changed columns and children and the queued events atomically, and refreshes the root.
             ///
             /// Joins `db` if it is a transaction, and starts a new transaction otherwise.
             ///
@@ -78,11 +77,12 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             #vis async fn save<__C: #krate::aggregate::OutboxConnection>(
                 &mut self,
                 db: &__C,
-            ) -> ::core::result::Result<#krate::aggregate::Saved<#saved>, #krate::aggregate::SaveError> {
+            ) -> ::core::result::Result<#krate::aggregate::Saved<#module Model>, #krate::aggregate::SaveError> {
                 #krate::__private::save(self, db).await
             }
 
-            /// Deletes the row, cancels its saved timers, and writes the queued events and timers atomically.
+            /// Deletes the row and its children, cancels its saved timers, and writes the queued events and timers
+            /// atomically.
             ///
             /// # Errors
             /// See `SaveError`. On failure the root keeps its changes and events.
@@ -93,8 +93,34 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 #krate::__private::delete(self, db).await
             }
 
+            #expect_version
             #timers
             #load
+            #modify
+        }
+    }
+}
+
+fn constructors(Aggregate { module, vis, children, krate, .. }: &Aggregate) -> TokenStream {
+    // A child may also be named `row`.
+    let row = Ident::new("row", Span::mixed_site());
+    let parameters = children.iter().map(|Child { name, ty }| quote!(#name: #ty));
+    let arguments = child_tuple(children, |Child { name, .. }| quote!(#name));
+    quote! {
+        /// Creates a root without children from a complete row, which `save` inserts.
+        ///
+        /// Use `new_draft` if the database generates the key or another column.
+        #vis fn new(model: #module Model) -> Self {
+            <Self as #krate::aggregate::Aggregate>::__assemble(
+                model,
+                ::core::default::Default::default(),
+                #krate::__private::RootState::fresh(),
+            )
+        }
+
+        /// Creates a draft from a row whose unset columns the database fills in. Saving it returns the root.
+        #vis fn new_draft(#row: #module ActiveModel #(, #parameters)*) -> #krate::aggregate::Draft<Self> {
+            #krate::__private::new_draft::<Self>(#row, #arguments)
         }
     }
 }
@@ -111,7 +137,7 @@ fn timer_methods(Aggregate { vis, krate, .. }: &Aggregate) -> TokenStream {
             due_at: #krate::__private::chrono::DateTime<#krate::__private::chrono::Utc>,
             event: __E,
         ) -> &mut Self {
-            self.__outbox_state.schedule_timer::<Self, __E>(name, due_at, &event);
+            self.__outbox_state.schedule_timer(name, due_at, &event);
             self
         }
 
@@ -128,71 +154,114 @@ fn timer_methods(Aggregate { vis, krate, .. }: &Aggregate) -> TokenStream {
     }
 }
 
-fn load_methods(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { module, vis, krate, .. } = aggregate;
-    let key = quote! {
+fn key_type(Aggregate { module, krate, .. }: &Aggregate) -> TokenStream {
+    quote! {
         impl ::core::convert::Into<
             <<#module Entity as #krate::__private::EntityTrait>::PrimaryKey
                 as #krate::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send
-    };
-    if aggregate.version.is_none() {
-        quote! {
-            /// Locks the row until the transaction ends, and loads it with any children listed in `nested(…)`.
+    }
+}
+
+fn load_methods(aggregate: &Aggregate) -> TokenStream {
+    let Aggregate { module, vis, krate, .. } = aggregate;
+    let key = key_type(aggregate);
+    let (connection, summary) = if aggregate.version.is_none() {
+        let summary = quote! {
+            /// Locks the row until the transaction ends, and loads it with its children.
             ///
             /// The lock blocks other calls to `load` for this row, but not plain reads.
             /// SQLite has no row locks, so `transact` serializes whole transactions instead.
-            ///
-            /// # Errors
-            /// Returns `LoadError::NotFound` if the row does not exist.
-            #vis async fn load<__C: #krate::aggregate::OutboxTransaction>(
-                tx: &__C,
-                id: #key,
-            ) -> ::core::result::Result<Self, #krate::aggregate::LoadError> {
-                #krate::__private::load_locked(tx, id).await
-            }
-
-            /// Loads and locks the row like `load`, but returns `None` if it does not exist.
-            ///
-            /// A missing row cannot be locked. If two transactions both create it, one fails with a unique violation,
-            /// which `transact` does not retry.
-            ///
-            /// # Errors
-            /// Returns `LoadError::Db` if the query fails.
-            #vis async fn find<__C: #krate::aggregate::OutboxTransaction>(
-                tx: &__C,
-                id: #key,
-            ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
-                #krate::__private::find_locked(tx, id).await
-            }
-        }
+        };
+        (quote!(#krate::aggregate::OutboxTransaction), summary)
     } else {
-        quote! {
-            /// Loads the row, with any children listed in `nested(…)`, without locking it. `save` detects concurrent
-            /// changes through the version column.
-            ///
-            /// # Errors
-            /// Returns `LoadError::NotFound` if the row does not exist.
-            #vis async fn load<__C: #krate::aggregate::OutboxConnection>(
-                db: &__C,
-                id: #key,
-            ) -> ::core::result::Result<Self, #krate::aggregate::LoadError> {
-                #krate::__private::load(db, id).await
-            }
+        let summary = quote! {
+            /// Loads the row and its children without locking. `save` detects concurrent changes through the version
+            /// column.
+        };
+        (quote!(#krate::aggregate::OutboxConnection), summary)
+    };
+    quote! {
+        #summary
+        ///
+        /// # Errors
+        /// Returns `LoadError::NotFound` if the row does not exist.
+        #vis async fn load<__C: #connection>(
+            db: &__C,
+            id: #key,
+        ) -> ::core::result::Result<Self, #krate::aggregate::LoadError> {
+            #krate::__private::load(db, id).await
+        }
 
-            /// Loads the row like `load`, but returns `None` if it does not exist.
-            ///
-            /// A missing row has no version to check. If two transactions both create it, one fails with a unique
-            /// violation, which `transact` does not retry.
-            ///
-            /// # Errors
-            /// Returns `LoadError::Db` if the query fails.
-            #vis async fn find<__C: #krate::aggregate::OutboxConnection>(
-                db: &__C,
-                id: #key,
-            ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
-                #krate::__private::find(db, id).await
-            }
+        /// Loads the root like `load`, but returns `None` if it does not exist.
+        ///
+        /// If two transactions then create it, one fails with a unique violation. `find_or_create` handles that race.
+        ///
+        /// # Errors
+        /// See `LoadError`.
+        #vis async fn find<__C: #connection>(
+            db: &__C,
+            id: #key,
+        ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
+            #krate::__private::find(db, id).await
+        }
+
+        /// Loads the first root that `query` selects, like `load`. The primary key breaks ties in the query's order.
+        ///
+        /// # Errors
+        /// See `LoadError`.
+        #vis async fn find_one<__C: #connection>(
+            db: &__C,
+            query: #krate::__private::Select<#module Entity>,
+        ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
+            #krate::__private::find_one(db, query).await
+        }
+
+        /// Loads every root that `query` selects, like `find_one`. Reads their children in batches.
+        ///
+        /// # Errors
+        /// See `LoadError`.
+        #vis async fn find_all<__C: #connection>(
+            db: &__C,
+            query: #krate::__private::Select<#module Entity>,
+        ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::aggregate::LoadError> {
+            #krate::__private::find_all(db, query).await
+        }
+    }
+}
+
+fn modify_methods(aggregate: &Aggregate) -> TokenStream {
+    let Aggregate { module, vis, krate, .. } = aggregate;
+    let key = key_type(aggregate);
+    quote! {
+        /// Locks and loads the root that `query` selects. If there is none, first saves the root or draft of `create`.
+        ///
+        /// Requires a unique index on the columns that `query` filters by, so that only one of several concurrent
+        /// calls stores its row and events.
+        ///
+        /// # Errors
+        /// See `SaveError`. Returns `SaveError::Key` if `query` does not select the created row.
+        #vis async fn find_or_create<__S: #krate::aggregate::Save<Root = Self>>(
+            tx: &#krate::Tx,
+            query: #krate::__private::Select<#module Entity>,
+            create: impl ::core::ops::FnOnce() -> __S + ::core::marker::Send,
+        ) -> ::core::result::Result<Self, #krate::aggregate::SaveError> {
+            #krate::__private::find_or_create(tx, query, create).await
+        }
+
+        /// Locks and loads the root, calls `method` and saves the root, in one transaction.
+        ///
+        /// Retries like `transact`, with a fresh load, so `method` may run more than once. It returns `()` or
+        /// `Result<(), E>`.
+        ///
+        /// # Errors
+        /// See `ModifyError`. If `method` fails, saves nothing and returns its error as `ModifyError::Rejected`.
+        #vis async fn modify<__O: #krate::aggregate::MethodResult>(
+            db: &#krate::__private::DatabaseConnection,
+            id: #key,
+            method: impl ::core::ops::FnOnce(&mut Self) -> __O + ::core::clone::Clone + ::core::marker::Send,
+        ) -> ::core::result::Result<#krate::aggregate::Saved<Self>, #krate::aggregate::ModifyError<__O::Error>> {
+            #krate::__private::modify(db, id, method).await
         }
     }
 }

@@ -1,12 +1,9 @@
 //! Code generation for `#[aggregate]`.
 
-mod builders;
 mod events;
 mod methods;
-mod nested;
 mod root;
 mod rootless;
-mod write;
 
 use proc_macro2::TokenStream;
 use quote::quote;
@@ -21,7 +18,5 @@ pub(super) fn aggregate(aggregate: &Aggregate) -> TokenStream {
     }
     let root = root::expand(aggregate);
     let methods = methods::expand(aggregate);
-    let format_check = nested::format_check(aggregate);
-    let builders = builders::expand(aggregate);
-    quote!(#root #builders #methods #events #format_check)
+    quote!(#root #methods #events)
 }

@@ -114,7 +114,7 @@ pub(super) struct Candidates {
     pub(super) missing: Vec<Located>,
     /// The unhandled and skipped events that are in a log.
     pub(super) missed: Vec<Located>,
-    /// Those that are in none, each with the time at which it was processed.
+    /// The events that are in no log, each with the time at which it was processed.
     pub(super) unlogged: Vec<(Uuid, DateTime<Utc>)>,
     /// The missing events that are in no log.
     pub(super) gaps: Vec<EventRange>,

@@ -4,6 +4,7 @@
 //! waits in the application.
 
 use std::{
+    collections::HashMap,
     ptr,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -19,6 +20,9 @@ use crate::db::pool::PoolInfo;
 /// The name and ID of a sequence.
 type Key = (&'static str, String);
 
+/// The table and encoded primary key of a root's row.
+type RowId = (&'static str, String);
+
 tokio::task_local! {
     static ENCLOSING: Vec<Arc<Locks>>;
 }
@@ -28,12 +32,25 @@ tokio::task_local! {
 pub(crate) struct Locks {
     pool: PoolInfo,
     keys: Mutex<Vec<Key>>,
+    /// How often roots have written each row. A rollback to a savepoint keeps the counts, so that none repeats.
+    writes: Mutex<HashMap<RowId, u64>>,
     has_blocked: AtomicBool,
 }
 
 impl Locks {
     pub(crate) fn new(db: &DatabaseConnection) -> Self {
-        Self { pool: PoolInfo::of(db), keys: Mutex::default(), has_blocked: AtomicBool::new(false) }
+        let pool = PoolInfo::of(db);
+        Self { pool, keys: Mutex::default(), writes: Mutex::default(), has_blocked: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn write_count(&self, row: &RowId) -> u64 {
+        self.writes.lock().unwrap_or_else(PoisonError::into_inner).get(row).copied().unwrap_or(0)
+    }
+
+    /// Increments and returns the [write count](Self::write_count) of `row`.
+    pub(crate) fn record_write(&self, row: RowId) -> u64 {
+        let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
+        *writes.entry(row).and_modify(|count| *count += 1).or_insert(1)
     }
 
     pub(crate) fn insert(&self, key: Key) {

@@ -1,14 +1,15 @@
-//! Reads the log in the order in which events were recorded, for catch-ups and replays.
+//! Reads the log in the order in which events were recorded, for catch-ups and replays, or by sequence.
 
 use std::collections::{BTreeMap, HashMap};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
 
 use super::{
+    append::dialect_of,
     payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::envelope,
 };
@@ -80,8 +81,7 @@ pub(crate) struct LogRow {
 
 impl LogRow {
     /// Returns the columns of the event `e` and its repair `r`. `envelope` reads them by index.
-    fn columns(dialect: Dialect, limit: usize, max_bytes: usize) -> String {
-        let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit, max_bytes);
+    fn columns(dialect: Dialect, PayloadColumns { content, omitted }: PayloadColumns) -> String {
         format!(
             "e.recorded_at AS stored_at, {} AS tiebreaker, e.event_id, e.aggregate_type, e.aggregate_id,
              e.aggregate_sequence, CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END AS event_type,
@@ -124,7 +124,7 @@ pub(crate) async fn read(
     max_bytes: usize,
 ) -> Result<Vec<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let columns = LogRow::columns(dialect, limit, max_bytes);
+    let columns = LogRow::columns(dialect, PayloadColumns::new(dialect, "r", limit, max_bytes));
     let ((condition, values), tiebreaker) = (range.condition(dialect), tiebreaker(dialect));
     let needs_hint = dialect == Dialect::MySql && !filter.sql.contains("e.sequence_id");
     let index = if needs_hint { "FORCE INDEX (outbox_events_recorded)" } else { "" };
@@ -174,11 +174,53 @@ pub(crate) async fn read_ids(
         ),
         Dialect::Sqlite => ("j.n", format!("(SELECT key AS n, value AS id FROM json_each($1)) j CROSS JOIN {join}")),
     };
-    let sql = format!("SELECT {}, {index} FROM {tables}", LogRow::columns(dialect, ids.len().max(512), max_bytes));
+    let columns = LogRow::columns(dialect, PayloadColumns::new(dialect, "r", ids.len().max(512), max_bytes));
+    let sql = format!("SELECT {columns}, {index} FROM {tables}");
     let decode = |row: &QueryResult| Ok((row.try_get_by_index::<i64>(16)?, LogRow::decode(dialect, row)?));
     let mut rows = autocommit::query_map(db, || dialect.statement(&sql, [dialect.uuids(ids)]), decode).await?;
     rows.sort_by_key(|(index, _)| *index);
     payloads::load(db, rows.into_iter().map(|(_, row)| row).collect(), max_bytes).await
+}
+
+/// Events of one sequence, newest first and with repairs applied.
+#[derive(Debug, Default)]
+pub(crate) struct SequencePage {
+    pub(crate) events: Vec<Envelope>,
+    /// The lowest number on this page, if the log has older events.
+    pub(crate) next: Option<i64>,
+    /// Whether the log lacks an event of the page's range, which starts at `next` or else at 1.
+    pub(crate) has_gaps: bool,
+}
+
+/// Returns the newest `limit` events of a sequence whose numbers are below `before`.
+pub(crate) async fn read_sequence(
+    db: &impl ConnectionTrait,
+    name: &str,
+    id: &str,
+    before: Option<i64>,
+    limit: u32,
+) -> Result<SequencePage, DbErr> {
+    let dialect = dialect_of(db)?;
+    // In the opposite order, an event that commits between the two queries would appear to be missing.
+    let sql = "SELECT last_sequence FROM outbox_sequences WHERE sequence_name = $1 AND sequence_id = $2";
+    let Some(counter) = db.query_one_raw(dialect.statement(sql, [name.into(), id.into()])).await? else {
+        return Ok(SequencePage::default());
+    };
+    let newest = counter.try_get_by_index::<i64>(0)?.min(before.unwrap_or(i64::MAX).max(1) - 1);
+    let content = "COALESCE(r.payload, e.payload), COALESCE(e.headers, '{}')".to_owned();
+    let columns = LogRow::columns(dialect, PayloadColumns { content, omitted: "NULL".to_owned() });
+    let sql = format!(
+        "SELECT {columns} FROM outbox_events e LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
+         WHERE e.sequence_name = $1 AND e.sequence_id = $2 AND e.aggregate_sequence <= $3
+         ORDER BY e.aggregate_sequence DESC LIMIT $4"
+    );
+    let statement = dialect.statement(sql, [name.into(), id.into(), newest.into(), (i64::from(limit) + 1).into()]);
+    let rows = db.query_all_raw(statement).await?;
+    let decode = |row: &QueryResult| envelope(dialect, row, dialect.get_uuid(row, "event_id")?);
+    let events = rows.iter().take(limit as usize).map(decode).collect::<Result<Vec<_>, _>>()?;
+    let next = events.last().filter(|_| rows.len() > events.len()).map(|event| event.context.aggregate_sequence);
+    let has_gaps = usize::try_from(newest - next.unwrap_or(1) + 1) != Ok(events.len());
+    Ok(SequencePage { events, next, has_gaps })
 }
 
 /// Sorts each aggregate's events by sequence, within the places that they occupy. Equal times or a clock step can

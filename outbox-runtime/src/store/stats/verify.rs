@@ -162,7 +162,7 @@ pub(crate) async fn expired_before(
     Ok(rows.first().map(|row| dialect.get_timestamp(row, "expired_before")).transpose()?)
 }
 
-/// What a consumer can be expected to do. This only decides how long a verification waits.
+/// The expected activity of a consumer. This only decides how long a verification waits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outlook {
     /// Whether an instance is running or starting, and the consumer is not paused.

@@ -2,7 +2,7 @@
 
 mod consumers;
 mod debezium;
-mod erasure;
+pub mod erasure;
 mod erasure_report;
 mod missed;
 mod periodic;

@@ -9,7 +9,7 @@ use outbox_runtime::{
     relay::lane_of,
 };
 use sea_orm::{
-    ConnectionTrait as _, DbErr, EntityTrait as _, Set, TransactionSession as _, TransactionTrait as _, sea_query::Expr,
+    ConnectionTrait as _, DbErr, EntityTrait as _, TransactionSession as _, TransactionTrait as _, sea_query::Expr,
 };
 
 use crate::{
@@ -46,7 +46,7 @@ fn failed(reason: &str) -> LoginFailed {
 #[databases(sqlite, postgres, mariadb)]
 async fn append_shares_sequence_and_lane_with_save_after_rename(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let mut score = Score::new(tally::ActiveModel { id: Set(1), total: Set(0), paid: Set(false) });
+    let mut score = Score::new(tally::Model { id: 1, total: 0, paid: false });
     score.emit(Paid { total: 1 });
     score.save(&db.conn).await.unwrap();
     for commit in [false, true] {

@@ -8,7 +8,7 @@ use outbox_runtime::{
     prelude::*,
     transact_once,
 };
-use sea_orm::{ConnectionTrait as _, DbErr, Set, TransactionTrait as _};
+use sea_orm::{ConnectionTrait as _, DbErr, TransactionTrait as _};
 
 use crate::{
     fixtures,
@@ -26,18 +26,18 @@ enum FrameworkError {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn stale_client_version_is_a_conflict_after_one_retry(db: TestDb) {
+async fn stale_root_is_a_conflict_after_one_retry(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut account = Account::open(1);
     account.save(&db.conn).await.unwrap();
+    let stale = account.clone();
     account.credit(1);
     account.save(&db.conn).await.unwrap();
     for operation in ["save", "delete", "save in a savepoint"] {
         let runs = AtomicU32::new(0);
         let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), FrameworkError> {
             runs.fetch_add(1, Ordering::SeqCst);
-            let mut account = Account::load(tx, 1).await.map_err(DbErr::from)?;
-            account.revision = Set(1);
+            let mut account = stale.clone();
             if operation == "save" {
                 account.save(tx).await.map_err(DbErr::from)?;
             } else if operation == "delete" {

@@ -1,16 +1,14 @@
-//! Loading, versioning and saving `nested` roots with their child rows.
+//! Loading, versioning and saving roots with their child rows.
 
-use std::{
-    marker::PhantomData,
-    sync::atomic::{AtomicU32, Ordering},
-};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use outbox_runtime::{
     aggregate::{LoadError, SaveError},
     prelude::*,
 };
-use sea_orm::{EntityTrait as _, Set};
+use sea_orm::EntityTrait as _;
 use serde_json::json;
+use uuid::Uuid;
 
 use crate::{
     fixtures::{
@@ -18,7 +16,7 @@ use crate::{
         bill::{self, Bill},
         cart::{self, Cart, CartId},
         quote::{self, Quote, remark},
-        route::{self, Route, depot, parcel, stop, trip},
+        route::{self, Route, parcel, stop},
     },
     support::{Failed, TestDb},
 };
@@ -41,17 +39,30 @@ async fn take_hook_calls(db: &TestDb) -> Vec<String> {
     calls
 }
 
+#[databases(sqlite)]
+async fn event_cannot_contain_a_key_that_is_not_generated_yet(db: TestDb) {
+    let id = prepare(&db).await;
+    for key in [i32::GENERATED, 0] {
+        let mut quote = Quote::load(&db.conn, id).await.unwrap();
+        quote.items.push(quote::new_item("paper"));
+        quote.items[2].id = key;
+        let item_ids = quote.items.iter().map(|item| item.id).collect();
+        let result = quote.emit(quote::QuoteRevised { revision: 2, item_ids }).save(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Children { table: "quote_items", .. })), "{result:?}");
+    }
+    assert_eq!((skus(&db).await.len(), db.log().await.len()), (2, 1));
+}
+
 #[databases(sqlite, postgres, mariadb)]
-async fn events_and_result_contain_generated_child_ids(db: TestDb) {
+async fn draft_events_and_saved_root_contain_generated_child_ids(db: TestDb) {
     quote::create_tables(&db).await;
-    let mut quote = Quote::draft(&["pen", "ink"]);
-    let inserted = quote.save(&db.conn).await.unwrap();
-    assert_eq!(inserted.items.iter().map(|item| item.id).collect::<Vec<_>>(), [1, 2]);
+    let mut quote = Quote::draft(&["pen", "ink"]).save(&db.conn).await.unwrap().into_inner();
+    assert_eq!(quote.stored_item_ids(), [1, 2]);
     quote.add("paper");
-    let updated = quote.save(&db.conn).await.unwrap();
-    assert_eq!((updated.items[2].id, updated.items[2].quote_id), (3, inserted.id));
+    quote.save(&db.conn).await.unwrap();
+    assert_eq!((quote.items[2].id, quote.items[2].quote_id), (3, quote.id));
     let payloads: Vec<_> = db.log().await.into_iter().map(|event| event.payload).collect();
-    assert_eq!(payloads, [json!({"revision": 1, "item_ids": [1, 2]}), json!({"revision": 2, "item_ids": [1, 2, 3]})]);
+    assert_eq!(payloads, [json!({"revision": 1, "item_ids": [1, 2]}), json!({"revision": 2, "item_ids": [1, 2]})]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -59,14 +70,14 @@ async fn load_reads_own_children_and_grandchildren(db: TestDb) {
     let id = prepare(&db).await;
     let empty = Quote::draft(&[]).save(&db.conn).await.unwrap().id;
     let mut quote = Quote::load(&db.conn, id).await.unwrap();
-    quote.items[1].remarks.push(remark::ActiveModel::builder().set_body("blue"));
+    quote.items[1].children.push(remark::Model { id: i32::GENERATED, item_id: 0, body: "blue".into() });
     assert_eq!(quote.save(&db.conn).await.unwrap().revision, 2);
 
     let quote = Quote::load(&db.conn, id).await.unwrap();
-    assert_eq!(quote.items.as_slice().len(), 2);
-    assert!(quote.items[0].remarks.as_slice().is_empty());
-    assert_eq!(quote.items[1].remarks[0].body.as_ref().as_str(), "blue");
-    assert!(Quote::load(&db.conn, empty).await.unwrap().items.as_slice().is_empty());
+    assert_eq!(quote.items.len(), 2);
+    assert!(quote.items[0].children.is_empty());
+    assert_eq!(quote.items[1].children[0].body, "blue");
+    assert!(Quote::load(&db.conn, empty).await.unwrap().items.is_empty());
     assert!(matches!(Quote::load(&db.conn, 99).await, Err(LoadError::NotFound { .. })));
 }
 
@@ -75,7 +86,7 @@ async fn change_to_only_a_child_makes_other_copies_stale(db: TestDb) {
     let id = prepare(&db).await;
     let mut winner = Quote::load(&db.conn, id).await.unwrap();
     let stale = winner.clone();
-    winner.items[0].sku = Set("pencil".to_owned());
+    winner.items[0].sku = "pencil".into();
     assert_eq!(winner.save(&db.conn).await.unwrap().revision, 2);
     take_hook_calls(&db).await;
 
@@ -83,7 +94,7 @@ async fn change_to_only_a_child_makes_other_copies_stale(db: TestDb) {
         let mut quote = stale.clone();
         match change {
             "add" => quote.add("paper"),
-            "edit" => quote.items[0].sku = Set("brush".to_owned()),
+            "edit" => quote.items[0].sku = "brush".into(),
             "remove" => quote.remove("ink"),
             _ => {}
         }
@@ -116,13 +127,14 @@ async fn only_one_concurrent_save_of_a_version_succeeds(db: TestDb) {
     assert_eq!((db.rows("quote_items").await, db.rows("outbox_events").await), (3, 2));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(sqlite, postgres, mariadb)]
 async fn removed_child_is_deleted_with_its_children(db: TestDb) {
     let id = prepare(&db).await;
     db.run("INSERT INTO quote_remarks (item_id, body) VALUES (1, 'red')").await;
     let mut quote = Quote::load(&db.conn, id).await.unwrap();
     quote.remove("pen");
-    assert_eq!(quote.save(&db.conn).await.unwrap().items.len(), 1);
+    quote.save(&db.conn).await.unwrap();
+    assert_eq!(quote.items.len(), 1);
     assert_eq!(skus(&db).await, ["ink"]);
     assert_eq!(db.rows("quote_remarks").await, 0);
     assert_eq!(db.log().await[1].payload, json!({"revision": 2, "item_ids": [2]}));
@@ -136,8 +148,7 @@ async fn removed_child_is_deleted_with_its_children(db: TestDb) {
 async fn hooks_run_once_per_written_row(db: TestDb) {
     const SAVE: [&str; 4] = ["item after_save", "item before_save", "quote after_save", "quote before_save"];
     quote::create_tables(&db).await;
-    let mut quote = Quote::draft(&["pen"]);
-    quote.save(&db.conn).await.unwrap();
+    let mut quote = Quote::draft(&["pen"]).save(&db.conn).await.unwrap().into_inner();
     assert_eq!(take_hook_calls(&db).await, SAVE);
     quote.add("ink");
     quote.save(&db.conn).await.unwrap();
@@ -153,21 +164,21 @@ async fn hooks_run_once_per_written_row(db: TestDb) {
 async fn root_can_be_saved_again_after_a_child_fails(db: TestDb) {
     let id = prepare(&db).await;
     let mut quote = Quote::load(&db.conn, id).await.unwrap();
-    quote.items.push(quote::item::ActiveModel::builder().set_sku("paper"));
+    quote.items.push(quote::new_item("paper"));
     quote.add("pen");
     let event_id = quote.pending()[0].event_id();
     let outcome = quote.save(&db.conn).await;
     assert!(matches!(outcome, Err(SaveError::Db { .. })), "the SKU is unique: {outcome:?}");
     assert_eq!(skus(&db).await, ["pen", "ink"]);
     assert_eq!(db.count("SELECT count(*) FROM quotes WHERE revision = 1").await, 1);
-    assert!(quote.items[2].id.is_not_set(), "the root must not keep an ID that was rolled back");
+    assert_eq!(quote.items[2].id, i32::GENERATED, "the root must not keep an ID that was rolled back");
 
-    quote.items[3].sku = Set("glue".to_owned());
+    quote.items[3].sku = "glue".into();
     let saved = quote.save(&db.conn).await.unwrap();
     assert_eq!((saved.events[0].event_id, saved.events[0].aggregate_sequence), (event_id, 2));
     assert_eq!(skus(&db).await, ["pen", "ink", "paper", "glue"]);
-    let ids: Vec<i32> = saved.items.iter().map(|item| item.id).collect();
-    assert_eq!(db.log().await[1].payload, json!({"revision": 2, "item_ids": ids}));
+    assert_eq!(quote.items, Quote::load(&db.conn, id).await.unwrap().items);
+    assert_eq!(db.log().await[1].payload, json!({"revision": 2, "item_ids": [1, 2]}));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -217,7 +228,7 @@ async fn locking_loads_see_each_others_children(db: TestDb) {
     Cart::open("c", "ana").save(&db.conn).await.unwrap();
     let add_line = async |tx: &Tx| -> Result<(), Failed> {
         let mut cart = Cart::load(tx, CartId("c".into())).await?;
-        let position = cart.lines.as_slice().len();
+        let position = cart.lines.len();
         cart.add(&position.to_string());
         cart.save(tx).await?;
         Ok(())
@@ -238,7 +249,7 @@ async fn locking_load_sees_children_committed_after_the_first_read(db: TestDb) {
         if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
             db.run("INSERT INTO cart_lines (cart_id, sku) VALUES ('c', 'pen')").await;
         }
-        Ok(Cart::load(tx, CartId("c".into())).await?.lines.as_slice().len())
+        Ok(Cart::load(tx, CartId("c".into())).await?.lines.len())
     })
     .await;
     assert_eq!(lines.unwrap(), 1);
@@ -263,84 +274,111 @@ async fn delete_keeps_rows_of_unlisted_relations(db: TestDb) {
     assert_eq!((db.rows("bills").await, db.rows("bill_lines").await), (0, 0));
 }
 
-fn new_stop(id: u128, town: &str) -> stop::ActiveModelEx {
-    stop::ActiveModel::builder().set_id(uuid::Uuid::from_u128(id)).set_town(town)
+fn new_stop(id: u128, town: &str, slots: &[i32]) -> WithChildren<stop::Model, Vec<parcel::Model>> {
+    WithChildren {
+        model: stop::Model { id: Uuid::from_u128(id), route_id: 0, town: town.into() },
+        children: slots.iter().map(|&slot| parcel::Model { stop_id: Uuid::nil(), slot }).collect(),
+    }
+}
+
+/// Stores a route with one stop.
+async fn prepare_route(db: &TestDb) -> Route {
+    route::create_tables(db).await;
+    let mut route = Route::new(route::Model { id: 1, revision: 1 });
+    route.stops.push(new_stop(1, "Ayr", &[]));
+    route.save(&db.conn).await.unwrap();
+    route
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn children_with_assigned_keys_can_be_added_to_a_stored_root(db: TestDb) {
-    route::create_tables(&db).await;
-    let mut route = Route::new(route::ActiveModel::builder().add_stop(new_stop(1, "Ayr")));
-    route.save(&db.conn).await.unwrap();
-    route.stops[0].town = Set("Bath".to_owned());
-    route.stops[0].parcels.push(parcel::ActiveModel::builder().set_slot(1));
-    route.stops.as_mut_vec().insert(0, new_stop(2, "Cork").add_parcel(parcel::ActiveModel::builder().set_slot(2)));
+    let mut route = prepare_route(&db).await;
+    route.stops = vec![new_stop(2, "Cork", &[2]), new_stop(1, "Bath", &[1])];
     let saved = route.save(&db.conn).await.unwrap();
-    let stops: Vec<_> = saved.stops.iter().map(|stop| (stop.town.as_str(), stop.parcels[0].slot)).collect();
-    assert_eq!((saved.revision, stops), (2, vec![("Cork", 2), ("Bath", 1)]));
+    let stops: Vec<_> = route.stops.iter().map(|stop| (stop.town.as_str(), stop.children[0].slot)).collect();
+    assert_eq!((saved.revision, stops), (2, vec![("Bath", 1), ("Cork", 2)]));
     assert_eq!(db.rows("route_parcels").await, 2);
 
-    let kept = route.stops[0].clone();
-    route.stops.replace_all([kept, new_stop(3, "Derry")]);
+    route.stops[0] = new_stop(3, "Derry", &[]);
     route.save(&db.conn).await.unwrap();
     assert_eq!(db.texts("SELECT town FROM route_stops ORDER BY town").await, ["Cork", "Derry"]);
     assert_eq!(db.rows("route_parcels").await, 1);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn update_of_a_deleted_child_does_not_insert_it(db: TestDb) {
-    route::create_tables(&db).await;
-    let mut route = Route::new(route::ActiveModel::builder().add_stop(new_stop(1, "Ayr")));
-    route.save(&db.conn).await.unwrap();
-    db.run("DELETE FROM route_stops").await;
-    route.stops[0].town = Set("Bath".to_owned());
-    route.stops.push(new_stop(2, "Cork"));
-    let outcome = route.save(&db.conn).await;
-    assert!(matches!(outcome, Err(SaveError::Db { .. })), "{outcome:?}");
-    assert_eq!(db.rows("route_stops").await, 0);
+async fn writing_a_moved_or_deleted_child_is_a_conflict(db: TestDb) {
+    let mut route = prepare_route(&db).await;
+    db.run("INSERT INTO routes (id, revision) VALUES (2, 1)").await;
+    for (sql, towns) in [("UPDATE route_stops SET route_id = 2", vec!["Ayr"]), ("DELETE FROM route_stops", vec![])] {
+        db.run(sql).await;
+        for stops in [vec![new_stop(1, "Bath", &[]), new_stop(2, "Cork", &[])], vec![]] {
+            route.stops = stops;
+            let outcome = route.save(&db.conn).await;
+            assert!(matches!(outcome, Err(SaveError::Conflict { .. })), "{sql}: {outcome:?}");
+            assert_eq!(db.texts("SELECT town FROM route_stops").await, towns);
+        }
+    }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn relation_that_sea_orm_skips_fails_the_save(db: TestDb) {
-    db.create_table(depot::Entity).await;
-    db.create_table(trip::Entity).await;
-    let mut depot = depot::Depot::new(depot::ActiveModel::builder().set_id(1));
-    depot.departures.push(trip::ActiveModel::builder().set_destination_id(1));
-    let error = depot.save(&db.conn).await.unwrap_err();
-    assert!(error.to_string().contains("SeaORM does not save `departures`"), "{error}");
-    assert_eq!(db.rows("depots").await, 0);
+async fn duplicate_key_and_changed_foreign_key_are_refused(db: TestDb) {
+    let mut duplicated = prepare_route(&db).await;
+    let mut moved = duplicated.clone();
+    duplicated.stops.push(new_stop(1, "Bath", &[]));
+    moved.stops[0].route_id = 2;
+    for (mut route, problem) in [(duplicated, "same primary key"), (moved, "foreign key was changed")] {
+        let error = route.save(&db.conn).await.unwrap_err();
+        assert!(matches!(error, SaveError::Children { table: "route_stops", .. }), "{error:?}");
+        assert!(error.to_string().contains(problem), "{error}");
+    }
+    assert_eq!(db.count("SELECT count(*) FROM routes WHERE revision = 1").await, 1);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn unlisted_relation_that_sea_orm_skips_fails_the_save(db: TestDb) {
-    db.create_table(depot::Entity).await;
-    db.create_table(trip::Entity).await;
-    let mut depot = depot::Depot::new(depot::ActiveModel::builder().set_id(1));
-    depot.arrivals.push(trip::ActiveModel::builder().set_origin_id(1));
-    let outcome = depot.save(&db.conn).await;
-    assert!(matches!(outcome, Err(SaveError::UnsupportedRelation { .. })), "{outcome:?}");
-    assert_eq!(db.rows("depots").await, 0);
-
-    depot.arrivals.replace_all(Vec::<trip::ActiveModelEx>::new());
-    let outcome = depot.save(&db.conn).await;
-    assert!(matches!(outcome, Err(SaveError::UnsupportedRelation { .. })), "{outcome:?}");
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn children_that_were_not_loaded_cannot_be_replaced(db: TestDb) {
+#[databases(sqlite, postgres, mariadb)]
+async fn deletes_and_updates_release_unique_values_before_inserts(db: TestDb) {
     let id = prepare(&db).await;
-    let model = quote::Entity::find_by_id(id).one(&db.conn).await.unwrap().unwrap();
-    let mut quote = Quote::from(model.into_ex());
-    quote.add("paper");
+    db.run("INSERT INTO quote_remarks (item_id, body) VALUES (2, 'red')").await;
+    let mut quote = Quote::load(&db.conn, id).await.unwrap();
+    let ink = quote.items.pop().unwrap();
+    quote.items[0].sku = "ink".into();
+    quote.items[0].children = ink.children;
+    quote.items.insert(0, quote::new_item("pen"));
     quote.save(&db.conn).await.unwrap();
+    assert_eq!(skus(&db).await, ["ink", "pen"]);
+    assert_eq!(quote.items[0].children, [remark::Model { id: 1, item_id: 1, body: "red".into() }]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn removing_a_child_keeps_unlisted_rows_and_later_siblings(db: TestDb) {
+    let id = prepare(&db).await;
+    db.run("CREATE TABLE picks (item_id integer, FOREIGN KEY (item_id) REFERENCES quote_items (id))").await;
+    db.run("INSERT INTO picks VALUES (1)").await;
+    let mut quote = Quote::load(&db.conn, id).await.unwrap();
+    db.run("INSERT INTO quote_items (quote_id, sku) VALUES (1, 'glue')").await;
     quote.remove("pen");
-    let error = quote.save(&db.conn).await.unwrap_err();
-    assert!(error.to_string().contains("cannot replace `items`"), "{error}");
-    assert_eq!(skus(&db).await, ["pen", "ink", "paper"]);
+    let outcome = quote.save(&db.conn).await;
+    assert!(matches!(outcome, Err(SaveError::Db { .. })), "a pick references the item: {outcome:?}");
+    assert_eq!(db.rows("picks").await, 1);
+
+    db.run("DELETE FROM picks").await;
+    quote.save(&db.conn).await.unwrap();
+    assert_eq!(skus(&db).await, ["ink", "glue"]);
+    assert_eq!(quote.stored_item_ids(), [2, 3]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn grandchildren_are_loaded_for_more_parents_than_fit_one_query(db: TestDb) {
+    let id = prepare(&db).await;
+    let rows: Vec<_> = (0..1_000).map(|sku| format!("({id}, '{sku}')")).collect();
+    db.run(&format!("INSERT INTO quote_items (quote_id, sku) VALUES {}", rows.join(", "))).await;
+    db.run("INSERT INTO quote_remarks (item_id, body) SELECT id, sku FROM quote_items ORDER BY id DESC").await;
+    let quote = Quote::load(&db.conn, id).await.unwrap();
+    assert_eq!(quote.items.len(), 1_002);
+    assert!(quote.items.iter().all(|item| item.children.len() == 1 && item.children[0].body == item.sku));
 }
 
 #[databases(postgres, mariadb)]
-async fn replace_removes_children_committed_after_the_first_read(db: TestDb) {
+async fn clear_removes_children_committed_after_the_first_read(db: TestDb) {
     fixtures::create_tables(&db).await;
     Cart::open("c", "ana").save(&db.conn).await.unwrap();
     let attempts = AtomicU32::new(0);
@@ -350,7 +388,7 @@ async fn replace_removes_children_committed_after_the_first_read(db: TestDb) {
             db.run("INSERT INTO cart_lines (cart_id, sku) VALUES ('c', 'pen')").await;
         }
         let mut cart = Cart::load(tx, CartId("c".into())).await?;
-        cart.lines.replace_all([]);
+        cart.lines.clear();
         cart.save(tx).await?;
         Ok(())
     })
@@ -359,22 +397,178 @@ async fn replace_removes_children_committed_after_the_first_read(db: TestDb) {
     assert_eq!(db.rows("cart_lines").await, 0);
 }
 
-/// A root without its children looks empty, so removing one child with `replace_all` would delete them all.
-#[test]
-fn root_with_listed_children_does_not_convert_from_a_childless_model() {
-    struct Source<M>(PhantomData<M>);
-    impl<M: Into<Quote>> Source<M> {
-        fn converts() -> bool {
-            true
-        }
-    }
-    trait Fallback {
-        fn converts() -> bool {
-            false
-        }
-    }
-    impl<M> Fallback for Source<M> {}
+pub mod album {
+    use outbox_runtime::prelude::*;
+    use sea_orm::entity::prelude::*;
 
-    assert!(Source::<quote::ModelEx>::converts());
-    assert!(!Source::<quote::Model>::converts());
+    use crate::fixtures::guarded::Touched;
+
+    #[aggregate(root = Album, name = "album", events(Touched), version = revision, children(
+        genres: Vec<super::album_genre::Model>, cover: Option<super::cover::Model>
+    ))]
+    #[sea_orm::model]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "albums")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub artist: i32,
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub number: i32,
+        pub revision: i32,
+    }
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+pub mod genre {
+    use sea_orm::entity::prelude::*;
+
+    #[sea_orm::model]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "genres")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub id: i32,
+    }
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+pub mod album_genre {
+    use sea_orm::entity::prelude::*;
+
+    #[sea_orm::model]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "album_genres")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub artist: i32,
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub album_number: i32,
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub genre_id: i32,
+        #[sea_orm(belongs_to, from = "(artist, album_number)", to = "(artist, number)")]
+        pub album: BelongsTo<super::album::Entity>,
+        #[sea_orm(belongs_to, from = "genre_id", to = "id")]
+        pub genre: BelongsTo<super::genre::Entity>,
+    }
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+pub mod cover {
+    use sea_orm::entity::prelude::*;
+
+    #[sea_orm::model]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "covers")]
+    pub struct Model {
+        #[sea_orm(primary_key)]
+        pub id: i32,
+        pub artist: i32,
+        pub album_number: i32,
+        #[sea_orm(belongs_to, from = "(artist, album_number)", to = "(artist, number)")]
+        pub album: BelongsTo<super::album::Entity>,
+    }
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+/// Stores two albums, each with a cover and two genres, and loads them together.
+async fn prepare_albums(db: &TestDb) -> Vec<album::Album> {
+    db.create_table(album::Entity).await;
+    db.create_table(genre::Entity).await;
+    db.create_table(album_genre::Entity).await;
+    db.create_table(cover::Entity).await;
+    db.run("INSERT INTO genres VALUES (1), (2)").await;
+    for number in [1, 2] {
+        let mut album = album::Album::new(album::Model { artist: 7, number, revision: 1 });
+        album.genres.extend([1, 2].map(|genre_id| album_genre::Model { artist: 0, album_number: 0, genre_id }));
+        album.cover = Some(cover::Model { id: i32::GENERATED, artist: 0, album_number: 0 });
+        album.save(&db.conn).await.unwrap();
+    }
+    album::Album::find_all(&db.conn, album::Entity::find()).await.unwrap()
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn many_to_many_removes_only_the_link(db: TestDb) {
+    let mut album = prepare_albums(&db).await.remove(1);
+    album.genres.remove(0);
+    album.save(&db.conn).await.unwrap();
+    assert_eq!(album.genres, [album_genre::Model { artist: 7, album_number: 2, genre_id: 2 }]);
+    assert_eq!((db.rows("album_genres").await, db.rows("genres").await), (3, 2));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn optional_child_holds_at_most_one_row(db: TestDb) {
+    let mut album = prepare_albums(&db).await.remove(0);
+    album.cover = Some(cover::Model { id: i32::GENERATED, artist: 0, album_number: 0 });
+    album.save(&db.conn).await.unwrap();
+    assert_eq!(album.cover.take(), Some(cover::Model { id: 3, artist: 7, album_number: 1 }));
+    album.save(&db.conn).await.unwrap();
+    assert_eq!(db.rows("covers").await, 1);
+
+    db.run("INSERT INTO covers (artist, album_number) VALUES (7, 2)").await;
+    let outcome = album::Album::load(&db.conn, (7, 2)).await;
+    assert!(matches!(outcome, Err(LoadError::Children { table: "covers", .. })), "{outcome:?}");
+}
+
+/// Relations that cannot hold children. Each parent type stands for one mistake.
+mod unsupported {
+    use outbox_runtime::__private::Children;
+    use sea_orm::{Condition, DatabaseConnection, EntityTrait as _, ModelTrait, Related, RelationDef};
+
+    use super::{album, album_genre, bill, genre, route};
+
+    impl Related<album::Entity> for genre::Entity {
+        fn to() -> RelationDef {
+            <album_genre::Entity as Related<album::Entity>>::to()
+        }
+        fn via() -> Option<RelationDef> {
+            Some(Self::has_many(album_genre::Entity).into())
+        }
+    }
+
+    impl Related<album_genre::Entity> for genre::Entity {
+        fn to() -> RelationDef {
+            Self::has_many(album_genre::Entity).into()
+        }
+    }
+
+    impl Related<bill::Entity> for genre::Entity {
+        fn to() -> RelationDef {
+            let relation = Self::belongs_to(bill::Entity).from(genre::Column::Id).to(bill::Column::Id);
+            relation.on_condition(|_, _| Condition::any()).into()
+        }
+    }
+
+    impl Related<Self> for genre::Entity {
+        fn to() -> RelationDef {
+            Self::belongs_to(Self).from(genre::Column::Id).to(genre::Column::Id).into()
+        }
+    }
+
+    impl Related<route::Entity> for genre::Entity {
+        fn to() -> RelationDef {
+            Self::belongs_to(route::Entity).from(genre::Column::Id).to(route::Column::Revision).into()
+        }
+    }
+
+    async fn assert_refused<P: ModelTrait + Sync>(problem: &str)
+    where
+        Vec<genre::Model>: Children<P>,
+    {
+        let db = DatabaseConnection::default();
+        let error = <Vec<genre::Model> as Children<P>>::load(&[], &db, false).await.unwrap_err();
+        assert!(format!("{error:?}").contains(problem), "{error:?}");
+    }
+
+    #[tokio::test]
+    async fn relations_other_than_a_plain_foreign_key_are_refused() {
+        assert_refused::<album::Model>("list the junction entity").await;
+        assert_refused::<album_genre::Model>("foreign key is in the parent").await;
+        assert_refused::<bill::Model>("on_condition").await;
+        assert_refused::<genre::Model>("to itself").await;
+        assert_refused::<route::Model>("primary key").await;
+    }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use outbox_runtime::{aggregate::SaveError, prelude::*};
+use outbox_runtime::{aggregate::SaveError, prelude::*, testing::loaded};
 use sea_orm::{ConnectionTrait as _, EntityTrait as _};
 use uuid::Uuid;
 
@@ -95,14 +95,14 @@ async fn stale_root_returns_conflict_and_writes_nothing(db: TestDb) {
 async fn concurrent_saves_get_distinct_sequence_numbers(db: TestDb) {
     fixtures::create_tables(&db).await;
     Tally::open(1, 0).save(&db.conn).await.unwrap();
-    // These roots were read without a lock. Row updates may be lost, but sequence numbers must be unique.
+    // These roots were read without a lock. They change no column, so none of them becomes stale.
     let row = fixtures::tally::Entity::find_by_id(1).one(&db.conn).await.unwrap().unwrap();
     let emitters = (0..WRITERS).map(|_| {
         let (conn, row) = (db.conn.clone(), row.clone());
         tokio::spawn(async move {
-            let mut tally = Tally::from(row);
-            tally.raise(1);
-            tally.raise(2);
+            let mut tally = loaded(Tally::new(row));
+            tally.close();
+            tally.close();
             tally.save(&conn).await.unwrap().events.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>()
         })
     });
@@ -151,7 +151,7 @@ async fn save_without_changes_returns_current_row(db: TestDb) {
 
 /// No column of the root changed, so SeaORM alone would not detect that the row is missing.
 #[databases(sqlite, postgres, mariadb)]
-async fn deleted_nested_root_cannot_store_events(db: TestDb) {
+async fn deleted_root_with_children_cannot_store_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut cart = Cart::open("c1", "ana");
     cart.add("pen");

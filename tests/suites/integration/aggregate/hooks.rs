@@ -7,15 +7,12 @@ use outbox_runtime::{
     aggregate::{NotCancelSafe, OutboxConnection, SaveError},
     prelude::*,
 };
-use sea_orm::DbErr;
+use sea_orm::{ConnectionTrait as _, DbErr};
 
 use crate::{
     fixtures,
     fixtures::{
-        guarded::{
-            ERRORS, Guarded, error_named, nested::Nested, plain::Plain, versioned::Versioned,
-            versioned_nested::VersionedNested,
-        },
+        guarded::{ERRORS, Guarded, error_named, plain::Plain, versioned::Versioned},
         tally::Tally,
     },
     support::{Failed, Kind, TestDb},
@@ -109,16 +106,6 @@ async fn hook_error_rolls_back_versioned_root(db: TestDb) {
     assert_hook_errors_roll_back::<Versioned>(db).await;
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn hook_error_rolls_back_nested_root(db: TestDb) {
-    assert_hook_errors_roll_back::<Nested>(db).await;
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn hook_error_rolls_back_versioned_nested_root(db: TestDb) {
-    assert_hook_errors_roll_back::<VersionedNested>(db).await;
-}
-
 /// The hook inserts a note before the save discovers that the root's row is missing.
 async fn assert_missing_row_rolls_back_hook_writes<A: Guarded>(db: TestDb) {
     drop(prepare::<A>(&db).await);
@@ -126,7 +113,11 @@ async fn assert_missing_row_rolls_back_hook_writes<A: Guarded>(db: TestDb) {
         let missing = A::missing(9, directive);
         let outcome = transact(&db.conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
-            let error = run_failing(op, directive, &missing, tx).await;
+            // A root that holds its lock is not read again, so its hook runs first.
+            let mut locked = A::open(9, "");
+            save(&mut locked, tx).await?;
+            tx.execute_unprepared(&format!("DELETE FROM {} WHERE id = 9", A::TABLE)).await?;
+            let error = run_failing(op, directive, &locked, tx).await;
             assert!(matches!(error, SaveError::NotFound { .. } | SaveError::Conflict { .. }), "{op:?}: {error:?}");
             Ok(())
         })
@@ -156,6 +147,13 @@ async fn after_delete_is_skipped_for_missing_row(db: TestDb) {
     let mut missing = Plain::missing(9, "after_delete Custom");
     assert!(matches!(missing.delete(&db.conn).await, Err(SaveError::NotFound { .. })));
     missing.discard();
+    let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
+        let locked = Plain::load(tx, 1).await?;
+        tx.execute_unprepared("DELETE FROM guarded_plain").await?;
+        Ok(run_failing(Op::Delete, "after_delete Custom", &locked, tx).await)
+    })
+    .await;
+    assert!(matches!(outcome, Ok(SaveError::NotFound { .. })), "{outcome:?}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -173,12 +171,12 @@ async fn hook_writes_commit_with_row(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn nested_root_returns_not_found_only_for_missing_row(db: TestDb) {
-    let stored = prepare::<Nested>(&db).await;
+async fn not_found_is_returned_only_for_missing_row(db: TestDb) {
+    let stored = prepare::<Plain>(&db).await;
     let directive = "before_save RecordNotUpdated";
     let error = run_failing(Op::Update, directive, &stored, &db.conn).await;
     assert!(matches!(error, SaveError::Db { source: DbErr::RecordNotUpdated, .. }), "{error:?}");
-    let missing = Nested::missing(9, "");
+    let missing = Plain::missing(9, "");
     transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let error = run_failing(Op::Update, "", &missing, tx).await;
@@ -189,13 +187,13 @@ async fn nested_root_returns_not_found_only_for_missing_row(db: TestDb) {
     .unwrap();
     let error = run_failing(Op::Delete, "", &missing, &db.conn).await;
     assert!(matches!(error, SaveError::NotFound { .. }), "{error:?}");
-    assert_eq!((db.rows("tallies").await, db.rows("guarded_nested").await), (1, 1));
+    assert_eq!((db.rows("tallies").await, db.rows("guarded_plain").await), (1, 1));
 }
 
 /// A hook ignores a failed statement. PostgreSQL aborts the transaction but would report success for `COMMIT`. On the
 /// other databases the transaction continues.
 async fn assert_ignored_error_is_detected<A: Guarded>(db: TestDb) {
-    let stored = prepare::<A>(&db).await;
+    let mut stored = prepare::<A>(&db).await;
     let tx_survives = db.kind != Kind::Postgres;
     let mut rows = 1;
     for hook in ["before_save", "after_save"] {
@@ -215,6 +213,9 @@ async fn assert_ignored_error_is_detected<A: Guarded>(db: TestDb) {
             .await;
             assert!(tx_survives || matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{op:?} {hook}: {outcome:?}");
             assert_eq!(save(&mut root, &db.conn).await.is_ok(), tx_survives, "{op:?} {hook}");
+            if tx_survives && op == Op::Update {
+                stored = root;
+            }
             rows += i64::from(tx_survives && op == Op::Insert);
             assert_eq!(db.rows(A::TABLE).await, rows, "{op:?} {hook}");
         }
@@ -224,11 +225,6 @@ async fn assert_ignored_error_is_detected<A: Guarded>(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn error_ignored_by_plain_root_hook_is_detected(db: TestDb) {
     assert_ignored_error_is_detected::<Plain>(db).await;
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn error_ignored_by_nested_root_hook_is_detected(db: TestDb) {
-    assert_ignored_error_is_detected::<Nested>(db).await;
 }
 
 /// A hook ignores an error that rolled back the transaction. A trigger simulates a deadlock or a full disk. Later
@@ -256,6 +252,4 @@ async fn assert_ignored_rollback_is_detected<A: Guarded>() {
 async fn auto_rollback_ignored_by_hook_stores_nothing() {
     assert_ignored_rollback_is_detected::<Plain>().await;
     assert_ignored_rollback_is_detected::<Versioned>().await;
-    assert_ignored_rollback_is_detected::<Nested>().await;
-    assert_ignored_rollback_is_detected::<VersionedNested>().await;
 }

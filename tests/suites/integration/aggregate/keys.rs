@@ -1,17 +1,15 @@
-//! Conversion of primary keys to aggregate IDs, and the choice between insert and update.
+//! Conversion of primary keys to aggregate IDs.
 
 use chrono::DateTime;
-use outbox_runtime::{aggregate, aggregate::SaveError};
-use sea_orm::{IntoActiveModel as _, NotSet, Set, Unchanged};
+use outbox_runtime::{aggregate, aggregate::SaveError, testing::loaded};
 use uuid::Uuid;
 
 use crate::{
     fixtures,
     fixtures::{
-        account,
         account::Account,
         cart::Cart,
-        customer::Customer,
+        customer::{self, Customer, Tier},
         order::{Order, OrderRaised},
         payload::{Empty, Parcel},
         seat::Seat,
@@ -19,7 +17,7 @@ use crate::{
             by_kind::{Kind as ShelfKind, KindShelf},
             by_number::NumberShelf,
         },
-        tally::{self, Tally},
+        tally::Tally,
     },
     support::{Kind, TestDb},
 };
@@ -58,7 +56,7 @@ async fn text_keys_allow_up_to_255_characters(db: TestDb) {
     for id in ["", " ", "a/b", "~", "a~1b", "日本", "e\u{301}", "é", "'; --", "%_", "\"", "null", longest.as_str()] {
         let saved = parcel(id).save(&db.conn).await.unwrap_or_else(|error| panic!("{id:?}: {error:?}"));
         assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));
-        let mut reloaded = Parcel::from(saved.model);
+        let mut reloaded = loaded(Parcel::new(saved.model));
         reloaded.emit(Empty {});
         assert_eq!(reloaded.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 2, "{id:?}");
         reloaded.emit(Empty {});
@@ -73,7 +71,7 @@ async fn text_keys_allow_up_to_255_characters(db: TestDb) {
             "{result:?}"
         ),
     }
-    let result = parcel(&too_long).delete(&db.conn).await;
+    let result = loaded(parcel(&too_long)).delete(&db.conn).await;
     assert!(matches!(result, Err(SaveError::Key { .. })));
     let result = parcel("a\0b").save(&db.conn).await;
     match db.kind {
@@ -122,10 +120,8 @@ async fn composite_key_encoding_is_unambiguous(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn delete_rejects_unset_key(db: TestDb) {
+async fn delete_rejects_unsaved_root(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let mut account = Account::new(account::ActiveModel { id: NotSet, ..Default::default() });
-    assert!(matches!(account.delete(&db.conn).await, Err(SaveError::Key { aggregate: "account", .. })));
     let mut order = Order::place(1);
     order.emit(OrderRaised { by_cents: 0 });
     assert!(matches!(order.delete(&db.conn).await, Err(SaveError::NotFound { .. })), "the row does not exist");
@@ -155,7 +151,7 @@ struct Reading;
 async fn binary_and_timestamp_keys_convert_to_aggregate_id(db: TestDb) {
     db.create_table(reading::Entity).await;
     let taken_at = DateTime::parse_from_rfc3339("2026-03-01T12:00:00Z").unwrap().to_utc();
-    let mut root = Reading::new(reading::ActiveModel { sensor: Set(vec![0, 0x2f, 0xff]), taken_at: Set(taken_at) });
+    let mut root = Reading::new(reading::Model { sensor: vec![0, 0x2f, 0xff], taken_at });
     let id = "002fff/2026-03-01T12:00:00.000000Z";
     for sequence in [1, 2] {
         let saved = root.emit(Empty {}).save(&db.conn).await.unwrap();
@@ -166,31 +162,27 @@ async fn binary_and_timestamp_keys_convert_to_aggregate_id(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn unchanged_key_updates_the_row(db: TestDb) {
+async fn zero_auto_increment_key_is_refused(db: TestDb) {
     fixtures::create_tables(&db).await;
-    Tally::open(1, 5).save(&db.conn).await.unwrap();
-    let paid = |id| Tally::new(tally::ActiveModel { id: Unchanged(id), total: NotSet, paid: Set(true) });
-    let saved = paid(1).emit(tally::Paid { total: 5 }).save(&db.conn).await.unwrap();
-    assert_eq!((saved.total, saved.paid, saved.events[0].aggregate_sequence), (5, true, 2));
-    let missing = paid(2).emit(tally::Paid { total: 5 }).save(&db.conn).await;
-    assert!(matches!(missing, Err(SaveError::NotFound { .. })), "{missing:?}");
-    assert_eq!(db.stored("tallies").await, [1, 2, 2, 1]);
-
-    let row = Account::open(1).save(&db.conn).await.unwrap().model.into_active_model();
-    assert_eq!(Account::new(row.clone()).save(&db.conn).await.unwrap().revision, 2);
-    assert!(matches!(Account::new(row).save(&db.conn).await, Err(SaveError::Conflict { .. })));
-
-    let mut cart = Cart::new(Cart::open("c", "ana").save(&db.conn).await.unwrap().model.into_active_model());
-    cart.add("pen");
-    cart.save(&db.conn).await.unwrap();
-    assert_eq!((db.rows("carts").await, db.rows("cart_lines").await), (1, 1));
+    let mut customer = Customer::new(customer::Model { id: 0, name: "Ana".into(), tier: Tier::Basic });
+    customer.promote();
+    let error = customer.save(&db.conn).await.unwrap_err();
+    assert!(matches!(&error, SaveError::Key { problem, .. } if problem.contains("new_draft")), "{error}");
+    assert_eq!(db.stored("customers").await, [0; 4]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn partly_changed_key_inserts_a_row(db: TestDb) {
+async fn only_a_new_root_can_change_its_key(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let mut copy = Seat::new(Seat::take("a", 1, "x").save(&db.conn).await.unwrap().model);
-    copy.number = Set(2);
+    let mut stored = Seat::take("a", 1, "x");
+    let mut copy = Seat::new(stored.save(&db.conn).await.unwrap().model);
+    copy.number = 2;
     assert_eq!(copy.save(&db.conn).await.unwrap().aggregate_id, "a/2");
-    assert_eq!(db.rows("seats").await, 2);
+    for number in [2, 3] {
+        stored.number = number;
+        stored.taken_by = "y".into();
+        assert!(matches!(stored.save(&db.conn).await, Err(SaveError::Key { .. })));
+        assert!(matches!(stored.delete(&db.conn).await, Err(SaveError::Key { .. })));
+    }
+    assert_eq!(db.texts("SELECT taken_by FROM seats").await, ["x", "x"]);
 }

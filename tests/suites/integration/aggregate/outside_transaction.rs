@@ -6,6 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, RetryPolicy, Tx,
     aggregate::{Append as _, SaveError},
     prelude::*,
+    testing::loaded,
 };
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 use tokio::time::timeout;
@@ -23,7 +24,7 @@ async fn saving_a_locked_aggregate_on_the_pool_fails(db: TestDb) {
     let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
     for mistake in ["save", "delete", "save a copy", "save after append", "nested load", "nested append"] {
         let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            let mut tally = Tally::from(model.clone());
+            let mut tally = loaded(Tally::new(model.clone()));
             match mistake {
                 "save after append" => drop(Tally::append(tx, 1, Raised { by: 0, total: 0 }).await?),
                 "save a copy" => drop(Tally::load(tx, 1).await?),
@@ -136,7 +137,8 @@ async fn aggregate_that_is_not_locked_can_be_saved_outside() {
 async fn save_that_waits_for_an_unrecorded_lock_fails_and_stores_nothing() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    let mut tally = Tally::from(Tally::open(1, 0).save(&db.conn).await.unwrap().model);
+    let mut tally = Tally::open(1, 0);
+    tally.save(&db.conn).await.unwrap();
     tally.raise(1);
     let before = db.rows("outbox_events").await;
     let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {

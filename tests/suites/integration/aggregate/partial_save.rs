@@ -12,7 +12,7 @@ use crate::{
     fixtures,
     fixtures::{
         customer::Customer,
-        payload::{Everything, Parcel},
+        payload::{self, Everything, Parcel},
         tally::Tally,
     },
     support::{Failed, TestDb, drop_after},
@@ -29,7 +29,7 @@ async fn fail_after_row_write<T: OutboxTransaction>(mode: &str, tx: &T, stored: 
             error
         }
         "emit_with" => {
-            let mut parcel = Parcel::with_id("bad");
+            let mut parcel = Parcel::new_draft(payload::ActiveModel { id: sea_orm::Set("bad".into()) });
             parcel.emit_with(|_| Everything { double: f64::NAN, ..Default::default() });
             let error = parcel.save(tx).await.unwrap_err();
             assert!(matches!(error, SaveError::Payload { source: PayloadError::NotFinite { .. }, .. }));
@@ -63,13 +63,14 @@ async fn root_with_stored_event(db: &TestDb) -> Tally {
     tally.raise(5);
     let clone = tally.clone();
     tally.save(&db.conn).await.unwrap();
-    db.run("UPDATE tallies SET total = 1").await;
+    // Restore the row, so that the clone is not refused as stale.
+    db.run("UPDATE tallies SET total = 0").await;
     clone
 }
 
 async fn assert_unchanged(db: &TestDb, mode: &str) {
     assert_eq!(db.stored("tallies").await, [1, 2, 2, 1], "{mode}");
-    assert_eq!(db.count("SELECT total FROM tallies").await, 1, "{mode}: the row was written without its event");
+    assert_eq!(db.count("SELECT total FROM tallies").await, 0, "{mode}: the row was written without its event");
     assert_eq!((db.rows("customers").await, db.rows("parcels").await), (0, 0), "{mode}");
 }
 

@@ -6,12 +6,11 @@ use std::{
 };
 
 use outbox_runtime::{aggregate::SaveError, prelude::*};
-use sea_orm::Set;
 
 use crate::{
     fixtures,
     fixtures::{
-        customer::Customer,
+        customer::{self, Customer, CustomerPromoted, Tier},
         order::{Order, OrderRaised},
         seat::{Seat, SeatTaken},
         tally::Tally,
@@ -38,7 +37,7 @@ async fn save_without_events_writes_only_row(db: TestDb) {
     assert!(order.retract(event));
     assert!(!order.retract(event), "the event was already retracted");
     assert!(order.save(&db.conn).await.unwrap().events.is_empty());
-    order.total_cents = Set(9);
+    order.total_cents = 9;
     assert!(order.save(&db.conn).await.unwrap().events.is_empty());
     assert_eq!(db.stored("orders").await, [1, 0, 0, 0]);
     assert_eq!(db.count("SELECT total_cents FROM orders").await, 9);
@@ -73,32 +72,30 @@ async fn sequence_continues_after_delete_and_reinsert(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn delete_rejects_emit_with_events(db: TestDb) {
+async fn draft_is_spent_and_its_root_continues(db: TestDb) {
+    let mut draft = Customer::register("Ana");
+    assert!(matches!(draft.save(&db.conn).await, Err(SaveError::Db { .. })), "the table does not exist yet");
+    assert!(draft.pending()[0].payload().is_none());
     fixtures::create_tables(&db).await;
-    let mut customer = Customer::register("Ana");
-    assert!(customer.pending()[0].payload().is_none());
-    let id = customer.save(&db.conn).await.unwrap().id;
-    assert_eq!(db.log().await[0].payload, serde_json::json!({ "id": id, "name": "Ana" }));
-    customer.emit_with(|row| crate::fixtures::customer::CustomerRegistered { id: row.id, name: "x".into() });
-    let result = customer.delete(&db.conn).await;
-    assert!(matches!(result, Err(SaveError::NoRow { event_type: "customer.registered", .. })));
+    let mut customer = draft.save(&db.conn).await.unwrap().into_inner();
+    assert_eq!(db.log().await[0].payload, serde_json::json!({ "id": customer.id, "name": "Ana" }));
+    assert!(matches!(draft.save(&db.conn).await, Err(SaveError::Spent { .. })));
     assert_eq!(db.stored("customers").await, [1, 1, 1, 1]);
-    // The root is still usable.
-    customer.save(&db.conn).await.unwrap();
     customer.promote();
     customer.delete(&db.conn).await.unwrap();
-    assert_eq!(db.stored("customers").await, [0, 3, 3, 1]);
+    assert_eq!(db.stored("customers").await, [0, 2, 2, 1]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn hook_error_rolls_back_save_and_keeps_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     for name in ["", "late"] {
-        let mut customer = Customer::register(name);
+        let mut customer = Customer::new(customer::Model { id: 1, name: name.into(), tier: Tier::Basic });
+        customer.promote();
         assert!(matches!(customer.save(&db.conn).await, Err(SaveError::Db { aggregate: "customer", .. })));
         assert_eq!(customer.pending().len(), 1);
         assert_eq!(db.stored("customers").await, [0; 4]);
-        customer.name = Set(" Ana ".into());
+        customer.name = " Ana ".into();
         assert_eq!(customer.save(&db.conn).await.unwrap().name, "Ana");
         customer.delete(&db.conn).await.unwrap();
         db.run("DELETE FROM outbox_events").await;
@@ -163,7 +160,7 @@ async fn dropping_unsaved_events_logs_warning() {
     // Events emitted after the last save attempt do cause a warning.
     let mut invalid = Customer::register("");
     assert!(invalid.save(&db.conn).await.is_err());
-    invalid.promote();
+    invalid.emit(CustomerPromoted { tier: Tier::Gold });
     drop(invalid);
     saved.raise(1);
     drop(saved);

@@ -4,6 +4,7 @@ use outbox_runtime::{
     TxError,
     aggregate::{NotCancelSafe, SaveError},
     prelude::*,
+    testing::loaded,
 };
 use sea_orm::{ConnectionTrait as _, EntityTrait as _, Set, TransactionTrait as _};
 use uuid::Uuid;
@@ -136,18 +137,9 @@ async fn cancelled_save_can_be_retried(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn not_found_error_suggests_root_type(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let mut missing = Order::from(order::Model { id: Uuid::now_v7(), status: "new".into(), total_cents: 1 });
-    missing.raise(5);
-    let message = missing.save(&db.conn).await.unwrap_err().to_string();
-    assert!(message.contains("`Order::new`"), "{message}");
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
 async fn missing_row_returns_not_found_and_writes_nothing(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let mut missing = Order::from(order::Model { id: Uuid::now_v7(), status: "new".into(), total_cents: 1 });
+    let mut missing = loaded(Order::place(1));
     missing.raise(5);
     assert!(matches!(missing.save(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
     assert!(matches!(missing.delete(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
@@ -168,7 +160,7 @@ async fn missing_row_returns_not_found_and_writes_nothing(db: TestDb) {
     assert_eq!(db.stored("orders").await, [2; 4]);
     // The missing row is also detected when no column changed.
     missing.retract(pending_ids(&missing)[0]);
-    let mut unchanged = Order::from(order::Model { id: Uuid::now_v7(), status: "new".into(), total_cents: 1 });
+    let mut unchanged = loaded(Order::place(1));
     unchanged.emit(OrderRaised { by_cents: 0 });
     let outcome = unchanged.save(&db.conn).await;
     assert!(matches!(outcome, Err(SaveError::NotFound { .. })), "{outcome:?}");

@@ -10,7 +10,7 @@ use sea_orm::{TransactionSession as _, TransactionTrait as _};
 
 use crate::{
     fixtures,
-    fixtures::tally::Tally,
+    fixtures::{customer::Customer, tally::Tally},
     support::{Failed, TestDb},
 };
 
@@ -126,4 +126,13 @@ async fn root_is_spent_after_transact_rolls_back(db: TestDb) {
     let mut tally = kept.into_inner().unwrap().unwrap();
     assert!(is_spent(tally.save(&db.conn).await));
     assert_eq!(db.stored("tallies").await, [0; 4]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn root_of_rolled_back_draft_is_spent(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let tx = db.begin().await;
+    let mut customer = Customer::register("Ana").save(&NotCancelSafe(&tx)).await.unwrap().into_inner();
+    tx.rollback().await.unwrap();
+    assert!(matches!(customer.save(&db.conn).await, Err(SaveError::Spent { .. })));
 }

@@ -5,7 +5,10 @@ use sea_orm::TransactionTrait as _;
 
 use crate::{
     fixtures,
-    fixtures::order::{Order, OrderRaised},
+    fixtures::{
+        account::Account,
+        order::{Order, OrderRaised},
+    },
     support::{Failed, Kind, TestDb, proxy::Wiretap},
 };
 
@@ -28,7 +31,7 @@ fn kinds(statements: &[String]) -> Vec<String> {
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn standalone_save_takes_four_statements() {
+async fn standalone_save_reads_only_a_stored_unversioned_root() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
@@ -38,11 +41,35 @@ async fn standalone_save_takes_four_statements() {
     assert_eq!(kinds(&tap.take()), ["BEGIN", "insert orders", "append", "COMMIT"]);
     order.raise(2);
     order.save(&pool).await.unwrap();
-    assert_eq!(kinds(&tap.take()), ["BEGIN", "update orders", "append", "COMMIT"]);
+    assert_eq!(kinds(&tap.take()), ["BEGIN", "lock", "update orders", "append", "COMMIT"]);
     order.emit(OrderRaised { by_cents: 0 });
     order.delete(&pool).await.unwrap();
-    let expected = ["BEGIN", "delete orders", "append", "update outbox_sequences", "delete outbox_timers", "COMMIT"];
+    let expected =
+        ["BEGIN", "lock", "delete orders", "append", "update outbox_sequences", "delete outbox_timers", "COMMIT"];
     assert_eq!(kinds(&tap.take()), expected);
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn versioned_and_locked_roots_are_not_read_again() {
+    let db = TestDb::new(Kind::Postgres).await;
+    fixtures::create_tables(&db).await;
+    let (tap, pool) = Wiretap::on(&db).await;
+    let mut account = Account::open(1);
+    account.save(&db.conn).await.unwrap();
+    account.credit(1);
+    account.save(&pool).await.unwrap();
+    assert_eq!(kinds(&tap.take()), ["BEGIN", "update accounts", "append", "COMMIT"]);
+    transact(&pool, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+        let mut order = Order::place(1);
+        order.save(tx).await?;
+        order.raise(1);
+        order.save(tx).await?;
+        Ok(())
+    })
+    .await
+    .unwrap();
+    assert_eq!(kinds(&tap.take()), ["BEGIN", "insert orders", "append", "update orders", "append", "COMMIT"]);
 }
 
 #[tokio::test]
@@ -56,7 +83,7 @@ async fn save_without_events_skips_append() {
     order.save(&pool).await.unwrap();
     assert_eq!(kinds(&tap.take()), ["BEGIN", "insert orders", "COMMIT"]);
     order.delete(&pool).await.unwrap();
-    let expected = ["BEGIN", "delete orders", "update outbox_sequences", "delete outbox_timers", "COMMIT"];
+    let expected = ["BEGIN", "lock", "delete orders", "update outbox_sequences", "delete outbox_timers", "COMMIT"];
     assert_eq!(kinds(&tap.take()), expected);
 }
 

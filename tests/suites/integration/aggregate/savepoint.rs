@@ -5,6 +5,7 @@ use outbox_runtime::{
     Tx, TxError,
     aggregate::{LoadError, SaveError},
     prelude::*,
+    testing::loaded,
 };
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
@@ -148,11 +149,10 @@ async fn rejected_save_sends_no_statement() {
     let (tap, pool) = Wiretap::on(&db).await;
     transact(&pool, TxPolicy::default(), async move |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
-        let (mut tally, mut loaded) =
-            (Tally::open(1, 0), Tally::from(fixtures::tally::Model { id: 2, total: 0, paid: false }));
+        let (mut tally, mut stored) = (Tally::open(1, 0), loaded(Tally::open(2, 0)));
         tap.take();
         assert!(is_savepoint_open_error(tally.save(tx).await));
-        assert!(is_savepoint_open_error(loaded.delete(tx).await));
+        assert!(is_savepoint_open_error(stored.delete(tx).await));
         assert!(Tally::load(tx, 1).await.is_err());
         assert!(tap.take().is_empty());
         tally.discard();
@@ -203,11 +203,11 @@ async fn cancelled_savepoint_commit_does_not_hide_cancelled_save(db: TestDb) {
     }
 }
 
-/// SeaORM saves nested roots inside sqlx savepoints. PostgreSQL rejects `SAVEPOINT` after a failed statement. sqlx
-/// would then lose track of the nesting depth, and later statements would autocommit.
+/// PostgreSQL rejects `SAVEPOINT` after a failed statement. If a save opened a sqlx savepoint, sqlx would then lose
+/// track of the nesting depth, and later statements would autocommit.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn repeated_nested_root_failures_keep_transaction_atomic() {
+async fn repeated_failures_of_root_with_children_keep_transaction_atomic() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let duplicate = || Cart::open("taken", "ana");

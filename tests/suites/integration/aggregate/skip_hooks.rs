@@ -5,6 +5,7 @@ use outbox_runtime::{
     TxError,
     aggregate::{NotCancelSafe, SaveError},
     prelude::*,
+    testing::loaded,
 };
 use sea_orm::{EntityTrait as _, NotSet, Set, TransactionTrait as _};
 
@@ -46,13 +47,13 @@ pub mod wallet {
 }
 
 fn open(id: i64) -> Wallet {
-    let mut wallet = Wallet::new(wallet::ActiveModel { id: Set(id), cents: Set(0), revision: NotSet });
+    let mut wallet = Wallet::new(wallet::Model { id, cents: 0, revision: 1 });
     fund(&mut wallet, 1);
     wallet
 }
 
 fn fund(wallet: &mut Wallet, cents: i64) {
-    wallet.cents = Set(wallet.cents.as_ref() + cents);
+    wallet.cents += cents;
     wallet.emit(Funded { cents });
 }
 
@@ -69,10 +70,12 @@ async fn saves_and_deletes_without_running_hooks(db: TestDb) {
     // Events without a change, and events that need the stored row, fall back to separate statements.
     wallet.emit(Funded { cents: 0 });
     wallet.save(&db.conn).await.unwrap();
-    wallet.cents = Set(9);
-    wallet.emit_with(|row| Funded { cents: row.cents });
-    assert_eq!(wallet.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 5);
-    assert_eq!(db.stored("wallets").await, [1, 5, 5, 1]);
+    let mut draft = Wallet::new_draft(wallet::ActiveModel { id: Set(8), cents: NotSet, revision: NotSet });
+    let mut other = draft.emit_with(|row| Funded { cents: row.cents }).save(&db.conn).await.unwrap().into_inner();
+    assert_eq!(other.revision, 1);
+    assert_eq!(db.log().await[4].payload["cents"], 5);
+    assert_eq!(db.stored("wallets").await, [2, 5, 5, 2]);
+    other.delete(&db.conn).await.unwrap();
     wallet.delete(&db.conn).await.unwrap();
     assert_eq!(db.rows("wallets").await, 0);
 }
@@ -81,7 +84,7 @@ async fn saves_and_deletes_without_running_hooks(db: TestDb) {
 async fn failed_write_stores_no_event(db: TestDb) {
     db.create_table(wallet::Entity).await;
     let model = open(7).save(&db.conn).await.unwrap().model;
-    let mut copies: Vec<_> = (0..8).map(|_| Wallet::from(model.clone())).collect();
+    let mut copies: Vec<_> = (0..8).map(|_| loaded(Wallet::new(model.clone()))).collect();
     copies.iter_mut().for_each(|copy| fund(copy, 1));
     let results = join_all(copies.iter_mut().map(|copy| copy.save(&db.conn))).await;
     let conflicts = results.iter().filter(|result| matches!(result, Err(SaveError::Conflict { .. })));
@@ -102,13 +105,13 @@ async fn save_all_keeps_generated_keys_and_column_defaults(db: TestDb) {
     for balances in [[Some(1), Some(2), Some(3)], [Some(4), None, Some(6)]] {
         let mut wallets = balances.map(|cents| {
             let row = wallet::ActiveModel { id: NotSet, cents: cents.map_or(NotSet, Set), revision: NotSet };
-            let mut wallet = Wallet::new(row);
+            let mut wallet = Wallet::new_draft(row);
             wallet.emit_with(|row| Funded { cents: row.cents });
             wallet
         });
         for (saved, cents) in save_all(&mut wallets, &db.conn).await.unwrap().iter().zip(balances) {
             assert_eq!((saved.cents, &saved.aggregate_id), (cents.unwrap_or(5), &saved.id.to_string()));
-            assert_eq!(wallet::Entity::find_by_id(saved.id).one(&db.conn).await.unwrap().unwrap(), saved.model);
+            assert_eq!(wallet::Entity::find_by_id(saved.id).one(&db.conn).await.unwrap().unwrap(), *saved.model);
         }
     }
     assert_eq!(db.stored("wallets").await, [6, 6, 6, 6]);
@@ -120,7 +123,7 @@ async fn save_takes_one_statement_and_save_all_takes_four() {
     let db = TestDb::new(Kind::Postgres).await;
     db.create_table(wallet::Entity).await;
     let (tap, pool) = Wiretap::on(&db).await;
-    let mut wallet = open(0);
+    let mut wallet = open(101);
     for events in 1..=3 {
         (0..events).for_each(|_| fund(&mut wallet, 1));
         wallet.save(&pool).await.unwrap();
@@ -141,14 +144,14 @@ async fn key_replaced_by_a_trigger_is_never_used_for_events() {
     db.run("CREATE FUNCTION rekey() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.id = 1000; RETURN NEW; END'").await;
     db.run("CREATE TRIGGER rekey BEFORE INSERT OR UPDATE ON wallets FOR EACH ROW EXECUTE FUNCTION rekey()").await;
     fund(&mut stored, 1);
-    for mut wallet in [stored, open(0)] {
+    for mut wallet in [stored, open(101)] {
         let error = format!("{:?}", wallet.save(&db.conn).await.unwrap_err());
         assert!(error.contains("a trigger changed the key"), "{error}");
         wallet.discard();
     }
     assert_eq!(db.stored("wallets").await, [1, 1, 1, 1]);
-    let mut wallet = open(0);
-    wallet.id = NotSet;
+    let mut wallet = Wallet::new_draft(wallet::ActiveModel { id: NotSet, cents: Set(1), revision: NotSet });
+    wallet.emit(Funded { cents: 1 });
     assert_eq!(wallet.save(&db.conn).await.unwrap().aggregate_id, "1000");
 }
 
@@ -182,7 +185,7 @@ async fn undecodable_row_is_reported_as_committed() {
     let db = TestDb::new(Kind::Postgres).await;
     db.run("CREATE TABLE wallets (id bigint PRIMARY KEY, cents bigint, revision integer)").await;
     let without_cents = |id| {
-        let mut wallet = Wallet::new(wallet::ActiveModel { id: Set(id), cents: NotSet, revision: NotSet });
+        let mut wallet = Wallet::new_draft(wallet::ActiveModel { id: Set(id), cents: NotSet, revision: NotSet });
         wallet.emit(Funded { cents: 1 });
         wallet
     };

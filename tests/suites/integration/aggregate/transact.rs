@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Tx, TxError, aggregate::SaveError, prelude::*};
+use outbox_runtime::{Tx, TxError, aggregate::SaveError, prelude::*, testing::loaded};
 use sea_orm::{ConnectionTrait as _, IsolationLevel, SqliteTransactionMode, TransactionOptions, TransactionTrait as _};
 use tokio::sync::{Barrier, Semaphore};
 
@@ -64,8 +64,9 @@ async fn conflict_is_retried_up_to_max_attempts(db: TestDb) {
         let outcome =
             transact(&db.conn, fast_retries().max_attempts(attempts), async |tx: &Tx| -> Result<(), Failed> {
                 // Each attempt expects another version, as it does if it reloads a contended row.
-                let mut account = stale.clone();
-                account.revision = sea_orm::Set(100 + i32::try_from(runs.fetch_add(1, Ordering::SeqCst)).unwrap());
+                let revision = 100 + i32::try_from(runs.fetch_add(1, Ordering::SeqCst)).unwrap();
+                let mut account = loaded(Account::new(fixtures::account::Model { id: 1, balance_cents: 0, revision }));
+                account.credit(1);
                 account.save(tx).await?;
                 Ok(())
             })

@@ -10,14 +10,14 @@ use outbox_runtime::{
     testing::fault::{Fault, FaultPoint, arm},
     transport::{DatabaseBus, DatabaseSource, Incoming, PublishError, Publisher as _, Source as _},
 };
-use sea_orm::{ConnectionTrait as _, DatabaseTransaction, EntityTrait as _, IsolationLevel, TransactionTrait as _};
+use sea_orm::{ConnectionTrait as _, DatabaseTransaction, IsolationLevel, TransactionTrait as _};
 
 use super::fixture::{
     append, bus, connect, consumer, create_tables, envelope, instances, messages, move_all, next, open, raise, receive,
     record, register, subscribe, unread, until_applied, until_empty, until_instances, until_read, within,
 };
 use crate::{
-    fixtures::tally::{self, Tally, TallyEvent},
+    fixtures::tally::{Tally, TallyEvent},
     projection::fixture::visit,
     relay::age,
     support::{TestDb, pooler::Pooler},
@@ -79,7 +79,7 @@ async fn open_saves_delay_nothing_and_arrive_only_if_they_commit(db: TestDb) {
     }
     rolled_back.rollback().await.unwrap();
     committed.commit().await.unwrap();
-    raise(&db, &mut Tally::from(tally::Entity::find_by_id(1).one(&db.conn).await.unwrap().unwrap())).await;
+    raise(&db, &mut outbox_runtime::testing::loaded(Tally::open(1, 0))).await;
     assert_eq!(receive(&mut source, 2).await, [1, 2]);
     until_read(&db).await;
 }

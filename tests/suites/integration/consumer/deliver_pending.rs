@@ -8,12 +8,13 @@ use outbox_runtime::{
     prelude::*,
     testing::{DeliverError, advance_clock, deliver_pending},
 };
+use sea_orm::Set;
 
 use crate::{
     fixtures,
     fixtures::{
         account::{Account, Credited},
-        cart::{Cart, CartId, LineAdded},
+        cart::{self, Cart, CartId, LineAdded, line},
         tally::{Opened, Paid, Tally},
     },
     support::{Kind, TestDb},
@@ -121,8 +122,10 @@ async fn repeated_consumer_name_is_rejected() {
 }
 
 async fn fill_cart(tx: &Tx, sku: &'static str) -> Result<(), HandlerError> {
-    let mut cart = Cart::load(tx, CartId("c".into())).await?;
-    cart.add("pen");
+    let id = CartId("c".into());
+    let lines = vec![line::Model { id: i32::GENERATED, cart_id: id.clone(), sku: "pen".into() }];
+    let mut cart = Cart::new_draft(cart::ActiveModel { id: Set(id), owner: Set("ana".into()) }, lines);
+    cart.emit(LineAdded { sku: "pen".into() });
     cart.schedule_timer("reminder", Utc::now() + TimeDelta::hours(1), LineAdded { sku: "reminder".into() });
     // This payload is checked only after the child has been written.
     cart.emit_with(move |_| LineAdded { sku: sku.into() });
@@ -133,7 +136,6 @@ async fn fill_cart(tx: &Tx, sku: &'static str) -> Result<(), HandlerError> {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn refused_payload_rolls_back_children_and_timers(db: TestDb) {
     fixtures::create_tables(&db).await;
-    Cart::open("c", "ana").save(&db.conn).await.unwrap();
     Tally::open(1, 5).save(&db.conn).await.unwrap();
     let carts = |sku: &'static str| {
         Consumer::builder(db.conn.clone(), "carts")

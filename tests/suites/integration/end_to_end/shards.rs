@@ -15,7 +15,7 @@ use outbox_runtime::{
     transact, transact_once,
     transport::{PublishError, Publisher, Router, Routes},
 };
-use sea_orm::{ConnectionTrait as _, EntityTrait as _, Set};
+use sea_orm::{ConnectionTrait as _, EntityTrait as _};
 
 use crate::{
     admin::verify::{resolve, verification},
@@ -402,7 +402,7 @@ pub struct TenantTally;
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn root_that_requires_a_tenant_keeps_its_events_until_it_has_one(kind: Kind) {
     let db = shard(kind, "a").await;
-    let mut root = TenantTally::new(tally::ActiveModel { id: Set(1), total: Set(1), paid: Set(false) });
+    let mut root = TenantTally::new(tally::Model { id: 1, total: 1, paid: false });
     root.emit(Raised { by: 1, total: 1 });
     let error = Box::pin(root.save(&db.conn)).await.unwrap_err();
     assert!(matches!(error, SaveError::TenantRequired { aggregate: "tenant_tally", .. }), "{error:?}");
@@ -440,7 +440,7 @@ async fn append_erase_and_copy_fail_without_a_required_tenant(db: TestDb) {
 async fn timers_are_unavailable_without_a_required_tenant(kind: Kind) {
     let db = shard(kind, "a").await;
     let tomorrow = chrono::Utc::now() + chrono::TimeDelta::days(1);
-    let mut root = TenantTally::new(tally::ActiveModel { id: Set(1), total: Set(1), paid: Set(false) });
+    let mut root = TenantTally::new(tally::Model { id: 1, total: 1, paid: false });
     root.schedule_timer("raise", tomorrow, Raised { by: 1, total: 1 });
     with_tenant("acme", Box::pin(root.save(&db.conn))).await.unwrap();
 

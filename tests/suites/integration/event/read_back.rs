@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use outbox_runtime::{aggregate::SaveError, event::PayloadError, prelude::*};
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 
 use crate::support::TestDb;
 
@@ -90,7 +90,7 @@ async fn payload_that_cannot_be_read_back_is_not_saved(db: TestDb) {
         (Paid { note: Some(None), limits: vec![None, Some(None)], ..Paid::default() }, false, "limits[1]"),
         (Paid { details: Some(Json::Null), ..Paid::default() }, false, "details"),
     ] {
-        let mut till = Till::new(ActiveModel { id: Set(1) });
+        let mut till = Till::new(Model { id: 1 });
         till.emit(event);
         let Err(SaveError::Payload { source, .. }) = till.save(&db.conn).await else { panic!("saved {expected}") };
         match &source {
@@ -102,7 +102,7 @@ async fn payload_that_cannot_be_read_back_is_not_saved(db: TestDb) {
     }
     assert_eq!(db.stored("tills").await, [0; 4]);
 
-    let mut till = Till::new(ActiveModel { id: Set(1) });
+    let mut till = Till::new(Model { id: 1 });
     let receipt = Receipt { summary: Some(Party::Person { name: "Ada".into() }) };
     till.emit(Paid {
         tip: Some(2),

@@ -12,7 +12,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use proptest::prelude::*;
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
@@ -204,7 +204,7 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 fn traveller_with_answer(answer: &str, minutes: f64) -> Traveller {
-    let mut traveller = Traveller::new(ActiveModel { id: Set(1) });
+    let mut traveller = Traveller::new(Model { id: 1 });
     traveller.emit(TravellerAsked { answers: [("s3cr3t".to_owned(), answer.to_owned())].into(), minutes });
     traveller
 }

@@ -123,13 +123,12 @@ async fn renamed_aggregate_keeps_lane_and_sequence(db: TestDb) {
         after::{self, Invoice, InvoiceSent},
         before::{self, Bill, BillSent},
     };
-    use sea_orm::Set;
     db.create_table(before::Entity).await;
-    let mut bill = Bill::new(before::ActiveModel { id: Set(42) });
+    let mut bill = Bill::new(before::Model { id: 42 });
     bill.emit(BillSent {});
     bill.emit(BillSent {});
     bill.save(&db.conn).await.unwrap();
-    let mut invoice = Invoice::from(after::Model { id: 42 });
+    let mut invoice = outbox_runtime::testing::loaded(Invoice::new(after::Model { id: 42 }));
     invoice.emit(InvoiceSent {});
     assert_eq!(invoice.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
     let log = db.log().await;
@@ -145,11 +144,11 @@ async fn renamed_aggregate_is_found_under_either_name(db: TestDb) {
     };
     db.create_table(before::Entity).await;
     for id in [1, 2] {
-        let mut bill = Bill::new(before::ActiveModel { id: sea_orm::Set(id) });
+        let mut bill = Bill::new(before::Model { id });
         bill.emit(BillSent {});
         bill.save(&db.conn).await.unwrap();
     }
-    let mut invoice = Invoice::from(after::Model { id: 1 });
+    let mut invoice = outbox_runtime::testing::loaded(Invoice::new(after::Model { id: 1 }));
     invoice.emit(InvoiceSent {});
     invoice.emit(InvoiceSent {});
     invoice.save(&db.conn).await.unwrap();

@@ -66,7 +66,8 @@ async fn renamed_legacy_table_does_not_break_duplicate_detection(kind: Kind) {
     fixtures::create_tables(&db).await;
     let mut tally = Tally::open(1, 0);
     tally.save(&db.conn).await.unwrap();
-    tally.raise(5);
+    // The row stays the same, so that only the event identifies the duplicate.
+    tally.close();
     let duplicate = tally.clone();
     tally.save(&db.conn).await.unwrap();
     // On PostgreSQL, the renamed table keeps the default name of the primary key constraint, so duplicate detection

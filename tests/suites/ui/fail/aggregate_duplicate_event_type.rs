@@ -40,10 +40,12 @@ fn split_made(_: old::OrderMade, _: &EventContext) -> Result<Vec<OrderEvent>, Bo
     Ok(Vec::new())
 }
 
-fn main() {
+fn check(mut order: Order) {
     // Must not cause another error: the root type is still generated.
-    let row: ActiveModel = Default::default();
-    let mut order = Order::new(row);
     order.emit(OrderPlaced { total_cents: 1 });
     order.discard();
+}
+
+fn main() {
+    let _ = check;
 }

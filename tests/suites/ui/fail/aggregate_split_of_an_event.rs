@@ -13,10 +13,12 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-fn main() {
+fn check(mut order: Order) {
     // Must not cause another error: the root type is still generated.
-    let row: ActiveModel = Default::default();
-    let mut order = Order::new(row);
     order.emit(OrderPlaced { total_cents: 1 });
     order.discard();
+}
+
+fn main() {
+    let _ = check;
 }

@@ -17,10 +17,12 @@ fn f(_: OrderPaid) -> OrderEvent {
     OrderPlaced { total_cents: 0 }.into()
 }
 
-fn main() {
+fn check(mut order: Order) {
     // Must not cause another error: the root type is still generated.
-    let row: ActiveModel = Default::default();
-    let mut order = Order::new(row);
     order.emit(OrderPlaced { total_cents: 1 });
     order.discard();
+}
+
+fn main() {
+    let _ = check;
 }

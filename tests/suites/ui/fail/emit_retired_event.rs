@@ -1,7 +1,7 @@
-use outbox_ui_tests::reads::{ActiveModel, Bill, BillPrinted};
+use outbox_ui_tests::reads::{Bill, BillPrinted, Model};
 
 fn main() {
-    let mut bill = Bill::new(ActiveModel { id: sea_orm::NotSet });
+    let mut bill = Bill::new(Model { id: 1 });
     bill.emit(BillPrinted {});
     bill.discard();
 }

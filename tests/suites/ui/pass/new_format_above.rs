@@ -2,7 +2,7 @@
 
 use outbox_runtime::{DomainEvent, aggregate};
 use schemars::JsonSchema;
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -32,30 +32,34 @@ impl ActiveModelBehavior for ActiveModel {}
 
 impl Order {
     pub fn place(total_cents: i64) -> Self {
-        let mut order =
-            Order::new(ActiveModel { id: Set(Uuid::nil()), paid: Set(false), total_cents: Set(total_cents) });
+        let mut order = Order::new(Model { id: Uuid::nil(), paid: false, total_cents });
         order.emit(OrderPlaced { total_cents });
         order
     }
 
     pub fn pay(&mut self, payment: Uuid) {
-        self.paid = Set(true);
+        self.paid = true;
         self.emit(OrderPaid { payment });
     }
 }
 
 /// Calls every method of the root and checks that the futures are `Send`.
-pub async fn use_all(db: &DatabaseConnection, tx: &sea_orm::DatabaseTransaction) -> Result<(), sea_orm::DbErr> {
+pub async fn use_all(db: &DatabaseConnection, tx: &outbox_runtime::Tx) -> Result<(), sea_orm::DbErr> {
     fn spawnable<F: Future + Send>(future: F) -> F {
         future
     }
     let mut order = Order::place(4_200);
     let first = order.pending().first().map(outbox_runtime::aggregate::PendingEvent::event_id);
     assert!(first.is_some_and(|first| order.retract(first)));
-    order.emit_with(|model| OrderPlaced { total_cents: model.total_cents }).emit(OrderPaid { payment: Uuid::nil() });
+    order.emit(OrderEvent::from(OrderPlaced { total_cents: 1 })).emit(OrderPaid { payment: Uuid::nil() });
     assert!(spawnable(order.clone().save(db)).await.is_ok());
     assert!(spawnable(order.delete(tx)).await.is_ok());
     assert!(spawnable(Order::load(tx, Uuid::nil())).await.is_err());
+    assert!(spawnable(Order::find_one(tx, Entity::find())).await.is_ok());
+    assert!(spawnable(Order::find_all(tx, Entity::find())).await.is_ok());
+    assert!(spawnable(Order::find_or_create(tx, Entity::find(), || Order::place(1))).await.is_ok());
+    assert!(spawnable(Order::modify(db, Uuid::nil(), |order| order.pay(Uuid::nil()))).await.is_ok());
+    assert!(spawnable(Order::history(db, Uuid::nil(), None, 10)).await.is_ok());
     if let Ok(Some(order)) = spawnable(Order::find(tx, Uuid::nil())).await {
         order.discard();
     }

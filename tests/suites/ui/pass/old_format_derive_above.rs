@@ -2,7 +2,7 @@
 
 use outbox_runtime::{DomainEvent, aggregate};
 use schemars::JsonSchema;
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -29,7 +29,7 @@ impl ActiveModelBehavior for ActiveModel {}
 
 impl Seat {
     pub fn take(show: &str, number: i32, by: &str) -> Self {
-        let mut seat = Seat::new(ActiveModel { show: Set(show.into()), number: Set(number), taken_by: Set(by.into()) });
+        let mut seat = Seat::new(Model { show: show.into(), number, taken_by: by.into() });
         seat.emit(SeatTaken { by: by.into() });
         seat
     }

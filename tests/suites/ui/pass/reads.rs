@@ -5,19 +5,19 @@ use schemars::JsonSchema;
 use sea_orm::entity::prelude::*;
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "bill.sent", version = 1)]
 pub struct BillSent {}
 
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "bill.settled", version = 1)]
 pub struct BillSettled {}
 
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "bill.printed", version = 1, retired)]
 pub struct BillPrinted {}
 
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "bill.closed", version = 1, retired)]
 pub struct BillClosed {
     pub was_sent: bool,
@@ -28,6 +28,7 @@ pub struct BillClosed {
     name = "bill",
     events(BillSent, BillSettled),
     reads(BillPrinted, split(BillClosed, with = closed)),
+    event_derives(Clone, PartialEq),
 )]
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]

@@ -34,7 +34,7 @@ pub enum Relation {}
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Trap {
-    pub fn fields(&self) -> (&sea_orm::ActiveValue<i64>, &sea_orm::ActiveValue<i64>, &sea_orm::ActiveValue<i64>) {
+    pub fn fields(&self) -> (&i64, &i64, &i64) {
         (&self.row, &self.state, &self.pending)
     }
 }

@@ -3,10 +3,11 @@
 use outbox_runtime::aggregate;
 
 /// The name defaults to `line`.
-#[aggregate(entity = crate::nested::line, events(crate::nested::LineAdded))]
+#[aggregate(entity = crate::children::line, events(crate::children::LineAdded))]
 pub struct CartLine;
 
-#[aggregate(entity = crate::nested, name = "trolley", nested(lines.cart))]
+/// The name of a child must not conflict with a generated parameter.
+#[aggregate(entity = crate::children, name = "trolley", children(row: Option<crate::children::line::Model>))]
 pub struct Trolley;
 
 /// The future of a locking load must be `Send`, so that callers can spawn it.

@@ -5,13 +5,13 @@ use std::time::Duration;
 use outbox_runtime::{
     MigrateOptions, Tx,
     admin::{self, Publication},
-    aggregate::{Append as _, IdempotencyKey, SaveError, TxPolicy, save_all},
+    aggregate::{Append as _, HistoryError, IdempotencyKey, SaveError, TxPolicy, save_all},
     notify::Notifier,
     transact, transact_once,
 };
 use sea_orm::ConnectionTrait as _;
 
-use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
+use super::{Client, RoleFixture, assert_minimal, assert_sufficient, grants, on_both_databases};
 use crate::{
     admin::erasure::{admit, erase},
     fixtures::{
@@ -128,6 +128,22 @@ async fn writer_privileges_are_sufficient_and_minimal() {
         "DROP TABLE outbox_events",
     ];
     assert_minimal("outbox_writer", full_workload, &denied).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn history_needs_its_own_privileges() {
+    on_both_databases(false, async |fixture| {
+        let id = Order::place(1).save(&fixture.db.conn).await.unwrap().id;
+        let denied = Order::history(&fixture.login_as(&["outbox_writer"]).await.db, id, None, 10).await;
+        assert!(matches!(denied, Err(HistoryError::Db { .. })), "{denied:?}");
+        for statement in grants::statements("\n## Reading history\n", true) {
+            fixture.db.run(&fixture.prefix_roles(&statement)).await;
+        }
+        let page = Order::history(&fixture.login_as_shop().await.db, id, None, 10).await.unwrap();
+        assert_eq!(page.entries.len(), 1);
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -57,10 +57,12 @@ impl Contender for Ours {
     }
 
     async fn save(&self, change: Change) -> Result<()> {
-        if self.skip_hooks {
-            DirectOrder::changed(change).save(&self.db).await?;
+        if !change.is_insert() {
+            order::update(&self.db, change).await?;
+        } else if self.skip_hooks {
+            DirectOrder::create(change).save(&self.db).await?;
         } else {
-            Order::changed(change).save(&self.db).await?;
+            Order::create(change).save(&self.db).await?;
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Order {
-    pub fn changed(change: peer_driver::Change) -> Self {
+    pub fn create(change: peer_driver::Change) -> Self {
         let mut order = Self::new(row(&change));
         order.emit(Changed::from(change.event));
         order
@@ -42,14 +42,25 @@ impl Order {
 pub struct DirectOrder;
 
 impl DirectOrder {
-    pub fn changed(change: peer_driver::Change) -> Self {
+    pub fn create(change: peer_driver::Change) -> Self {
         let mut order = Self::new(row(&change));
         order.emit(Changed::from(change.event));
         order
     }
 }
 
-fn row(change: &peer_driver::Change) -> ActiveModel {
-    let id = if change.is_insert() { sea_orm::Set(change.id) } else { sea_orm::Unchanged(change.id) };
-    ActiveModel { id, cents: sea_orm::Set(change.cents()) }
+fn row(change: &peer_driver::Change) -> Model {
+    Model { id: change.id, cents: change.cents() }
+}
+
+/// Updates a row without reading it, as the other libraries do.
+pub async fn update(db: &DatabaseConnection, change: peer_driver::Change) -> Result<(), DbErr> {
+    let row = ActiveModel { id: sea_orm::Unchanged(change.id), cents: sea_orm::Set(change.cents()) };
+    let (id, event) = (change.id, Changed::from(change.event));
+    transact(db, TxPolicy::default(), async move |tx: &Tx| {
+        row.update(tx).await?;
+        Order::append(tx, id, event).await?;
+        Ok::<_, DbErr>(())
+    })
+    .await
 }

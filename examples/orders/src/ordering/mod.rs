@@ -1,0 +1,63 @@
+//! The ordering service: accepts orders and payments over HTTP, and cancels orders that are not paid in time.
+
+mod buyer;
+mod http;
+mod line;
+mod order;
+mod sales;
+
+use std::env;
+
+use orders_contracts::{BillVoided, BillWritten, StockReleased, StockReserved};
+use outbox_runtime::prelude::*;
+
+use self::{
+    line::Reservation,
+    order::{Order, PaymentDue},
+};
+use crate::service;
+
+#[derive(Debug, EventSet)]
+enum ConsumedEvent {
+    Reserved(StockReserved),
+    Released(StockReleased),
+    Billed(BillWritten),
+    Voided(BillVoided),
+    Due(PaymentDue),
+}
+
+async fn update_order(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let (ConsumedEvent::Reserved(StockReserved { order, .. })
+    | ConsumedEvent::Released(StockReleased { order, .. })
+    | ConsumedEvent::Billed(BillWritten { order, .. })
+    | ConsumedEvent::Voided(BillVoided { order })
+    | ConsumedEvent::Due(PaymentDue { order })) = &event;
+    // `load` locks the order, so a concurrent payment waits for this transaction.
+    let mut order = Order::load(tx, *order).await?;
+    match event {
+        ConsumedEvent::Reserved(stock) => order.record_reservation(&stock.item, Reservation::Reserved)?,
+        ConsumedEvent::Released(stock) => order.record_reservation(&stock.item, Reservation::Released)?,
+        ConsumedEvent::Billed(written) => order.bill = Some(written.bill),
+        ConsumedEvent::Voided(_) => order.bill_voided = true,
+        ConsumedEvent::Due(_) => order.cancel_if_unpaid(),
+    }
+    order.save(tx).await?;
+    Ok(())
+}
+
+pub async fn run() -> Result<(), BoxError> {
+    let (db, nats) = (service::database("ordering").await?, service::nats().await?);
+    service::create_table(&db, buyer::Entity).await?;
+    service::create_table(&db, order::Entity).await?;
+    service::create_table(&db, line::Entity).await?;
+    service::create_table(&db, sales::Entity).await?;
+    let service = Service::builder(db.clone(), nats)
+        .consumer("ordering", |consumer| consumer.start_from(StartFrom::Beginning).on(update_order))
+        .projection("sales", |projection| projection.log(db.clone()).on(sales::add));
+    let app = http::routes(db);
+    let address = env::var("ORDERS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:3000".into());
+    let listener = tokio::net::TcpListener::bind(address).await?;
+    let service = service.start().await?;
+    let server = axum::serve(listener, app).with_graceful_shutdown(async { drop(service::shutdown_signal().await) });
+    Ok(service.run_until(server).await??)
+}

@@ -1,0 +1,132 @@
+//! Reads the stored events of one aggregate.
+
+use sea_orm::{DbErr, sea_query::ValueTuple};
+
+use super::{append::Append, connection::OutboxConnection, error::SaveError, key};
+use crate::{
+    db::{setup_hint, wrap_in_db_err},
+    event::{DecodeError, EventContext, EventSet, is_shared_sequence},
+    store::outbox::history::read_sequence,
+    telemetry::propagation,
+};
+
+const MAX_LIMIT: u32 = 1_000;
+
+/// A page of an aggregate's events, as returned by its generated `history` function.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct History<E> {
+    /// The events, newest first, including unpublished ones. Skipped events and erasure markers are omitted, so a page
+    /// can be empty without being the last.
+    pub entries: Vec<HistoryEntry<E>>,
+    /// The `before` argument for the next page, or `None` if the log has no older events.
+    pub next: Option<i64>,
+    /// Whether events in this page's range have expired, or are in another outbox because the aggregate has moved. The
+    /// range of the last page extends to the aggregate's first event.
+    pub has_expired: bool,
+}
+
+/// An event in a [`History`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct HistoryEntry<E> {
+    /// The sequence number. The parts of a split event have the same number, and are on the same page.
+    pub sequence: i64,
+    /// The event's ID, time and headers.
+    pub context: EventContext,
+    /// The event in its current version, after any erasure or repair in the outbox.
+    pub event: Result<E, DecodeError>,
+}
+
+/// An error returned when an aggregate's [`History`] cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum HistoryError {
+    /// The aggregate is in a shared sequence, whose events are not indexed by aggregate.
+    #[error("cannot read the history of aggregate `{aggregate}`, which is in a shared sequence; use a projection")]
+    #[non_exhaustive]
+    SharedSequence {
+        /// The aggregate type.
+        aggregate: &'static str,
+    },
+    /// The aggregate is declared with `tenant`, and no tenant is set.
+    #[error("cannot read the history of aggregate `{aggregate}` without a tenant; wrap the call in `with_tenant`")]
+    #[non_exhaustive]
+    TenantRequired {
+        /// The aggregate type.
+        aggregate: &'static str,
+    },
+    /// The key cannot be encoded, or the current tenant or another header of the scope is invalid.
+    #[error("cannot read the history of aggregate `{aggregate}`: {problem}")]
+    #[non_exhaustive]
+    Key {
+        /// The aggregate type.
+        aggregate: &'static str,
+        /// The reason.
+        problem: String,
+    },
+    /// A query failed, or a row of the log is corrupt.
+    #[error("failed to read the history of aggregate `{aggregate}`{}", setup_hint(.source))]
+    #[non_exhaustive]
+    Db {
+        /// The aggregate type.
+        aggregate: &'static str,
+        /// The database error.
+        source: DbErr,
+    },
+}
+
+impl From<HistoryError> for DbErr {
+    fn from(error: HistoryError) -> Self {
+        match error {
+            HistoryError::Db { source, .. } => source,
+            error => wrap_in_db_err("HistoryError", error),
+        }
+    }
+}
+
+/// Decodes the newest `limit` stored events whose sequence numbers are below `before`.
+///
+/// # Errors
+///
+/// Returns a [`HistoryError`] if the log cannot be read. An event that does not decode is reported in its entry.
+pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
+    db: &C,
+    id: A::Key,
+    before: Option<i64>,
+    limit: u32,
+) -> Result<History<E>, HistoryError> {
+    let aggregate = A::__NAME;
+    if is_shared_sequence(A::__SEQUENCE_NAME) {
+        return Err(HistoryError::SharedSequence { aggregate });
+    }
+    let id = sequence_id(aggregate, id.into())?;
+    let read = read_sequence(db, A::__SEQUENCE_NAME, &id, before, limit.clamp(1, MAX_LIMIT));
+    let page = read.await.map_err(|source| HistoryError::Db { aggregate, source })?;
+    let mut entries = Vec::new();
+    for stored in page.events.into_iter().filter(|stored| !stored.event_type.starts_with("outbox.")) {
+        let sequence = stored.context.aggregate_sequence;
+        let entry = |event| HistoryEntry { sequence, context: stored.context.clone(), event };
+        match E::decode(&stored) {
+            Ok(events) => entries.extend(events.into_iter().rev().map(Ok).map(entry)),
+            Err(error) => entries.push(entry(Err(error))),
+        }
+    }
+    Ok(History { entries, next: page.next, has_expired: page.has_gaps })
+}
+
+/// Returns the ID of the aggregate's sequence for the current tenant.
+fn sequence_id(aggregate: &'static str, id: ValueTuple) -> Result<String, HistoryError> {
+    let invalid = |problem| HistoryError::Key { aggregate, problem };
+    // Ignoring an invalid tenant would return the events of another aggregate.
+    let scope = propagation::headers();
+    scope.validate(&scope).map_err(|error| invalid(error.to_string()))?;
+    if propagation::is_tenant_missing(aggregate) {
+        return Err(HistoryError::TenantRequired { aggregate });
+    }
+    match key::encode(aggregate, id) {
+        Ok(id) => Ok(propagation::tenant_sequence_id(&id)),
+        Err(SaveError::Key { problem, .. }) => Err(invalid(problem)),
+        Err(error) => Err(invalid(error.to_string())),
+    }
+}

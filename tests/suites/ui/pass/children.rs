@@ -1,0 +1,79 @@
+//! A root that saves its children with it.
+
+use outbox_runtime::aggregate::GeneratedKey as _;
+use outbox_runtime::{DomainEvent, aggregate};
+use schemars::JsonSchema;
+use sea_orm::entity::prelude::*;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "cart.line_added", version = 1)]
+pub struct LineAdded {
+    pub sku: String,
+}
+
+#[aggregate(root = Cart, name = "cart", events(LineAdded), version = revision, children(lines: Vec<line::Model>))]
+#[sea_orm::model]
+#[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
+#[sea_orm(table_name = "carts")]
+pub struct Model {
+    #[sea_orm(primary_key, auto_increment = false)]
+    pub id: Uuid,
+    pub owner: String,
+    pub revision: i32,
+    #[sea_orm(has_many)]
+    pub lines: HasMany<line::Entity>,
+}
+
+impl ActiveModelBehavior for ActiveModel {}
+
+impl Cart {
+    pub fn open(id: Uuid, owner: &str) -> Self {
+        Cart::new(Model { id, owner: owner.into(), revision: 1 })
+    }
+
+    /// SeaORM's method names remain available to the application.
+    pub fn update(&mut self, owner: &str) {
+        self.owner = owner.into();
+    }
+
+    pub fn add(&mut self, sku: &str) {
+        self.lines.push(line::Model { id: i32::GENERATED, cart_id: Uuid::nil(), sku: sku.into() });
+        self.emit(LineAdded { sku: sku.into() });
+    }
+}
+
+pub async fn fill(db: &DatabaseConnection, row: ActiveModel) -> Result<(), outbox_runtime::aggregate::SaveError> {
+    let mut cart = Cart::new_draft(row, Vec::new()).save(db).await?.into_inner();
+    cart.expect_version(1).add("4711");
+    cart.save(db).await?;
+    cart.delete(db).await?;
+    Ok(())
+}
+
+/// The future must be `Send`, so that callers can spawn it.
+pub fn count_lines(db: &DatabaseConnection, id: Uuid) -> impl Future<Output = Result<usize, DbErr>> + Send {
+    Box::pin(async move {
+        let mut cart = Cart::load(db, id).await?;
+        cart.save(db).await?;
+        Ok(cart.lines.len())
+    })
+}
+
+pub mod line {
+    use sea_orm::entity::prelude::*;
+
+    #[sea_orm::model]
+    #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
+    #[sea_orm(table_name = "cart_lines")]
+    pub struct Model {
+        #[sea_orm(primary_key)]
+        pub id: i32,
+        pub cart_id: Uuid,
+        pub sku: String,
+        #[sea_orm(belongs_to, from = "cart_id", to = "id")]
+        pub cart: BelongsTo<super::Entity>,
+    }
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
