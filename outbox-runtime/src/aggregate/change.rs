@@ -3,7 +3,7 @@
 use std::{slice, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use sea_orm::{ColumnTrait, ModelTrait as _, Value};
+use sea_orm::{ColumnTrait, EntityTrait, ModelTrait as _, PrimaryKeyTrait as _, Value};
 
 use super::{
     children::{Children, placeholder},
@@ -41,7 +41,8 @@ impl<A: Aggregate> Change<A> {
             return Err(SaveError::Conflict { aggregate });
         }
         let Some(loaded) = state.loaded() else {
-            if has_zero_key(model) || placeholder(model).is_some() {
+            let is_generated = <A::Entity as EntityTrait>::PrimaryKey::auto_increment();
+            if has_zero_key(model) || (is_generated && placeholder(model).is_some()) {
                 let problem = "the auto-increment key is 0 or a placeholder; use `new_draft` to generate one".into();
                 return Err(SaveError::Key { aggregate, problem });
             }
