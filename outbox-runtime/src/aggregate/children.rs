@@ -14,7 +14,7 @@ use sea_orm::{
 
 use super::{
     foreign_key::{ForeignKey, children_error},
-    row::{Write, WriteError, delete_row, diff, has_zero_key, same_row, write_row},
+    row::{Write, WriteError, check_scale, delete_row, diff, has_zero_key, same_row, write_row},
 };
 use crate::db::ConnectionRef;
 
@@ -342,6 +342,7 @@ async fn apply_list<P: ModelTrait + Sync, T: Child<Entity: Related<P::Entity>>>(
                     let model = foreign_key.keep(model, old)?;
                     if !same_row(&model, old) {
                         let row = diff::<T::Row>(&model, Some(old));
+                        check_scale(&row)?;
                         write_row(row, Write::Update, Some(foreign_key.references(parent)), true, tx).await?;
                     }
                 }
@@ -352,6 +353,7 @@ async fn apply_list<P: ModelTrait + Sync, T: Child<Entity: Related<P::Entity>>>(
             (Some(child), None) if pass == Pass::Insert => {
                 let (model, nested) = child.parts();
                 let row = new_row::<T>(&foreign_key.fill(model, parent)?);
+                check_scale(&row)?;
                 let inserted = write_row(row, Write::Insert, None, true, tx).await?;
                 nested.apply(pass, &empty, &inserted, tx).await?;
             }

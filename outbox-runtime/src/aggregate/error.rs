@@ -102,6 +102,17 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
+    /// A value of the root or a child has more decimal places than its column, so the row would differ from an event.
+    #[error("cannot save aggregate `{aggregate}`: `{column}` has more than {scale} decimal places; round it first")]
+    #[non_exhaustive]
+    Scale {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The column's name.
+        column: &'static str,
+        /// The number of decimal places that the entity declares for it.
+        scale: u32,
+    },
     /// The relation to a child is not supported, or the children do not fit it.
     #[error("cannot save children `{table}` of aggregate `{aggregate}`: {problem}")]
     #[non_exhaustive]

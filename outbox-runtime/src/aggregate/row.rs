@@ -2,9 +2,9 @@
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
 use sea_orm::{
-    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ConnectionTrait as _, DbBackend, DbErr, EntityTrait,
-    IntoActiveModel, Iterable as _, ModelTrait, PrimaryKeyToColumn as _, PrimaryKeyTrait, QueryFilter as _,
-    QuerySelect as _, Value,
+    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ColumnTrait as _, ColumnType, ConnectionTrait as _, DbBackend,
+    DbErr, EntityTrait, IdenStatic as _, IntoActiveModel, Iterable as _, ModelTrait, PrimaryKeyToColumn as _,
+    PrimaryKeyTrait, QueryFilter as _, QuerySelect as _, Value,
     sea_query::{FromValueTuple, LockType, SimpleExpr, ValueTuple},
 };
 
@@ -43,6 +43,13 @@ pub enum WriteError {
     Version,
     /// A hook changed the primary key of a stored row.
     KeyChanged,
+    /// A value has more decimal places than its column.
+    Scale {
+        /// The column's name.
+        column: &'static str,
+        /// The number of decimal places that the entity declares for it.
+        scale: u32,
+    },
     /// The relation to a child is not supported, or the children do not fit it.
     Children {
         /// The children's table.
@@ -193,6 +200,21 @@ where
         }
     }
     row
+}
+
+/// Fails if the database would round a value to its column's declared scale, because an event may contain that value.
+pub(super) fn check_scale<R: ActiveModelTrait>(row: &R) -> Result<(), WriteError> {
+    for column in <R::Entity as EntityTrait>::Column::iter() {
+        if let ColumnType::Decimal(Some((_, scale))) = *column.def().get_column_type()
+            && let ActiveValue::Set(value) = row.get(column)
+            // The application chooses the decimal type, so only the SQL literal is available here.
+            && let Some((_, fraction)) = value.to_string().split_once('.')
+            && fraction.chars().skip(scale as usize).any(|digit| matches!(digit, '1'..='9'))
+        {
+            return Err(WriteError::Scale { column: column.as_str(), scale });
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a column outside the primary key is set. Otherwise SeaORM skips the `UPDATE`.

@@ -15,7 +15,7 @@ use super::{
     key, locks,
     pending::{PendingEvent, PendingTimer},
     root::{Aggregate, RootState, adopt},
-    row::{Write, no_match_error},
+    row::{Write, WriteError, check_scale, no_match_error},
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
@@ -282,6 +282,9 @@ fn prepare<A: Aggregate, S: Save<Root = A>, C: OutboxConnection>(root: &mut S, d
         return Err(SaveError::Deleted { aggregate: A::NAME });
     }
     let change = root.__change(tx)?;
+    if let Err(WriteError::Scale { column, scale }) = check_scale(&change.row) {
+        return Err(SaveError::Scale { aggregate: A::NAME, column, scale });
+    }
     let id = || change.row.get_primary_key_value().and_then(|id| key::encode(A::NAME, id).ok()).unwrap_or_default();
     if locks::would_wait_forever(db, A::SEQUENCE_NAME, id) {
         return Err(SaveError::OutsideTransaction { aggregate: A::NAME });

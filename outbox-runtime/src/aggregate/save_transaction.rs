@@ -65,6 +65,7 @@ impl SaveFailure {
             WriteError::Conflict { hook_ran_sql } => (SaveError::Conflict { aggregate }, wrote || hook_ran_sql),
             WriteError::Version => (SaveError::Version { aggregate }, wrote),
             WriteError::Children { table, problem } => (SaveError::Children { aggregate, table, problem }, true),
+            WriteError::Scale { column, scale } => (SaveError::Scale { aggregate, column, scale }, wrote),
             WriteError::KeyChanged => (SaveError::Key { aggregate, problem: "a hook changed the key".into() }, true),
             // The error may come from a hook that ran after the row was written.
             WriteError::Db(source) => (SaveError::Db { aggregate, source }, true),

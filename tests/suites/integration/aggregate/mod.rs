@@ -26,6 +26,7 @@ mod rollback;
 mod root_reuse;
 mod round_trips;
 mod savepoint;
+mod scale;
 mod skip_hooks;
 mod sqlite_recovery;
 mod streams;
