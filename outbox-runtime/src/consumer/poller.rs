@@ -122,7 +122,7 @@ impl<'a> Poller<'a> {
 
     async fn query(&self, limit: u32, expect_due: bool) -> Result<PollResult, StoreError> {
         let Instance { db, store, status, .. } = self.instance;
-        // Finding the next due time scans all scheduled retries, so avoid it while working through a backlog.
+        // During a backlog, this saves the query for the next due time.
         if expect_due {
             let keys = store.parked.due_aggregates(db, limit).await?;
             if !keys.is_empty() {

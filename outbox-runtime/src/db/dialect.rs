@@ -74,6 +74,11 @@ impl Dialect {
         }
     }
 
+    /// Returns the database clock in a form that can bound an index scan.
+    pub(crate) fn stable_now(self) -> &'static str {
+        if self == Self::Postgres { "statement_timestamp()" } else { self.now() }
+    }
+
     /// Returns SQL for a 64-bit integer that changes when another server takes over, which may lack recent commits.
     pub(crate) fn server(self) -> &'static str {
         match self {

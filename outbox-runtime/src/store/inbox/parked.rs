@@ -331,7 +331,7 @@ impl ParkedEvents {
     /// A full result is preceded by a few aggregates that became due after a short delay, so that a repair or a first
     /// retry does not wait for the whole backlog. These keys may be repeated or have no eligible event.
     pub(crate) async fn due_aggregates(&self, db: &DatabaseConnection, limit: u32) -> Result<Vec<String>, StoreError> {
-        let (now, eligible) = (self.scope.dialect().now(), self.eligible_for_retry());
+        let (now, eligible) = (self.scope.dialect().stable_now(), self.eligible_for_retry());
         let order = match self.order {
             RetryOrder::Sequence => "ORDER BY retry_at",
             RetryOrder::DueTime | RetryOrder::Mixed => "GROUP BY ordering_key ORDER BY min(retry_at)",
@@ -362,7 +362,8 @@ impl ParkedEvents {
         let sql = format!(
             "SELECT {remaining} AS wait,
                (SELECT count(s.paused_at) FROM consumer_registry s WHERE s.consumer_name = $1) AS pauses
-             FROM consumer_parked p WHERE consumer_name = $1 AND retry_at IS NOT NULL AND {eligible}"
+             FROM (SELECT retry_at FROM consumer_parked p
+               WHERE consumer_name = $1 AND retry_at IS NOT NULL AND {eligible} ORDER BY p.retry_at LIMIT 1) earliest"
         );
         let Some(row) = autocommit::query_one(db, &self.scope.statement(sql, [])).await? else {
             return Ok(RetrySchedule::default());

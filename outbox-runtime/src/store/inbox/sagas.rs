@@ -272,7 +272,7 @@ impl Sagas {
 
     /// Returns the keys of up to `limit` instances whose deadline has passed, oldest first.
     pub(crate) async fn due(&self, db: &DatabaseConnection, limit: u16) -> Result<Vec<String>, StoreError> {
-        let now = stable_now(self.scope.dialect());
+        let now = self.scope.dialect().stable_now();
         let sql = format!(
             "SELECT saga_key FROM consumer_sagas WHERE deadline <= {now} AND {NAME_FILTER}
              ORDER BY deadline LIMIT {limit}"
@@ -354,7 +354,7 @@ impl Sagas {
         limit: u16,
     ) -> Result<u64, StoreError> {
         let dialect = self.scope.dialect();
-        let is_expired = format!("finished_at < {} - {}", stable_now(dialect), dialect.interval("$2"));
+        let is_expired = format!("finished_at < {} - {}", dialect.stable_now(), dialect.interval("$2"));
         let expired = format!("WHERE {is_expired} AND {NAME_FILTER} ORDER BY finished_at LIMIT {limit}");
         let sql = match dialect {
             Dialect::MySql => format!("DELETE FROM consumer_sagas {expired}"),
@@ -417,7 +417,7 @@ pub(crate) async fn problems(db: &DatabaseConnection) -> Result<Vec<SagaProblems
            SELECT saga_name, 1 AS stuck, NULL AS overdue FROM consumer_sagas WHERE stuck_since IS NOT NULL
            UNION ALL SELECT saga_name, NULL, 1 FROM consumer_sagas WHERE deadline < {} - {}
          ) problems GROUP BY saga_name ORDER BY saga_name",
-        stable_now(dialect),
+        dialect.stable_now(),
         dialect.interval("60000")
     );
     let decode = |row: &QueryResult| {
@@ -425,11 +425,6 @@ pub(crate) async fn problems(db: &DatabaseConnection) -> Result<Vec<SagaProblems
         Ok(SagaProblems { name: row.try_get("", "saga_name")?, stuck: count("stuck")?, overdue: count("overdue")? })
     };
     autocommit::query_map(db, || dialect.statement(&sql, []), decode).await
-}
-
-/// Returns the database clock in a form that can bound an index scan.
-fn stable_now(dialect: Dialect) -> &'static str {
-    if dialect == Dialect::Postgres { "statement_timestamp()" } else { dialect.now() }
 }
 
 /// Returns the parameters `$3` to `$6`: phase, step, record and timeout.

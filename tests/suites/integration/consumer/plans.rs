@@ -123,3 +123,25 @@ async fn polling_after_vacuum_of_empty_table_reads_only_scheduled_retries() {
     let entries = db.count(&format!("SELECT idx_tup_read {index}")).await;
     assert!(entries < PARKED, "{entries} index entries were read for 10 scheduled retries");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn polling_does_not_scan_future_retries() {
+    let db = TestDb::new(Kind::Postgres).await;
+    db.run(&format!(
+        "INSERT INTO consumer_parked (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id,
+           aggregate_sequence, envelope, reason, retry_at)
+         SELECT 'billing', gen_random_uuid(), '/ledger/' || n, 'ledger', n::text, 1, '{{}}', 'unavailable',
+           clock_timestamp() + interval '1 hour'
+         FROM generate_series(1, {PARKED}) n;
+         ANALYZE consumer_parked"
+    ))
+    .await;
+    let pool = db.connect_with(1).await;
+    let (_broker, source) = Broker::new();
+    let _run = tokio::spawn(Consumer::builder(pool, "billing").on(add::<1>).run(source));
+    let indexes = "FROM pg_stat_user_indexes WHERE indexrelname IN ('consumer_parked_due', 'consumer_parked_order')";
+    db.until(&format!("SELECT count(*) {indexes} AND idx_scan >= 2"), 2).await;
+    let entries = db.count(&format!("SELECT max(idx_tup_read) {indexes}")).await;
+    assert!(entries < PARKED, "{entries} index entries were read while no retry was due");
+}
