@@ -520,7 +520,9 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     let mut started = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
     if let Some(problem) = started.find_map(|instance| instance.problem.as_ref()) {
         let (ready, total) = (consumer.ready_instances(), instances.len());
-        report(Severity::Warning, format!("has {ready} of {total} instances ready: {problem}"), check_logs);
+        let describe = |(age, error): &(Duration, String)| format!("; last error, {} s ago: {error}", age.as_secs());
+        let error = consumer.last_error.as_ref().map(describe).unwrap_or_default();
+        report(Severity::Warning, format!("has {ready} of {total} instances ready: {problem}{error}"), check_logs);
     }
     let lag = consumer.lag.unwrap_or(0);
     match consumer.state {
@@ -550,7 +552,7 @@ fn check_verification(consumer: &ConsumerHealth) -> Finding {
     let remedy = format!("run `outbox verify --consumer {name}`");
     let Some((last, age)) = consumer.verification.as_ref().zip(consumer.verification_age) else {
         let remedy = format!("{remedy}, or set `verify_every` on its service");
-        return finding("verification", Severity::Note, format!("consumer `{name}` has never been verified"), &remedy);
+        return finding("verification", Severity::Note, format!("consumer `{name}` has not been verified"), &remedy);
     };
     let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
     let found = |result: &str| format!("consumer `{name}` {result}, as of {age} ago");

@@ -633,8 +633,8 @@ impl Source for KafkaSource {
         }
     }
 
-    /// Waits until all deliveries are acknowledged or dropped, and the client has left its group. If the process exited
-    /// before that, its partitions would wait for the session timeout.
+    /// Waits until the client has left its group. If the process exited before that, its partitions would wait for the
+    /// session timeout.
     async fn disconnect(&mut self) {
         (self.is_subscribed, self.checking) = (false, ResumableFuture::default());
         if let Some(mut open) = self.client.take().map(|client| client.open.subscribe()) {

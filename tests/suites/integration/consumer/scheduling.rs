@@ -11,12 +11,20 @@ use std::{
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
+    admin::Severity,
     consumer::{effects::Effects, unavailable, unavailable_for},
     testing::advance_clock,
 };
 
-use super::{fixture::*, heartbeat::until_health};
-use crate::support::{Kind, TestDb};
+use super::{
+    fixture::*,
+    heartbeat::{findings, until_health},
+};
+use crate::{
+    drill,
+    relay::age,
+    support::{Kind, TestDb},
+};
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -70,6 +78,69 @@ async fn failing_backlog_is_retried_at_a_bounded_rate_and_recovers(db: TestDb) {
 
     is_up.store(true, Ordering::SeqCst);
     until(&mut status, |status| status.applied == u64::from(BACKLOG) + 61).await;
+}
+
+/// Inserts one due event for each of the aggregates `down1`, `down2` and so on. Requires PostgreSQL.
+async fn park_unavailable(db: &TestDb, aggregates: u32) {
+    let envelope = serde_json::to_string(&event("down", 1)).unwrap();
+    db.run_and_flush(&format!(
+        "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+         SELECT 'billing', '/ledger/down' || n, 0 FROM generate_series(1, {aggregates}) n;
+         INSERT INTO consumer_parked (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id,
+           aggregate_sequence, envelope, reason, retry_at)
+         SELECT 'billing', id, '/ledger/' || label, 'ledger', label, 1,
+           '{envelope}'::jsonb || jsonb_build_object('event_id', id, 'aggregate_id', label),
+           'unavailable', clock_timestamp()
+         FROM (SELECT md5(n::text)::uuid AS id, 'down' || n AS label FROM generate_series(1, {aggregates}) n) ids;
+         ANALYZE consumer_positions, consumer_parked"
+    ))
+    .await;
+}
+
+#[stage(drills)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn backlog_of_100_000_has_bounded_calls_and_writes_and_recovers() {
+    const FAILURES_PER_SECOND: u64 = 20;
+    /// Includes the rows that a failed attempt rolls back.
+    const WRITES_PER_CALL: u64 = 10;
+    const RECOVERED: u64 = 2_000;
+    const WRITES: &str = "SELECT CAST(sum(n_tup_ins + n_tup_upd + n_tup_del) AS bigint) FROM pg_stat_user_tables";
+
+    let db = TestDb::new(Kind::Postgres).await;
+    let (is_up, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+    let (api, pool) = ((Arc::clone(&is_up), Arc::clone(&calls)), db.connect_with(10).await);
+    let builder = Consumer::builder(pool, "billing").on(async move |_: Added, delivery: Delivery, _: &Tx| {
+        if delivery.aggregate_id().starts_with("down") && !api.0.load(Ordering::SeqCst) {
+            api.1.fetch_add(1, Ordering::SeqCst);
+            return Err(unavailable("HTTP 503"));
+        }
+        Ok(())
+    });
+    let (broker, source) = Broker::new();
+    let consumer = within(builder.start(source)).await.unwrap();
+    let mut status = consumer.status();
+    park_unavailable(&db, 100_000).await;
+
+    let (started, before) = (Instant::now(), db.count(WRITES).await);
+    calls.store(0, Ordering::SeqCst);
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    let (writes, retries) = (db.count(WRITES).await.abs_diff(before), u64::from(calls.load(Ordering::SeqCst)));
+    let limit = FAILURES_PER_SECOND * (started.elapsed().as_secs() + 3);
+    drill::report(&format!("{retries} calls and {writes} written rows in {:?}", started.elapsed()));
+    assert!((FAILURES_PER_SECOND..=limit).contains(&retries), "{retries} calls");
+    assert!((1..=WRITES_PER_CALL * limit).contains(&writes), "{writes} written rows");
+
+    let started = Instant::now();
+    deliver_to_each(&broker, "healthy", 60).await;
+    until(&mut status, |status| status.applied == 60).await;
+    drill::report(&format!("healthy events took {:?}", started.elapsed()));
+
+    let started = Instant::now();
+    is_up.store(true, Ordering::SeqCst);
+    assert_eq!(until(&mut status, |status| status.applied >= 60 + RECOVERED).await.quarantined, 0);
+    drill::report(&format!("{RECOVERED} events recovered in {:?}", started.elapsed()));
+    assert!(started.elapsed().as_secs() < RECOVERED / (2 * FAILURES_PER_SECOND), "the recovery was throttled");
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
@@ -144,6 +215,10 @@ async fn blocked_thread_is_reported_while_other_aggregates_continue() {
         until(&mut status, |status| status.applied == 60).await;
         let report = format!("event {} is blocking its thread", stuck.context.event_id);
         until_health(&db, |health| health.last_error.as_ref().is_some_and(|(_, error)| error.contains(&report))).await;
+        // `doctor` ignores instances that have just started.
+        age(&db, "consumer_instances", "started_at", 1, "1 = 1").await;
+        let warnings = findings(&db, Severity::Warning).await.concat();
+        assert!(warnings.contains(&stuck.context.event_id.to_string()), "{warnings}");
         drop(release);
         // The attempt was abandoned, but its commit may have started before its task could be cancelled.
         until(&mut status, |status| {
