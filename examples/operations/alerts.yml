@@ -188,7 +188,7 @@ groups:
           summary: Verifying {{ $labels.consumer }} in {{ $labels.database }} has given an unknown result for a day
           runbook_url: http://localhost:3000/runbooks.html#outboxverifyunknown
 
-      # The extra hour allows for a daily schedule. Does not fire for a consumer that has never been verified.
+      # The extra hour allows for a daily schedule. Does not fire for a consumer that has no verification result.
       - alert: OutboxVerifyStale
         expr: min without (instance, pod) (outbox_verify_age_seconds) > 86400
         for: 1h

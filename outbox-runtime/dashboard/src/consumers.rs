@@ -96,7 +96,7 @@ pub(super) async fn show(
 }
 
 fn verification(consumer: &ConsumerHealth) -> Markup {
-    let Some(last) = &consumer.verification else { return html! { p.muted { "Never verified." } } };
+    let Some(last) = &consumer.verification else { return html! { p.muted { "Not verified." } } };
     let tone = match last.verdict {
         Verdict::Complete => "good",
         Verdict::Lost => "problem",

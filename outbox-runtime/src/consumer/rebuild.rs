@@ -170,6 +170,7 @@ fn restart(instance: &Instance, logs: &Logs, entry: &mut Entry) {
         accepts_partial_history: instance.config.accept_partial_history,
         joins_mid_stream: false,
         unknown: None,
+        verification: None,
         ..old
     };
     entry.record.add_aggregates(instance.config.aggregates.as_ref(), entry.now);

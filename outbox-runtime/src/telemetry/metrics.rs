@@ -214,11 +214,11 @@ define_metrics! {
     OLDEST_PARKED_SECONDS: Gauge("outbox_consumer_oldest_parked_seconds", ["database", "consumer", "reason"]),
         "Time that the oldest parked event has been waiting.";
 
-    /// NaN if the consumer has never been verified.
+    /// NaN if the consumer has no verification result.
     VERIFY_RESULT: Gauge("outbox_verify_result", ["database", "consumer"]),
         "Result of the last verification: 0 if complete, 1 if unknown, 2 if events are lost.";
 
-    /// NaN if the consumer has never been verified.
+    /// NaN if the consumer has no verification result.
     VERIFY_AGE_SECONDS: Gauge("outbox_verify_age_seconds", ["database", "consumer"]),
         "Time since the start of the last verification whose result was stored.";
 

@@ -169,3 +169,20 @@ async fn projection_must_rebuild_instead(db: TestDb) {
     assert!(matches!(refused, Err(VerifyError::RebuildRequired)), "{refused:?}");
     assert_eq!(db.rows("consumer_parked").await, 0);
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn rebuild_clears_a_stored_loss(db: TestDb) {
+    let (_, live) = shop(&db, 1, 2).await;
+    let projection = || {
+        let builder = Projection::builder(db.conn.clone(), "billing").log(db.conn.clone());
+        builder.on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(()))
+    };
+    run_and_stop(projection().into(), &live).await;
+    db.run("UPDATE consumer_processed SET missed_type = 'order.placed'").await;
+    assert_eq!(verify(&db).await.verdict(), Verdict::Lost);
+    assert!(admin::consumer_health(&db.conn).await.unwrap()[0].verification.is_some());
+
+    let rebuilt = within(projection().rebuild(async |_: &Tx| Ok(()))).await.unwrap();
+    assert!(rebuilt.omitted.is_empty());
+    assert_eq!(admin::consumer_health(&db.conn).await.unwrap()[0].verification, None);
+}

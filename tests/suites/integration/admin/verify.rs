@@ -418,6 +418,25 @@ async fn expired_evidence_is_unknown_until_acknowledged(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
+async fn acknowledging_expired_evidence_is_refused_while_an_event_is_missing(db: TestDb) {
+    let (ids, live) = shop(&db, 1, 3).await;
+    let consumer = || billing(&db).order(OrderPolicy::Ignore);
+    run_and_stop(consumer(), &live).await;
+    expire(&db, consumer()).await;
+    raise(&db.conn, ids[0], 1).await;
+    publish(&db).await;
+    let report = verify(&db).await;
+    let refused = verification(&db).outbox(db.conn.clone()).resolve(&report, Action::Acknowledge, AUDIT).await;
+    assert!(matches!(refused, Err(VerifyError::UnresolvedEvents)), "{refused:?}");
+    assert_report(&verify(&db).await, Verdict::Lost, &["1 missing", "3 unknown"]);
+
+    assert_eq!(repair(&db).await.1, 1);
+    run_parked(&db, consumer()).await;
+    assert_eq!(acknowledge(&db).await, 3);
+    assert_report(&verify(&db).await, Verdict::Complete, &[]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn regular_verification_stays_complete_across_both_cleanups(db: TestDb) {
     let (ids, mut live) = shop(&db, 1, 1).await;
     let consumer = || billing(&db).order(OrderPolicy::Ignore);

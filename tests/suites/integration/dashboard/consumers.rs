@@ -73,7 +73,7 @@ async fn unhandled_event_and_last_verification_are_shown() {
     db.run("UPDATE consumer_processed SET missed_type = 'order.placed'").await;
     let site = Site::start(&db.conn).await;
     site.get("reader", &format!("event?id={}", live[0].context.event_id)).await.assert(200, ">unhandled<");
-    site.get("reader", PAGE).await.assert(200, "Never verified");
+    site.get("reader", PAGE).await.assert(200, "Not verified");
     let _report = Verify::new(db.conn.clone(), "billing").outbox(db.conn.clone()).run().await.unwrap();
     site.get("reader", PAGE).await.assert(200, ">lost<");
     site.get("reader", "overview").await.assert(200, "has lost 1 event");
