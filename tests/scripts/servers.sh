@@ -12,6 +12,8 @@ create_scratch_directory() {
   ((shm_gib < 16 || memory_gib < 16)) || parent=/dev/shm
   SCRATCH=$(mktemp -d -p "${1:-$parent}" outbox.XXXXXX)
   chmod 755 "$SCRATCH"
+  export OUTBOX_TEST_PORTS=$SCRATCH/ports
+  mkdir "$OUTBOX_TEST_PORTS"
   trap stop_servers EXIT
 }
 
