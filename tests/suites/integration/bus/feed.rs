@@ -230,7 +230,10 @@ async fn lose_tail(db: &TestDb) -> (DatabaseSource, Incoming) {
     let lost = next(&mut source).await;
     let hex = new.map(|event| event.context.event_id.simple().to_string()).concat();
     let ids = format!("{}{hex}'", db.by_kind("X'", r"'\x", "X'"));
-    db.run(&format!("UPDATE outbox_feed SET stamp = stamp - 1, event_ids = {ids} WHERE first_position = 1")).await;
+    // No statement outlives a crash. Without the lock, one poll could see both the old tail and later events.
+    let lock = db.by_kind("", "LOCK TABLE outbox_feed;", "");
+    db.run(&format!("{lock} UPDATE outbox_feed SET stamp = stamp - 1, event_ids = {ids} WHERE first_position = 1"))
+        .await;
     (source, lost)
 }
 
