@@ -3,11 +3,7 @@
 //! Run `cargo test -p versioning --test mistakes -- --nocapture` to see the messages.
 #![allow(missing_docs, clippy::print_stdout, clippy::unwrap_used, reason = "example code")]
 
-use outbox_runtime::{
-    event::EventDescriptor,
-    prelude::*,
-    schema::{LockProblem, SchemaLock},
-};
+use outbox_runtime::{event::EventDescriptor, prelude::*, schema::SchemaLock};
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub enum Currency {
@@ -41,9 +37,10 @@ fn changed_values_are_rejected() {
     let lock = SchemaLock::new(concat!(env!("CARGO_MANIFEST_DIR"), "/schemas"));
     let mut problems = lock.check_events(EventDescriptor::all()).unwrap_err().problems;
     // This file does not declare the other events.
-    problems.retain(|problem| !matches!(problem, LockProblem::Deleted { .. }));
+    problems.retain(|problem| !problem.contains("is no longer declared"));
     for problem in &problems {
         println!("{problem}\n");
     }
-    assert!(matches!(problems[..], [LockProblem::ValueChanged { .. }, LockProblem::ValueChanged { .. }]));
+    assert_eq!(problems.len(), 2);
+    assert!(problems.iter().all(|problem| problem.contains(" differently")));
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     args::LockCommand,
     error::{CliError, EXIT_PROBLEMS_FOUND},
-    output::{Output, plural, table},
+    output::Output,
     titles::add_titles,
 };
 
@@ -61,35 +61,13 @@ pub(super) fn run(command: &LockCommand) -> Result<Output, CliError> {
 
 fn check(lock: &SchemaLock) -> Output {
     match lock.check() {
-        Ok(report) => {
-            let mut text = format!(
-                "{} the lock files.",
-                plural(report.event_types as u64, "event type matches", "event types match")
-            );
-            let rows = report.added.iter().map(|added| vec![added.event_type.clone(), added.version.to_string()]);
-            if !report.added.is_empty() {
-                text = format!("{text}\n\n{}", table(&["ADDED", "VERSION"], rows));
-            }
-            if !report.outdated.is_empty() {
-                let types = report.outdated.join(", ");
-                text = format!("{text}\n\nRun `outbox schema add` to update descriptions and redaction rules: {types}");
-            }
-            let added: Vec<_> = report
-                .added
-                .iter()
-                .map(|added| json!({ "event_type": added.event_type, "version": added.version }))
-                .collect();
-            let json = json!({
-                "event_types": report.event_types,
-                "added": added,
-                "outdated": report.outdated,
-                "problems": [],
-            });
-            Output::new(text, json)
+        Ok(notes) => {
+            let text = format!("The events match the lock files.\n\n{}", notes.join("\n"));
+            Output::new(text.trim_end().to_owned(), json!({ "notes": notes, "problems": [] }))
         }
         Err(error) => {
-            let problems: Vec<_> = error.problems.iter().map(ToString::to_string).collect();
-            Output { exit_code: EXIT_PROBLEMS_FOUND, ..Output::new(error.to_string(), json!({ "problems": problems })) }
+            let output = Output::new(error.to_string(), json!({ "problems": error.problems }));
+            Output { exit_code: EXIT_PROBLEMS_FOUND, ..output }
         }
     }
 }

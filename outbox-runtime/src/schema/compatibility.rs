@@ -9,13 +9,12 @@ use serde_json::{Map, Value};
 use super::normalize::fingerprint;
 
 /// The compatibility of a schema version with its predecessor.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Compatibility {
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Compatibility {
     /// Whether consumers that use the old schema may fail to read new payloads.
-    pub breaks_consumers: bool,
+    pub(super) breaks_consumers: bool,
     /// Whether old payloads may need upcasting to match the new schema.
-    pub breaks_producers: bool,
+    breaks_producers: bool,
 }
 
 impl Compatibility {

@@ -44,11 +44,9 @@ mod samples;
 mod suggest;
 mod value;
 
-pub use compatibility::Compatibility;
-#[doc(hidden)]
-pub use lock::LockedVersion;
-pub use lock::{LockError, LockProblem, LockReport, SchemaLock};
+pub use lock::{LockError, SchemaLock};
 
+#[doc(hidden)]
 pub use crate::event::diff::diff;
 
 /// Asserts that the schemas of all events match their lock files.
@@ -74,12 +72,12 @@ macro_rules! assert_schemas_locked {
     ($directory:expr $(,)?) => {{
         let manifest_dir = ::std::path::Path::new(::core::env!("CARGO_MANIFEST_DIR"));
         match $crate::schema::SchemaLock::from_env(manifest_dir.join($directory)).check() {
-            ::core::result::Result::Ok(report)
-                if report.added.is_empty() && report.outdated.is_empty() && report.notes.is_empty() => {}
             // Write to stderr directly, because the test harness hides `eprintln!` output of passing tests.
-            ::core::result::Result::Ok(report) => {
+            ::core::result::Result::Ok(notes) => {
                 use ::std::io::Write as _;
-                let _ = ::std::writeln!(::std::io::stderr(), "\n{report}");
+                for note in notes {
+                    let _ = ::std::writeln!(::std::io::stderr(), "note: {note}");
+                }
             }
             ::core::result::Result::Err(error) => ::core::panic!("\n\n{error}\n"),
         }

@@ -9,7 +9,6 @@ use outbox_runtime::{
         REDELIVERY_HEADER, TENANT_HEADER,
     },
     prelude::*,
-    schema::LockProblem,
 };
 use sea_orm::DbBackend;
 use serde_json::{Value, json};
@@ -124,10 +123,10 @@ fn lock_files_of_0_1_are_accepted_and_enforced() {
         fs::write(locks.path().join(name), text).unwrap();
     }
     let events = || EventDescriptor::all().filter(|event| event.event_type.starts_with("released."));
-    let report = locks.lock().check_events(events()).unwrap_or_else(|error| panic!("{error}"));
-    assert_eq!(report.event_types, 2);
+    locks.lock().check_events(events()).unwrap_or_else(|error| panic!("{error}"));
+    assert_eq!(events().count(), 2);
 
     locks.replace("released.placed.json", r#""v1": "{ order_id: 3,"#, r#""v1": "{ order_id: 4,"#);
-    let (problem, text) = single_problem(locks.lock().check_events(events()));
-    assert!(matches!(problem, LockProblem::ValueChanged { .. }), "{text}");
+    let text = single_problem(locks.lock().check_events(events()));
+    assert!(text.starts_with("stored events of `released.placed` version 1 would be"), "{text}");
 }

@@ -24,7 +24,7 @@
 use outbox_runtime::{
     Envelope,
     event::{DecodeError, EventDescriptor},
-    schema::{LockError, LockProblem, LockReport, SchemaLock},
+    schema::{LockError, SchemaLock},
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -236,7 +236,7 @@ impl Reader {
         })
     }
 
-    fn lock(&self, directory: &TempDir) -> Result<LockReport, LockError> {
+    fn lock(&self, directory: &TempDir) -> Result<Vec<String>, LockError> {
         SchemaLock::new(directory.path()).add_missing(true).check_events(std::iter::once(self.descriptor()))
     }
 }
@@ -268,7 +268,8 @@ fn check(expected: Expected, stored: &[Stored], before: &Reader, after: &Reader,
             (Some(change), Ok(_)) => Some(format!("the lock passes although {change}")),
             (None, Ok(_)) if needs_version => Some("the lock passes although the schema changed".to_owned()),
             (None, Err(error)) if needs_version => {
-                let is_reported = error.problems.iter().any(|problem| matches!(problem, LockProblem::Changed { .. }));
+                let is_reported =
+                    error.problems.iter().any(|problem| problem.contains("changed without a new version"));
                 (!is_reported).then(|| format!("the lock fails without reporting the changed schema: {error}"))
             }
             (None, Err(error)) => Some(format!("the lock fails although no stored value changes: {error}")),

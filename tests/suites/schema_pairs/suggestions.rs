@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outbox_runtime::{
     Envelope,
     prelude::{BoxError, EventContext},
-    schema::{LockProblem, SchemaLock},
+    schema::SchemaLock,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -63,7 +63,7 @@ macro_rules! incompatible {
                 let (directory, suggestion) = suggest(&before::v1::READER, &after::v1::READER);
                 assert!(!suggestion.contains("compatible"), "{suggestion}");
                 let error = after::v2::READER.lock(&directory).unwrap_err();
-                assert!(error.problems.iter().any(|one| matches!(one, LockProblem::NotCompatible { .. })), "{error}");
+                assert!(error.problems.iter().any(|one| one.contains("is declared compatible with")), "{error}");
             }
         }
     };
@@ -74,8 +74,9 @@ fn suggest(before: &Reader, after: &Reader) -> (TempDir, String) {
     let directory = tempfile::tempdir().unwrap();
     before.lock(&directory).unwrap_or_else(|error| panic!("{error}"));
     let error = after.lock(&directory).unwrap_err();
-    let [LockProblem::Changed { suggestion, .. }] = &error.problems[..] else { panic!("{error}") };
-    (directory, suggestion.clone())
+    let [problem] = &error.problems[..] else { panic!("{error}") };
+    let suggestion = problem.lines().map(str::trim).find(|line| line.starts_with("#[changed("));
+    (directory, suggestion.unwrap_or_else(|| panic!("{error}")).to_owned())
 }
 
 /// Asserts that `changes` results from filling in every placeholder of `suggestion`.

@@ -9,40 +9,48 @@ use std::{
     path::Path,
 };
 
-use super::error::LockProblem;
+use super::error::file_problem;
 use crate::event::{AggregateDescriptor, is_shared_sequence};
 
 const FILE_NAME: &str = "aggregates.txt";
 
-pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problems: &mut Vec<LockProblem>) {
+pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problems: &mut Vec<String>) {
     let path = directory.join(FILE_NAME);
-    let io_error = |source| LockProblem::Io { path: path.clone(), source };
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        Err(source) => return problems.push(io_error(source)),
+        Err(error) => return problems.push(file_problem(&path, error)),
     };
     let mut lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     check_shared_names(AggregateDescriptor::all(), &lines, &path, problems);
     let locked: BTreeSet<&str> = lines.iter().copied().collect();
     let names: Vec<String> = AggregateDescriptor::all().flat_map(locked_names).collect();
     let declared: BTreeSet<&str> = names.iter().map(String::as_str).collect();
-    let removed = locked.difference(&declared);
-    problems.extend(removed.map(|name| LockProblem::AggregateRenamed { name: (*name).to_owned(), path: path.clone() }));
+    for name in locked.difference(&declared) {
+        problems.push(format!(
+            "locked aggregate name `{name}` is no longer used; if the aggregate was renamed, add `formerly = \"{}\"` \
+             so that its sequences do not restart at 1; if it was deleted or its `sequence` changed, remove the name \
+             from {}",
+            name.split(' ').next().unwrap_or_default(),
+            path.display()
+        ));
+    }
     let missing: Vec<&str> = declared.difference(&locked).copied().collect();
     if missing.is_empty() {
         return;
     }
     if !add_missing {
-        let missing = missing.into_iter().map(str::to_owned);
-        problems.extend(missing.map(|name| LockProblem::AggregateNotLocked { name, path: path.clone() }));
+        let path = path.display();
+        problems.extend(missing.into_iter().map(|name| {
+            format!("aggregate name `{name}` is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit {path}")
+        }));
         return;
     }
     lines.extend(missing);
     lines.sort_unstable();
     let lines: String = lines.into_iter().flat_map(|name| [name, "\n"]).collect();
-    if let Err(source) = fs::create_dir_all(directory).and_then(|()| fs::write(&path, lines)) {
-        problems.push(io_error(source));
+    if let Err(error) = fs::create_dir_all(directory).and_then(|()| fs::write(&path, lines)) {
+        problems.push(file_problem(&path, error));
     }
 }
 
@@ -64,7 +72,7 @@ fn check_shared_names(
     aggregates: impl Iterator<Item = &'static AggregateDescriptor>,
     lines: &[&str],
     path: &Path,
-    problems: &mut Vec<LockProblem>,
+    problems: &mut Vec<String>,
 ) {
     let mut by_name: BTreeMap<String, Vec<&'static str>> = BTreeMap::new();
     for aggregate in aggregates {
@@ -76,7 +84,14 @@ fn check_shared_names(
         let allowed = lines.iter().filter(|line| **line == name).count().max(1);
         if roots.len() > allowed {
             roots.sort_unstable();
-            problems.push(LockProblem::AggregatesShareName { name, roots, path: path.to_owned() });
+            let (roots, path) = (roots.join("` and `"), path.display());
+            problems.push(format!(
+                "`{roots}` share the sequence name `{name}`, so aggregates with equal IDs would share a sequence\n\
+                 help: give the aggregate that has no stored events a `name` that no other uses as `name` or \
+                 `formerly`\n\
+                 help: if their IDs never overlap or they use the same table, list `{name}` in {path} once per \
+                 aggregate, on separate lines"
+            ));
         }
     }
 }
@@ -107,10 +122,9 @@ mod tests {
         for lines in 0..=3 {
             let mut problems = Vec::new();
             check_shared_names(ROOTS.iter(), &vec!["bill"; lines], Path::new(FILE_NAME), &mut problems);
-            let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
-            assert_eq!(messages.len(), usize::from(lines < 3), "{lines}: {messages:?}");
+            assert_eq!(problems.len(), usize::from(lines < 3), "{lines}: {problems:?}");
             let all = "`a::Bill` and `b::Invoice` and `d::Bill` share";
-            assert!(messages.iter().all(|text| text.starts_with(all)), "{messages:?}");
+            assert!(problems.iter().all(|text| text.starts_with(all)), "{problems:?}");
         }
     }
 }

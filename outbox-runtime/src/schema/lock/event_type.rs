@@ -9,15 +9,14 @@ use serde_json::Value;
 
 use super::{
     declared::{DeclaredVersion, declared_versions, type_names},
-    error::LockProblem,
+    error::location,
     file::{LockEntry, LockFile},
-    metadata::{leaked_fields, refresh_metadata},
+    metadata::{leaked_fields, redaction_problem, refresh_metadata},
     open_enums::{find_open, widen},
-    report::{LockReport, LockedVersion},
     values::{ValueChecker, has_same_values},
 };
 use crate::{
-    event::{DecodeError, Envelope, EventDescriptor, INVALID_CHANGE, UpcasterError, diff::diff},
+    event::{DecodeError, Envelope, EventDescriptor, INVALID_CHANGE, UpcasterError, chain, diff::diff},
     schema::{
         compatibility::{Compatibility, Strictness, check_readable, find_paths, is_equivalent, is_renamed},
         suggest::suggest_changed_attribute,
@@ -31,6 +30,9 @@ pub(super) struct LockOptions<'a> {
     pub(super) is_accepted: bool,
     pub(super) allow_missing_upcasters: bool,
 }
+
+/// The versions that a check adds, each with its compatibility if it has a predecessor.
+type AddedVersions = BTreeMap<u16, Option<Compatibility>>;
 
 /// Checks the lock file for one current or former name of an event type.
 struct FileChecker<'a> {
@@ -48,21 +50,28 @@ pub(super) fn check_event_type(
     options: &LockOptions<'_>,
     event_type: &str,
     descriptors: &[&'static EventDescriptor],
-    report: &mut LockReport,
-    problems: &mut Vec<LockProblem>,
+    notes: &mut Vec<String>,
+    problems: &mut Vec<String>,
 ) {
     let declared = &declared_versions(descriptors);
     let Some(latest) = descriptors.last() else { return };
     // Older versions revert the same change, so only the newest one is reported.
     for DeclaredVersion { event, source_schema, .. } in declared.values().rev() {
         if let Some(Value::String(message)) = source_schema.get(INVALID_CHANGE) {
-            return problems.push(LockProblem::InvalidChange { rust_path: event.rust_path, message: message.clone() });
+            return problems.push(format!(
+                "invalid changelog of `{}`: {message}\n\
+                 help: use JSON names after the first field, `.*` for the values of a map, `pay.type::A` for a tagged \
+                 variant and `pay[type = A].x` for its field\n\
+                 help: if no path describes the change, keep the old type under another name and use \
+                 `retyped(field: OldType, with = path)`",
+                event.rust_path
+            ));
         }
     }
     let problem_count = problems.len();
     let current = LockFile::read(options.directory, event_type);
     let last_locked = current.ok().and_then(|file| file.versions.into_keys().last()).unwrap_or(0);
-    let (mut changed, mut added, mut notes) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut changed, mut added, mut remarks) = (Vec::new(), AddedVersions::new(), Vec::new());
     for name in descriptors.iter().flat_map(|event| type_names(event)).collect::<BTreeSet<_>>() {
         let mut file = match LockFile::read(options.directory, name) {
             Ok(file) => file,
@@ -70,7 +79,7 @@ pub(super) fn check_event_type(
         };
         let (stored, count) = (file.versions.clone(), problems.len());
         let checker = FileChecker { event_type: name, declared, latest, options };
-        // Add examples before checking, because they may resolve a `MissingExample` problem.
+        // Add examples before checking, because they may be the ones that a version lacks.
         if name == event_type && options.add_missing {
             add_examples(&mut file, declared);
         }
@@ -80,7 +89,7 @@ pub(super) fn check_event_type(
             added = checker.add_versions(&mut file);
         }
         if problems.len() == count {
-            let (is_accepted, notes) = (options.is_accepted, &mut notes);
+            let (is_accepted, notes) = (options.is_accepted, &mut remarks);
             ValueChecker { event_type: name, declared, is_accepted, last_locked, problems, notes }.check(&mut file);
             let leak = checker.check_new_version(descriptors, &file, last_locked).filter(|_| !is_accepted);
             problems.extend(refresh_metadata(name, descriptors, is_accepted, &mut file).into_iter().chain(leak));
@@ -91,10 +100,12 @@ pub(super) fn check_event_type(
             }
             let gains_samples = |stored: &LockEntry| stored.samples.is_empty() && !entry.samples.is_empty();
             if !options.add_missing && stored.get(&version).is_none_or(gains_samples) {
-                let compatibility =
-                    added.iter().find(|added| added.version == version).and_then(|new| new.compatibility);
-                let (event_type, path) = (name.to_owned(), file.path.clone());
-                problems.push(LockProblem::NotLocked { event_type, version, path, compatibility });
+                let change = added.get(&version).copied().flatten().map(|change| format!(" (the change is {change})"));
+                let (path, change) = (file.path.display(), change.unwrap_or_default());
+                problems.push(format!(
+                    "`{name}` version {version} is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit \
+                     {path}{change}"
+                ));
             }
         }
         if file.versions != stored {
@@ -105,7 +116,9 @@ pub(super) fn check_event_type(
         return;
     }
     if !options.add_missing {
-        return report.outdated.extend(changed.iter().map(|(checker, _)| checker.event_type.to_owned()));
+        return notes.extend(changed.iter().map(|(checker, _)| {
+            format!("the lock file of `{}` is outdated; run `OUTBOX_LOCK=add cargo test`", checker.event_type)
+        }));
     }
     for (checker, file) in changed {
         match file.write() {
@@ -114,9 +127,20 @@ pub(super) fn check_event_type(
             Err(problem) => problems.push(problem),
         }
     }
-    notes.extend(added.last().and_then(|added| wide_integer_note(event_type, declared.get(&added.version)?)));
-    report.added.extend(added);
-    report.notes.extend(notes);
+    note_added_versions(event_type, &added, notes);
+    notes.extend(remarks);
+    notes.extend(added.keys().last().and_then(|version| wide_integer_note(event_type, declared.get(version)?)));
+}
+
+fn note_added_versions(event_type: &str, added: &AddedVersions, notes: &mut Vec<String>) {
+    for (version, change) in added {
+        let change = change.map(|change| format!(", {change}")).unwrap_or_default();
+        notes.push(format!("`{event_type}` version {version} added{change}"));
+    }
+    if let Some(breaks_consumers) = added.values().flatten().map(|change| change.breaks_consumers).max() {
+        let others = if breaks_consumers { ", including those in other languages" } else { "" };
+        notes.push(format!("deploy the consumers of `{event_type}` first{others}"));
+    }
 }
 
 /// Lists the integers that can exceed JavaScript's `Number.MAX_SAFE_INTEGER`.
@@ -147,11 +171,14 @@ fn add_examples(file: &mut LockFile, declared: &BTreeMap<u16, DeclaredVersion>) 
 
 impl FileChecker<'_> {
     /// Checks the locked schemas against the code and, if they match, checks their payloads.
-    fn check_file(&self, file: &LockFile, problems: &mut Vec<LockProblem>) {
-        let latest = self.latest.latest_version;
+    fn check_file(&self, file: &LockFile, problems: &mut Vec<String>) {
+        let (event_type, latest) = (self.event_type, self.latest.latest_version);
         if let Some((&locked, _)) = file.versions.last_key_value().filter(|(locked, _)| **locked > latest) {
-            let event_type = self.event_type.to_owned();
-            return problems.push(LockProblem::VersionDecreased { event_type, locked, declared: latest });
+            return problems.push(format!(
+                "`{event_type}` was lowered to version {latest}, but version {locked} is locked and may have stored \
+                 events; restore it and revert the change in a new version {}",
+                locked.saturating_add(1)
+            ));
         }
         let problem_count = problems.len();
         // Start with the latest version. Older versions are derived from it, so a change to it would otherwise be
@@ -162,38 +189,42 @@ impl FileChecker<'_> {
             if is_equivalent(&locked.schema, writer_schema) {
                 continue;
             }
-            let differences = diff(&locked.schema, writer_schema);
-            let (event_type, rust_path) = (self.event_type.to_owned(), event.rust_path);
+            let (differences, rust_path) = (diff(&locked.schema, writer_schema).join("\n  "), event.rust_path);
             if version == latest {
                 let widened = widen(&locked.schema, &locked.open, writer_schema, &find_open(declared));
                 let is_compatible = check_readable(&widened, writer_schema, Strictness::Additive).is_ok();
-                let suggestion =
-                    suggest_changed_attribute(version.saturating_add(1), &locked.schema, writer_schema, is_compatible);
+                let next = version.saturating_add(1);
+                let suggestion = suggest_changed_attribute(next, &locked.schema, writer_schema, is_compatible);
                 let compatibility = Compatibility::between(&locked.schema, writer_schema, reader_schema);
-                problems.push(LockProblem::Changed {
-                    event_type,
-                    version,
-                    rust_path,
-                    differences,
-                    suggestion,
-                    compatibility,
-                });
-                return;
+                return problems.push(format!(
+                    "`{event_type}` changed without a new version: `{rust_path}` no longer matches locked version \
+                     {version}\n  {differences}\n\
+                     help: assuming that Rust names and types match the JSON, set `version = {next}` and add\n  \
+                     {suggestion}\n\
+                     note: this change is {compatibility}"
+                ));
             }
             // Schemas omit aliases, so only the samples show whether former names are still read.
             if is_renamed(&locked.schema, writer_schema) && has_same_values(declared, version, locked) {
                 continue;
             }
             if let Err(field_path) = check_readable(reader_schema, &locked.schema, Strictness::Lossless) {
-                let from_changelog = locked.from_changelog;
-                problems.push(LockProblem::ChangelogMismatch {
-                    event_type,
-                    version,
-                    rust_path,
-                    field_path,
-                    differences,
-                    from_changelog,
-                });
+                let provenance = if locked.from_changelog {
+                    "was reconstructed from an earlier changelog and may be wrong; if stored payloads match the \
+                     current changelog, remove this version from the lock file, lock it again and restore its \
+                     `\"examples\"`"
+                } else {
+                    "is authoritative, because it was recorded while this version was the latest"
+                };
+                problems.push(format!(
+                    "the changelog of `{event_type}` does not match locked version {version}: stored payloads would \
+                     not decode correctly{}\n  {differences}\n\
+                     help: fix the `#[changed(…)]` attributes of `{rust_path}`; if a nested type changed, declare the \
+                     change with a path for each field that uses the type, as in `renamed(lines.qty => quantity)`, or \
+                     keep the old type under another name and use `retyped(field: OldType, with = path)`\n\
+                     note: the locked schema {provenance}",
+                    location(&field_path)
+                ));
             }
         }
         if problems.len() == problem_count {
@@ -204,7 +235,7 @@ impl FileChecker<'_> {
     /// Checks the latest version, which is the only one emitted, against every reader that it claims to support.
     ///
     /// Also checks each step in between, because a later version can reuse the name of a field that one has removed.
-    fn check_compatible_version(&self, file: &LockFile) -> Option<LockProblem> {
+    fn check_compatible_version(&self, file: &LockFile) -> Option<String> {
         let latest = self.latest.latest_version;
         let declared = |version: u16| self.declared.get(&version).map(|declared| &declared.writer_schema);
         // A reconstructed version shares the current nested types and attributes. Deployed readers do not.
@@ -225,8 +256,14 @@ impl FileChecker<'_> {
                 }
                 None => (String::new(), vec![format!("version {reader} has neither a struct nor a locked schema")]),
             };
-            let event_type = self.event_type.to_owned();
-            Some(LockProblem::NotCompatible { event_type, version, reader, field_path, differences })
+            let (event_type, location, differences) =
+                (self.event_type, location(&field_path), differences.join("\n  "));
+            Some(format!(
+                "`{event_type}` version {version} is declared compatible with version {reader}, but its readers may \
+                 fail or lose data{location}\n  {differences}\n\
+                 help: remove `compatible` from the `#[changed(…)]` attribute of this change, and deploy consumers \
+                 first"
+            ))
         })
     }
 
@@ -241,39 +278,52 @@ impl FileChecker<'_> {
         descriptors: &[&'static EventDescriptor],
         file: &LockFile,
         last_locked: u16,
-    ) -> Option<LockProblem> {
+    ) -> Option<String> {
         let (&version, latest) = self.declared.last_key_value()?;
         let earlier = file.versions.iter().filter(|(number, _)| (last_locked..version).contains(number));
         let fields: BTreeSet<_> =
             earlier.flat_map(|(&number, entry)| leaked_fields(descriptors, latest, number, entry)).collect();
-        let (event_type, fields) = (self.event_type.to_owned(), Vec::from_iter(fields));
-        (!fields.is_empty()).then_some(LockProblem::RedactionRemoved { event_type, version, fields })
+        (!fields.is_empty()).then(|| redaction_problem(self.event_type, version, &Vec::from_iter(fields)))
     }
 
     /// Checks that the examples of every locked version upcast to the latest version.
-    fn check_payloads(&self, file: &LockFile, problems: &mut Vec<LockProblem>) {
+    fn check_payloads(&self, file: &LockFile, problems: &mut Vec<String>) {
+        let (event_type, path) = (self.event_type, file.path.display());
         for (&version, locked) in &file.versions {
-            let (event_type, path) = (self.event_type.to_owned(), file.path.clone());
             if locked.payloads().is_empty() {
-                problems.push(LockProblem::MissingExample { event_type, version, path });
-                continue;
+                problems.push(format!(
+                    "cannot generate an example payload for `{event_type}` version {version}; add one to that \
+                     version's `\"examples\": […]` in {path}, or add `#[schemars(example = …)]` to the latest struct \
+                     and run `OUTBOX_LOCK=add cargo test`"
+                ));
             }
             let failure = locked.payloads().iter().find_map(|payload| {
                 let failure = self.decode(version, payload).err()?;
                 let is_allowed = self.options.allow_missing_upcasters
                     && matches!(UpcasterError::cause_of(&failure), Some(UpcasterError::Missing { .. }));
-                (!is_allowed).then(|| (payload.clone(), Box::new(failure)))
+                (!is_allowed).then_some((payload, failure))
             });
-            if let Some((payload, source)) = failure {
-                if let Some(error) = UpcasterError::cause_of(&source) {
-                    // Every version before the step would report the same problem.
-                    return problems.push(LockProblem::Upcaster(error.clone()));
-                }
-                if let DecodeError::OlderVersion { oldest, .. } = *source {
-                    return problems.push(LockProblem::VersionExcluded { event_type, version, since: oldest });
-                }
-                problems.push(LockProblem::ExampleFailed { event_type, version, payload, path, source });
+            let Some((payload, failure)) = failure else { continue };
+            if let Some(error) = UpcasterError::cause_of(&failure) {
+                // Every version before the step would report the same problem.
+                return problems.push(format!(
+                    "{error}\nnote: if only consumers supply this step, set `SchemaLock::allow_missing_upcasters`"
+                ));
             }
+            if let DecodeError::OlderVersion { oldest, .. } = failure {
+                return problems.push(format!(
+                    "`{event_type}` version {version} is locked and may have stored events, but `since = {oldest}` \
+                     excludes it\n\
+                     help: lower `since` to {version}, and describe each later version with `#[changed(…)]`"
+                ));
+            }
+            problems.push(format!(
+                "failed to decode a test payload of `{event_type}` version {version}: {}\n  {payload}\n\
+                 note: events with such a payload would be quarantined\n\
+                 help: fix the upcaster or, if this payload cannot occur, add realistic payloads to that version's \
+                 `\"examples\": […]` in {path}",
+                chain(&failure)
+            ));
         }
     }
 
@@ -282,8 +332,8 @@ impl FileChecker<'_> {
     }
 
     /// Adds the declared versions that `file` lacks, without samples.
-    fn add_versions(&self, file: &mut LockFile) -> Vec<LockedVersion> {
-        let mut added = Vec::new();
+    fn add_versions(&self, file: &mut LockFile) -> AddedVersions {
+        let mut added = AddedVersions::new();
         for (&number, DeclaredVersion { writer_schema, reader_schema, examples, .. }) in self.declared {
             if file.versions.contains_key(&number) {
                 continue;
@@ -298,7 +348,7 @@ impl FileChecker<'_> {
                 ..LockEntry::default()
             };
             file.versions.insert(number, entry);
-            added.push(LockedVersion { event_type: self.event_type.to_owned(), version: number, compatibility });
+            added.insert(number, compatibility);
         }
         added
     }

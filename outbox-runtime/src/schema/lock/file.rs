@@ -10,7 +10,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::error::LockProblem;
+use super::error::file_problem;
 use crate::schema::{
     descriptions::Descriptions,
     normalize::{normalize, sort_keys},
@@ -179,35 +179,32 @@ pub(super) struct LockFile {
 }
 
 impl LockFile {
-    pub(super) fn read(directory: &Path, event_type: &str) -> Result<Self, LockProblem> {
+    pub(super) fn read(directory: &Path, event_type: &str) -> Result<Self, String> {
         let path = directory.join(format!("{event_type}.json"));
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(Self { path, versions: BTreeMap::new() });
             }
-            Err(source) => return Err(LockProblem::Io { path, source }),
+            Err(error) => return Err(file_problem(&path, error)),
         };
-        match parse(&text) {
-            Ok(versions) => Ok(Self { path, versions }),
-            Err(source) => Err(LockProblem::Io { path, source: source.into() }),
-        }
+        let versions = parse(&text).map_err(|error| file_problem(&path, error))?;
+        Ok(Self { path, versions })
     }
 
     /// Replaces the file atomically, so that concurrent tests never read a partial file.
-    pub(super) fn write(&self) -> Result<(), LockProblem> {
-        let io_error = |source| LockProblem::Io { path: self.path.clone(), source };
+    pub(super) fn write(&self) -> Result<(), String> {
         // Format the outer object manually to keep the versions in numeric order.
         let mut versions = Vec::new();
         for (version, entry) in &self.versions {
-            let schema = entry.to_text().map_err(|error| io_error(error.into()))?;
+            let schema = entry.to_text().map_err(|error| file_problem(&self.path, error))?;
             versions.push(format!("  \"{version}\": {}", schema.replace('\n', "\n  ")));
         }
         let text = format!("{{\n{}\n}}\n", versions.join(",\n"));
         let temp_id = NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed);
         let temp_path = self.path.with_extension(format!("json.{}-{temp_id}", std::process::id()));
         let written = self.path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&temp_path, text));
-        written.and_then(|()| fs::rename(&temp_path, &self.path)).map_err(io_error)
+        written.and_then(|()| fs::rename(&temp_path, &self.path)).map_err(|error| file_problem(&self.path, error))
     }
 }
 
@@ -217,8 +214,8 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<u16, LockEntry>, serde_json::
 }
 
 /// Returns the event types that have a lock file, in sorted order.
-pub(super) fn list_event_types(directory: &Path) -> Result<Vec<String>, LockProblem> {
-    let io_error = |source| LockProblem::Io { path: directory.to_owned(), source };
+pub(super) fn list_event_types(directory: &Path) -> Result<Vec<String>, String> {
+    let io_error = |error: io::Error| file_problem(directory, error);
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -3,13 +3,12 @@
 use std::{path::Path, process::Command};
 
 use super::{
-    error::LockProblem,
     file::{LockEntry, LockFile, Sample, parse},
     metadata::revealed_fields,
 };
 
-pub(super) fn check_against_revision(directory: &Path, revision: &str, problems: &mut Vec<LockProblem>) {
-    let git_error = |message| LockProblem::Git { revision: revision.to_owned(), message };
+pub(super) fn check_against_revision(directory: &Path, revision: &str, problems: &mut Vec<String>) {
+    let git_error = |message: String| format!("failed to read the lock files of `{revision}`: {message}");
     // The directory may not exist, so run git in its nearest existing ancestor.
     let working_dir = directory.ancestors().find(|ancestor| ancestor.is_dir()).unwrap_or(directory);
     let relative = directory.strip_prefix(working_dir).unwrap_or(Path::new(""));
@@ -35,12 +34,15 @@ pub(super) fn check_against_revision(directory: &Path, revision: &str, problems:
             (_, Err(_)) => continue,
         };
         for (version, locked) in base {
-            let (event_type, revision) = (event_type.to_owned(), revision.to_owned());
             match current.get(&version) {
-                None => problems.push(LockProblem::Removed { event_type, version, revision }),
-                Some(entry) if !is_preserved(&locked, entry) => {
-                    problems.push(LockProblem::Overwritten { event_type, version, revision });
-                }
+                None => problems.push(format!(
+                    "`{event_type}` version {version} is locked in `{revision}` but missing from the working tree; \
+                     restore it from that revision"
+                )),
+                Some(entry) if !is_preserved(&locked, entry) => problems.push(format!(
+                    "`{event_type}` version {version} differs from its lock in `{revision}`; locked versions must not \
+                     change, so restore it from that revision"
+                )),
                 Some(_) => {}
             }
         }

@@ -7,7 +7,6 @@ use serde_json::{Map, Value};
 use super::{
     declared::DeclaredVersion,
     decode::upcast,
-    error::LockProblem,
     file::{LockEntry, LockFile, RedactionRule},
 };
 use crate::{
@@ -24,7 +23,7 @@ pub(super) fn refresh_metadata(
     descriptors: &[&'static EventDescriptor],
     is_accepted: bool,
     file: &mut LockFile,
-) -> Vec<LockProblem> {
+) -> Vec<String> {
     // The generated structs of older versions have placeholder docs, so those versions keep their stored descriptions.
     let handwritten: BTreeMap<_, _> = descriptors.iter().filter_map(|event| event.schemas().last()).collect();
     let is_sensitive = descriptors.iter().any(|event| !event.redactions.is_empty());
@@ -37,13 +36,19 @@ pub(super) fn refresh_metadata(
             entry.is_unerasable = false;
         } else if (is_sensitive || was_sensitive) && !entry.is_unerasable {
             entry.is_unerasable = true;
-            unerasable = Some(LockProblem::NotErasable { event_type: event_type.to_owned(), version });
+            unerasable = Some(format!(
+                "`{event_type}` has redacted data that cannot be erased up to version {version}, because the versions \
+                 before a `json` or bare `external` step have no structs\n\
+                 help: list the field changes of that step and use `with = path`, or declare a `retired` struct and \
+                 use `from`; if you never need to erase these versions, run \
+                 `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
+            ));
         }
         let fields = revealed_fields(&stored, entry);
         if is_accepted {
             entry.accepted = entry.accepted.saturating_add((!fields.is_empty()).into());
         } else if !fields.is_empty() {
-            problems.push(LockProblem::RedactionRemoved { event_type: event_type.to_owned(), version, fields });
+            problems.push(redaction_problem(event_type, version, &fields));
         }
         if let Some(declared) = handwritten.get(&version) {
             entry.descriptions = extract_descriptions(declared.as_value(), &entry.schema);
@@ -51,6 +56,15 @@ pub(super) fn refresh_metadata(
     }
     problems.extend(unerasable.filter(|_| !is_accepted));
     problems
+}
+
+pub(super) fn redaction_problem(event_type: &str, version: u16, fields: &[String]) -> String {
+    format!(
+        "`{event_type}` version {version} would show redacted data in `{}`\n\
+         help: list each field in `redact(…)`, under its latest name even if it was removed; to show it, run \
+         `OUTBOX_LOCK_ACCEPT={event_type} cargo test`",
+        fields.join("`, `")
+    )
 }
 
 /// Returns the fields of `entry` that the `former` rules redact and its own do not. `*` stands for a map's entries, or

@@ -9,11 +9,9 @@ mod file;
 mod git;
 mod metadata;
 mod open_enums;
-mod report;
 mod schema_lock;
 mod upcasts;
 mod values;
 
-pub use error::{LockError, LockProblem};
-pub use report::{LockReport, LockedVersion};
+pub use error::LockError;
 pub use schema_lock::SchemaLock;

@@ -10,11 +10,10 @@ use serde_json::Value;
 use super::{
     aggregates::check_aggregate_names,
     declared::type_names,
-    error::{LockError, LockProblem},
+    error::LockError,
     event_type::{LockOptions, check_event_type},
     file::{LockFile, list_event_types},
     git::check_against_revision,
-    report::LockReport,
 };
 use crate::event::EventDescriptor;
 
@@ -111,25 +110,26 @@ impl SchemaLock {
 
     /// Checks all event types and aggregate sequence names linked into this program.
     ///
+    /// Returns notes for the developer, such as the added versions, the accepted problems and the outdated lock files.
+    ///
     /// # Errors
-    /// Returns every [`LockProblem`] found. An event type's lock file is not updated if its existing entries fail the
-    /// check.
-    pub fn check(&self) -> Result<LockReport, LockError> {
-        let result = self.check_events(EventDescriptor::all());
-        let (report, mut problems) = match result {
-            Ok(report) => (report, Vec::new()),
-            Err(LockError { problems }) => (LockReport::default(), problems),
+    /// Returns every problem found. An event type's lock file is not updated if its existing entries fail the check.
+    pub fn check(&self) -> Result<Vec<String>, LockError> {
+        let (notes, mut problems) = match self.check_events(EventDescriptor::all()) {
+            Ok(notes) => (notes, Vec::new()),
+            Err(LockError { problems }) => (Vec::new(), problems),
         };
-        if !matches!(problems[..], [LockProblem::NoEvents]) {
+        if EventDescriptor::all().next().is_some() {
             check_aggregate_names(&self.directory, self.add_missing, &mut problems);
         }
-        if problems.is_empty() { Ok(report) } else { Err(LockError { problems }) }
+        if problems.is_empty() { Ok(notes) } else { Err(LockError { problems }) }
     }
 
     /// Returns the event types that have a lock file, in sorted order.
     ///
     /// # Errors
     /// Returns [`LockError`] if the directory cannot be read.
+    #[doc(hidden)]
     pub fn event_types(&self) -> Result<Vec<String>, LockError> {
         list_event_types(&self.directory).map_err(|problem| LockError { problems: vec![problem] })
     }
@@ -138,6 +138,7 @@ impl SchemaLock {
     ///
     /// # Errors
     /// Returns [`LockError`] if the file cannot be read or parsed.
+    #[doc(hidden)]
     pub fn schemas(&self, event_type: &str) -> Result<BTreeMap<u16, Value>, LockError> {
         let file =
             LockFile::read(&self.directory, event_type).map_err(|problem| LockError { problems: vec![problem] })?;
@@ -146,24 +147,26 @@ impl SchemaLock {
 
     /// Checks only the given events and ignores aggregates.
     ///
-    /// A lock file for any other event type is reported as [`LockProblem::Deleted`].
+    /// A lock file for any other event type is reported as the lock of a deleted event.
     ///
     /// # Errors
     /// See [`check`](Self::check).
     pub fn check_events(
         &self,
         events: impl IntoIterator<Item = &'static EventDescriptor>,
-    ) -> Result<LockReport, LockError> {
+    ) -> Result<Vec<String>, LockError> {
         let mut types: BTreeMap<&str, Vec<&'static EventDescriptor>> = BTreeMap::new();
         for event in events {
             types.entry(event.event_type).or_default().push(event);
         }
-        let mut problems = Vec::new();
+        let (mut notes, mut problems) = (Vec::new(), Vec::new());
         if types.is_empty() {
-            problems.push(LockProblem::NoEvents);
+            problems.push(
+                "no events are linked into this test; import the crate that declares them, as in \
+                 `use my_service as _;`"
+                    .to_owned(),
+            );
         }
-        check_case_collisions(&types, &mut problems);
-        let mut report = LockReport { event_types: types.len(), ..LockReport::default() };
         for (event_type, descriptors) in &mut types {
             let is_accepted = self.accepted.iter().any(|name| descriptors.iter().any(|event| event.matches_type(name)));
             let options = LockOptions {
@@ -176,7 +179,7 @@ impl SchemaLock {
             let before = problems.len();
             check_duplicate_versions(descriptors, &mut problems);
             if problems.len() == before {
-                check_event_type(&options, event_type, descriptors, &mut report, &mut problems);
+                check_event_type(&options, event_type, descriptors, &mut notes, &mut problems);
             }
         }
         if !types.is_empty() {
@@ -185,40 +188,35 @@ impl SchemaLock {
         if let Some(revision) = &self.revision {
             check_against_revision(&self.directory, revision, &mut problems);
         }
-        if problems.is_empty() { Ok(report) } else { Err(LockError { problems }) }
+        if problems.is_empty() { Ok(notes) } else { Err(LockError { problems }) }
     }
 
-    fn check_deleted(&self, types: &BTreeMap<&str, Vec<&'static EventDescriptor>>, problems: &mut Vec<LockProblem>) {
+    fn check_deleted(&self, types: &BTreeMap<&str, Vec<&'static EventDescriptor>>, problems: &mut Vec<String>) {
         let known: BTreeSet<&str> = types.values().flatten().flat_map(|event| type_names(event)).collect();
         match list_event_types(&self.directory) {
             Ok(locked) => {
                 let deleted = locked.into_iter().filter(|event_type| !known.contains(&**event_type));
-                problems.extend(deleted.map(|event_type| LockProblem::Deleted { event_type }));
+                problems.extend(deleted.map(|event_type| {
+                    format!(
+                        "`{event_type}` is locked and may have stored events, but is no longer declared; mark the \
+                         struct `retired` instead of deleting it, or add `formerly = \"{event_type}\"` if the type was \
+                         renamed"
+                    )
+                }));
             }
             Err(problem) => problems.push(problem),
         }
     }
 }
 
-fn check_duplicate_versions(descriptors: &[&'static EventDescriptor], problems: &mut Vec<LockProblem>) {
+fn check_duplicate_versions(descriptors: &[&'static EventDescriptor], problems: &mut Vec<String>) {
     for (first, second) in descriptors.iter().zip(descriptors.iter().skip(1)) {
         if second.oldest_version <= first.latest_version {
-            problems.push(LockProblem::DuplicateVersion {
-                event_type: first.event_type.to_owned(),
-                version: first.latest_version,
-                first: first.rust_path,
-                second: second.rust_path,
-            });
-        }
-    }
-}
-
-fn check_case_collisions(types: &BTreeMap<&str, Vec<&'static EventDescriptor>>, problems: &mut Vec<LockProblem>) {
-    let mut seen: BTreeMap<String, &str> = BTreeMap::new();
-    for event_type in types.keys() {
-        if let Some(first) = seen.insert(event_type.to_ascii_lowercase(), event_type) {
-            let (first, second) = (first.to_owned(), (*event_type).to_owned());
-            problems.push(LockProblem::CaseCollision { first, second });
+            problems.push(format!(
+                "`{}` version {} is declared by both `{}` and `{}`; change the `type` of one, or reference the older \
+                 struct with `from` in a `#[changed(…)]` attribute",
+                first.event_type, first.latest_version, first.rust_path, second.rust_path
+            ));
         }
     }
 }

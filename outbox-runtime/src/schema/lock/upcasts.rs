@@ -11,7 +11,6 @@ use serde_json::Value;
 use super::{
     declared::DeclaredVersion,
     decode::{Failure, is_same, read},
-    error::LockProblem,
     file::{LockEntry, Sample},
 };
 use crate::schema::{
@@ -77,7 +76,7 @@ impl<'a> UpcastChecker<'a> {
     /// Reports the samples that do not reach the latest version, unless an earlier run accepted them.
     ///
     /// Marks them as accepted in `entry`, which is only written if the problem is accepted.
-    pub(super) fn check_rejected(&self, event_type: &str, path: &Path, entry: &mut LockEntry) -> Option<LockProblem> {
+    pub(super) fn check_rejected(&self, event_type: &str, path: &Path, entry: &mut LockEntry) -> Option<String> {
         let (version, mut failures, mut others) = (self.version, Vec::new(), Vec::new());
         for sample in &mut entry.samples {
             let result = read(self.latest, version, &sample.payload);
@@ -102,11 +101,18 @@ impl<'a> UpcastChecker<'a> {
             return None;
         }
         entry.accepted = entry.accepted.saturating_add(1);
-        Some(LockProblem::SamplesRejected { event_type: event_type.to_owned(), version, path: path.into(), failures })
+        let (failures, path) = (failures.join("\n  "), path.display());
+        Some(format!(
+            "consumers would quarantine these samples of `{event_type}` version {version}\n  {failures}\n\
+             help: fix the upcaster; if it parses values, add a real payload to that version's `\"examples\": […]` in \
+             {path}\n\
+             help: if no stored event looks like these (see `outbox events check`), run \
+             `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
+        ))
     }
 
     /// Reports the outermost fields that never affect the next version with a struct, if the step is new.
-    pub(super) fn check_ignored(&self, event_type: &str, entry: &LockEntry) -> Option<LockProblem> {
+    pub(super) fn check_ignored(&self, event_type: &str, entry: &LockEntry) -> Option<String> {
         let version = self.version;
         let (&next, reader) = self.declared.iter().find(|(next, _)| self.is_new && **next > version)?;
         let is_removed = |path: &str| {
@@ -131,8 +137,12 @@ impl<'a> UpcastChecker<'a> {
         }
         ignored.retain(|path| !handled.iter().any(|inner| is_below(inner, path)));
         let outermost = ignored.iter().filter(|path| !ignored.iter().any(|outer| is_below(path, outer)));
-        let (event_type, fields) = (event_type.to_owned(), outermost.cloned().collect::<Vec<_>>());
-        (!fields.is_empty()).then_some(LockProblem::FieldsIgnored { event_type, version, fields })
+        let fields = outermost.cloned().reduce(|list, field| format!("{list}`, `{field}"))?;
+        Some(format!(
+            "the upcast result of `{event_type}` version {version} never depends on `{fields}`\n\
+             help: check the spelling in the upcaster; to drop a field on purpose, declare it with `removed(…)` or \
+             run `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
+        ))
     }
 
     /// Returns whether another value of a field changes the result, or `None` if no variation is conclusive.

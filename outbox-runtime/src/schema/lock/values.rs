@@ -2,14 +2,14 @@
 //!
 //! A sample records its own version and one upcast, so later steps change no locked value.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt::Display};
 
 use serde_json::Value;
 
 use super::{
     declared::DeclaredVersion,
     decode::{Failure, is_same, masked, read, upcast},
-    error::LockProblem,
+    error::location,
     file::{LockEntry, LockFile, Sample},
     upcasts::UpcastChecker,
 };
@@ -30,7 +30,7 @@ pub(super) struct ValueChecker<'a> {
     pub(super) is_accepted: bool,
     /// The highest version that was locked before this check, or 0.
     pub(super) last_locked: u16,
-    pub(super) problems: &'a mut Vec<LockProblem>,
+    pub(super) problems: &'a mut Vec<String>,
     pub(super) notes: &'a mut Vec<String>,
 }
 
@@ -72,10 +72,10 @@ impl ValueChecker<'_> {
     }
 
     /// Records a problem or, if it is accepted, a note without its help.
-    fn report(&mut self, problem: Option<LockProblem>) {
+    fn report(&mut self, problem: Option<String>) {
         match problem {
             Some(problem) if self.is_accepted => {
-                self.notes.extend(problem.to_string().split("\nhelp:").next().map(str::to_owned));
+                self.notes.extend(problem.split("\nhelp:").next().map(str::to_owned));
             }
             problem => self.problems.extend(problem),
         }
@@ -101,8 +101,7 @@ impl ValueChecker<'_> {
             payloads.splice(..0, generated);
             for Gap { path, rejection: Rejection { payload, reason } } in gaps {
                 if self.emitted(version).is_some() || reason.contains("missing field") {
-                    let rust_path = declared.event.rust_path;
-                    self.problems.push(LockProblem::Unreadable { rust_path, version, payload, reason });
+                    self.problems.push(unreadable(declared.event.rust_path, version, &payload, &reason));
                 } else {
                     let (event_type, part) = (self.event_type, if path.is_empty() { "." } else { &path });
                     self.notes.push(format!("no sample of `{event_type}` version {version} covers `{part}`: {reason}"));
@@ -153,7 +152,7 @@ impl ValueChecker<'_> {
         reader: u16,
         entry: &mut LockEntry,
         own_values: &mut Vec<(Node, Node)>,
-    ) -> Option<LockProblem> {
+    ) -> Option<String> {
         self.refresh_edited(version, reader, entry);
         let declared = self.declared.get(&reader)?;
         let mut current = Vec::new();
@@ -186,15 +185,19 @@ impl ValueChecker<'_> {
         }
         if let Some(Difference { index, path }) = difference.clone().filter(|_| !self.is_accepted) {
             let (sample, locked, current) = locked.get(index).or(locked.first())?;
-            return Some(LockProblem::ValueChanged {
-                event_type: self.event_type.to_owned(),
-                version,
-                reader,
-                field_path: path,
-                payload: Box::new(sample.payload.clone()),
-                locked: (*locked).clone(),
-                current: current.as_ref().map_or_else(|error| format!("error: {error}"), Node::to_string),
-            });
+            let current = current.as_ref().map_or_else(|error| format!("error: {error}"), Node::to_string);
+            let (action, remedy) = if reader == version {
+                ("read".to_owned(), "make it in a new version and give the old types and attributes to `retyped`")
+            } else {
+                (format!("upcast to version {reader}"), "convert the value in a new version")
+            };
+            let (event_type, location, payload) = (self.event_type, location(&path), &sample.payload);
+            return Some(format!(
+                "stored events of `{event_type}` version {version} would be {action} differently{location}\n  \
+                 payload: {payload}\n  locked:  {locked}\n  now:     {current}\n\
+                 help: revert the change, or {remedy}; to accept the new values, run \
+                 `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
+            ));
         }
         entry.accepted = entry.accepted.saturating_add(difference.is_some().into());
         for (sample, current) in entry.samples.iter_mut().zip(current) {
@@ -212,14 +215,19 @@ impl ValueChecker<'_> {
         let Some(declared) = self.declared.get(&version).filter(|_| self.emitted(version).is_some()) else { return };
         let rust_path = declared.event.rust_path;
         if let Some(field_path) = find_hidden_variant(&declared.reader_schema) {
-            return self.problems.push(LockProblem::HiddenVariant { rust_path, field_path });
+            return self.problems.push(format!(
+                "`{rust_path}` has an untagged enum{} in which one variant accepts every value of a later one\n\
+                 help: put the more specific variant first, or add a tag; if the first one validates its value, state \
+                 that in its schema, as with `#[schemars(pattern(…))]`",
+                location(&field_path)
+            ));
         }
         for sample in &mut entry.samples {
             let saved = upcast(declared, version, &sample.payload);
             let (Some(mut payload), Ok(value)) = (saved, read(declared, version, &sample.payload)) else { continue };
             payload.sort_all_objects();
             let is_complete = !drops_data(&declared.writer_schema, &sample.payload, &payload);
-            let reason = match read(declared, version, &payload) {
+            let problem = match read(declared, version, &payload) {
                 Ok(again) if is_complete && is_same(&value, &again, declared, version, &sample.payload) => continue,
                 // The type normalizes its values, so the sample is replaced by one that it can write.
                 Ok(again) if self.is_accepted => {
@@ -228,25 +236,36 @@ impl ValueChecker<'_> {
                     entry.accepted = entry.accepted.saturating_add(1);
                     continue;
                 }
-                Ok(_) if !is_complete => {
-                    let (event_type, saved) = (self.event_type.to_owned(), sample.payload.to_string());
-                    let (payload, read) = (sample.payload.clone().into(), value.to_string());
-                    return self.problems.push(LockProblem::ValueNotPreserved { event_type, payload, saved, read });
-                }
-                Ok(again) => {
-                    let (event_type, saved, read) = (self.event_type.to_owned(), value.to_string(), again.to_string());
-                    return self.problems.push(LockProblem::ValueNotPreserved {
-                        event_type,
-                        payload: payload.into(),
-                        saved,
-                        read,
-                    });
-                }
-                Err(failure) => failure.into_text(),
+                Ok(_) if !is_complete => not_preserved(self.event_type, &sample.payload, &sample.payload, &value),
+                Ok(again) => not_preserved(self.event_type, &value, &payload, &again),
+                Err(failure) => unreadable(rust_path, version, &payload, &failure.into_text()),
             };
-            return self.problems.push(LockProblem::Unreadable { rust_path, version, payload, reason });
+            return self.problems.push(problem);
         }
     }
+}
+
+fn not_preserved(event_type: &str, saved: &dyn Display, payload: &Value, read: &Node) -> String {
+    format!(
+        "`{event_type}` does not read back the value that it saves\n  saved:   {saved}\n  payload: {payload}\n  \
+         read:    {read}\n\
+         help: make serialization and deserialization agree or, if serialization normalizes the value on purpose, run \
+         `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
+    )
+}
+
+fn unreadable(rust_path: &str, version: u16, payload: &Value, reason: &str) -> String {
+    let help = if reason.contains("missing field") {
+        "a field with `skip_serializing_if` needs a field-level `#[serde(default)]`, because older versions do not \
+         inherit the struct's default"
+    } else {
+        "if the type is stricter than its schema, add `#[schemars(example = …)]` to it, its field or the event; \
+         otherwise change the type, because saving such an event fails"
+    };
+    format!(
+        "`{rust_path}` version {version} cannot read a payload that its schema allows: {reason}\n  {payload}\n\
+         help: {help}"
+    )
 }
 
 /// Returns whether decoding a sample and serializing it again rounds an integer or drops a field that is always

@@ -10,7 +10,6 @@ use outbox_runtime::{
     event::{EventDescriptor, UpcasterError},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
-    schema::LockProblem,
 };
 use serde_json::{Value, json};
 
@@ -231,8 +230,8 @@ fn schema_lock_runs_examples_through_upcaster() {
     let mut file: Value = serde_json::from_str(&directory.read("meter.read.json")).unwrap();
     file["1"]["examples"] = json!([{ "value": i64::MAX }]);
     std::fs::write(directory.path().join("meter.read.json"), file.to_string()).unwrap();
-    let (problem, text) = single_problem(directory.lock().allow_missing_upcasters(true).check_events(event));
-    assert!(matches!(problem, LockProblem::ExampleFailed { version: 1, .. }), "{text}");
+    let text = single_problem(directory.lock().allow_missing_upcasters(true).check_events(event));
+    assert!(text.starts_with("failed to decode a test payload of `meter.read` version 1:"), "{text}");
     assert!(text.contains("reading is too large"), "{text}");
 }
 
@@ -240,7 +239,7 @@ fn schema_lock_runs_examples_through_upcaster() {
 fn schema_lock_reports_missing_upcaster_unless_allowed() {
     let (directory, event) = (LockDir::new(), EventDescriptor::find("toll.charged"));
     directory.lock().add_missing(true).allow_missing_upcasters(true).check_events(event).unwrap();
-    let (problem, text) = single_problem(directory.lock().check_events(event));
-    assert!(matches!(problem, LockProblem::Upcaster(UpcasterError::Missing { from: 3, .. })), "{text}");
+    let text = single_problem(directory.lock().check_events(event));
+    assert!(text.starts_with("no upcaster converts `toll.charged` from version 3 "), "{text}");
     assert!(text.contains("allow_missing_upcasters"), "{text}");
 }

@@ -145,10 +145,6 @@ fn every_error_variant_is_documented() {
                 continue;
             }
             let Some(name) = after.strip_prefix("enum ").map(identifier) else { continue };
-            // `LockProblem` messages already contain full instructions.
-            if name == "LockProblem" {
-                continue;
-            }
             found += 1;
             let body = section(&errors, &format!("`{name}`"));
             let variants =

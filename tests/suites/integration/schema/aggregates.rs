@@ -1,8 +1,6 @@
 //! Locking of aggregate names, which identify event sequences.
 
-use outbox_runtime::schema::LockProblem;
-
-use super::LockDir;
+use super::{LockDir, assert_contains};
 
 #[test]
 fn aggregate_renamed_without_formerly_is_reported() {
@@ -10,9 +8,8 @@ fn aggregate_renamed_without_formerly_is_reported() {
     // The check always fails, because this binary deliberately contains duplicate event types.
     let aggregate_problems = |add_missing: bool| {
         let error = locks.lock().add_missing(add_missing).check().unwrap_err();
-        let is_relevant = |problem: &LockProblem| {
-            matches!(problem, LockProblem::AggregateRenamed { .. } | LockProblem::AggregateNotLocked { .. })
-        };
+        let is_relevant =
+            |problem: &String| problem.starts_with("locked aggregate name") || problem.starts_with("aggregate name");
         error.problems.into_iter().filter(is_relevant).collect::<Vec<_>>()
     };
     assert!(aggregate_problems(false).len() > 5);
@@ -22,9 +19,9 @@ fn aggregate_renamed_without_formerly_is_reported() {
     assert_eq!(aggregate_problems(false).len(), 0);
     locks.replace("aggregates.txt", "order\n", "order\nparcel.of.old\n");
     let problems = aggregate_problems(true);
-    let [LockProblem::AggregateRenamed { name, .. }] = &problems[..] else { panic!("{problems:?}") };
-    assert_eq!(name, "parcel.of.old");
-    assert!(problems[0].to_string().contains("formerly = \"parcel.of.old\""), "{}", problems[0]);
+    let [text] = &problems[..] else { panic!("{problems:?}") };
+    assert_contains(text, "`parcel.of.old` is no longer used");
+    assert_contains(text, "formerly = \"parcel.of.old\"");
 }
 
 #[test]
@@ -33,9 +30,7 @@ fn shared_aggregate_name_is_reported_unless_listed_twice() {
     // `store::lanes` declares both `Bill` and its renamed successor `Invoice`.
     let bill_problems = || {
         let error = locks.lock().add_missing(true).check().unwrap_err();
-        let is_relevant =
-            |problem: &&LockProblem| matches!(problem, LockProblem::AggregatesShareName { name, .. } if name == "bill");
-        error.problems.iter().filter(is_relevant).map(ToString::to_string).collect::<Vec<_>>()
+        error.problems.into_iter().filter(|text| text.contains("share the sequence name `bill`")).collect::<Vec<_>>()
     };
     for _ in ["not locked", "locked once"] {
         let found = bill_problems();

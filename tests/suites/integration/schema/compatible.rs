@@ -1,14 +1,12 @@
 //! Verification of versions that are declared `compatible`.
 
-use outbox_runtime::schema::LockProblem;
-
-use super::{LockDir, events_in, single_problem};
+use super::{LockDir, assert_contains, count_added, events_in, single_problem};
 
 #[test]
 fn added_fields_are_compatible() {
     let locks = LockDir::new();
     locks.add("claim_base");
-    assert_eq!(locks.add("claim_added").added.len(), 2);
+    assert_eq!(count_added(&locks.add("claim_added")), 2);
     locks.check("claim_added").unwrap();
 }
 
@@ -23,11 +21,8 @@ fn false_claims_are_not_locked() {
         let locks = LockDir::new();
         locks.add(base);
         let before = locks.read("locked.claimed.json");
-        let (problem, text) = single_problem(locks.lock().add_missing(true).check_events(events_in(module)));
-        assert!(
-            matches!(problem, LockProblem::NotCompatible { reader: 1, field_path, .. } if field_path == field),
-            "{module}: {text}"
-        );
+        let text = single_problem(locks.lock().add_missing(true).check_events(events_in(module)));
+        assert_contains(&text, &format!("with version 1, but its readers may fail or lose data at `{field}`"));
         assert_eq!(locks.read("locked.claimed.json"), before);
     }
 }
@@ -37,6 +32,6 @@ fn later_version_does_not_hide_an_incompatible_step() {
     let locks = LockDir::new();
     let lock = || locks.lock().add_missing(true);
     lock().check_events(events_in("moved").filter(|event| event.event_type == "locked.moved")).unwrap();
-    let (problem, text) = single_problem(lock().check_events(events_in("name_reused")));
-    assert!(matches!(problem, LockProblem::NotCompatible { version: 2, reader: 1, .. }), "{text}");
+    let text = single_problem(lock().check_events(events_in("name_reused")));
+    assert_contains(&text, "version 2 is declared compatible with version 1,");
 }

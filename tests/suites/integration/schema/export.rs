@@ -25,13 +25,12 @@ fn changed_metadata_passes_and_is_refreshed_on_request() {
     let locks = LockDir::new();
     locks.add("undocumented");
     let before = locks.read("locked.posted.json");
-    let report = locks.check("documented").unwrap_or_else(|error| panic!("{error}"));
-    assert_eq!(report.outdated, ["locked.posted"]);
-    assert!(report.to_string().contains("OUTBOX_LOCK=add"), "{report}");
+    let notes = locks.check("documented").unwrap_or_else(|error| panic!("{error}"));
+    assert_eq!(notes, ["the lock file of `locked.posted` is outdated; run `OUTBOX_LOCK=add cargo test`"]);
     assert_eq!(locks.read("locked.posted.json"), before);
 
     locks.add("documented");
-    assert!(locks.check("documented").unwrap().outdated.is_empty());
+    assert!(locks.check("documented").unwrap().is_empty());
     locks.lock().accept("locked.posted").check_events(super::events_in("undocumented")).unwrap();
     assert_eq!(locks.read("locked.posted.json").replace("    \"x-accepted-changes\": 1,\n", ""), before);
 }

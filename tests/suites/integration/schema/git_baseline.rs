@@ -2,9 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use outbox_runtime::schema::LockProblem;
-
-use super::{LockDir, events_in, single_problem, values};
+use super::{LockDir, assert_contains, events_in, single_problem, values};
 
 pub(super) fn git(directory: &Path, arguments: &[&str]) {
     let settings = ["-c", "user.name=test", "-c", "user.email=test@example.com"];
@@ -36,14 +34,14 @@ fn changed_or_removed_baseline_version_is_reported() {
     std::fs::remove_file(locks.path().join("locked.packed.json")).unwrap();
     let events = || events_in("widened");
     locks.lock().add_missing(true).check_events(events()).unwrap();
-    let (problem, _) = single_problem(locks.lock().against("main").check_events(events()));
-    assert!(matches!(problem, LockProblem::Overwritten { version: 2, .. }), "{problem:?}");
+    let text = single_problem(locks.lock().against("main").check_events(events()));
+    assert_contains(&text, "version 2 differs from its lock in `main`");
 
     std::fs::write(locks.path().join("locked.packed.json"), original).unwrap();
     check_against_main().unwrap();
     std::fs::remove_file(locks.path().join("locked.packed.json")).unwrap();
     let error = check_against_main().unwrap_err();
-    let removed = error.problems.iter().filter(|problem| matches!(problem, LockProblem::Removed { .. })).count();
+    let removed = error.problems.iter().filter(|problem| problem.contains("missing from the working tree")).count();
     assert_eq!(removed, 2, "{error}");
 }
 
@@ -58,19 +56,16 @@ fn regenerating_baseline_version_from_changelog_is_reported() {
     git(locks.path(), &["commit", "--quiet", "--message=locked"]);
     std::fs::remove_file(locks.path().join("locked.packed.json")).unwrap();
     locks.add("widened");
-    let (problem, _) = single_problem(locks.lock().against("main").check_events(events_in("widened")));
-    assert!(matches!(problem, LockProblem::Overwritten { version: 1, .. }), "{problem:?}");
+    let text = single_problem(locks.lock().against("main").check_events(events_in("widened")));
+    assert_contains(&text, "version 1 differs from its lock in `main`");
 }
 
 #[test]
 fn unreadable_revision_is_reported() {
     let locks = LockDir::new();
     locks.add("second");
-    let (problem, text) = single_problem(locks.lock().against("main").check_events(events_in("second")));
-    assert!(
-        matches!(problem, LockProblem::Git { .. }) && text.contains("failed to read the lock files of `main`"),
-        "{text}"
-    );
+    let text = single_problem(locks.lock().against("main").check_events(events_in("second")));
+    assert_contains(&text, "failed to read the lock files of `main`");
 }
 
 #[test]
@@ -107,14 +102,14 @@ fn values_and_redaction_rules_change_only_if_accepted() {
         git(locks.path(), &["add", "."]);
         git(locks.path(), &["commit", "--quiet", "--message=locked"]);
         std::fs::remove_file(locks.path().join("valued.json")).unwrap();
-        let (problem, _) = single_problem(values::check(&locks.lock().add_missing(true).against("main"), after));
-        assert!(matches!(problem, LockProblem::Overwritten { version: 1, .. }), "{problem:?}");
+        let text = single_problem(values::check(&locks.lock().add_missing(true).against("main"), after));
+        assert_contains(&text, "version 1 differs from its lock in `main`");
 
         git(locks.path(), &["checkout", "--quiet", "."]);
         if before == "person" {
             locks.replace("valued.json", "\"x-redact\"", "\"description\"");
-            let (problem, _) = single_problem(values::check(&locks.lock().against("main"), after));
-            assert!(matches!(problem, LockProblem::Overwritten { version: 1, .. }), "{problem:?}");
+            let text = single_problem(values::check(&locks.lock().against("main"), after));
+            assert_contains(&text, "version 1 differs from its lock in `main`");
             git(locks.path(), &["checkout", "--quiet", "."]);
         }
         values::check(&locks.lock().accept("valued").against("main"), after).unwrap_or_else(|error| panic!("{error}"));

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use outbox_runtime::{
     event::EventDescriptor,
-    schema::{LockError, LockProblem, LockReport, SchemaLock},
+    schema::{LockError, SchemaLock},
 };
 use tempfile::TempDir;
 
@@ -36,17 +36,17 @@ impl LockDir {
     }
 
     /// Adds the events of `versions::<module>` to the lock files.
-    pub fn add(&self, module: &str) -> LockReport {
+    pub fn add(&self, module: &str) -> Vec<String> {
         self.lock().add_missing(true).check_events(events_in(module)).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    pub fn check(&self, module: &str) -> Result<LockReport, LockError> {
+    pub fn check(&self, module: &str) -> Result<Vec<String>, LockError> {
         self.lock().check_events(events_in(module))
     }
 
-    /// Checks the events of `module` and returns the only problem with its message.
+    /// Checks the events of `module` and returns the only problem.
     #[track_caller]
-    pub fn problem(&self, module: &str) -> (LockProblem, String) {
+    pub fn problem(&self, module: &str) -> String {
         single_problem(self.check(module))
     }
 
@@ -62,12 +62,20 @@ impl LockDir {
 }
 
 #[track_caller]
-pub fn single_problem(checked: Result<LockReport, LockError>) -> (LockProblem, String) {
+pub fn single_problem(checked: Result<Vec<String>, LockError>) -> String {
     let mut problems = checked.unwrap_err().problems;
     assert_eq!(problems.len(), 1, "{problems:?}");
-    let problem = problems.remove(0);
-    let text = problem.to_string();
-    (problem, text)
+    problems.remove(0)
+}
+
+#[track_caller]
+pub fn assert_contains(problem: &str, part: &str) {
+    assert!(problem.contains(part), "expected {part:?} in: {problem}");
+}
+
+/// Returns the number of versions that a check has added.
+pub fn count_added(notes: &[String]) -> usize {
+    notes.iter().filter(|note| note.split(", ").next().unwrap().ends_with(" added")).count()
 }
 
 /// Returns the events declared in `versions::<module>`.

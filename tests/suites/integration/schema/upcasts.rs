@@ -8,25 +8,25 @@ use outbox_runtime::{
     BoxError,
     event::EventDescriptor,
     prelude::*,
-    schema::{LockError, LockProblem, LockReport, SchemaLock},
+    schema::{LockError, SchemaLock},
 };
 use serde_json::{Value, json};
 
-use super::{LockDir, git_baseline::git, single_problem, values::revision};
+use super::{LockDir, assert_contains, git_baseline::git, single_problem, values::revision};
 
 const FILE: &str = "stepped.json";
 
-fn check(lock: &SchemaLock, module: &str) -> Result<LockReport, LockError> {
+fn check(lock: &SchemaLock, module: &str) -> Result<Vec<String>, LockError> {
     let part = format!("::schema::upcasts::{module}::");
     lock.check_events(EventDescriptor::all().filter(|event| event.rust_path.contains(&part)))
 }
 
 /// Requires that `lock` passes, and that a plain run then finds nothing to update.
-fn pass(locks: &LockDir, lock: &SchemaLock, module: &str) -> LockReport {
-    let report = check(lock, module).unwrap_or_else(|error| panic!("{module}: {error}"));
+fn pass(locks: &LockDir, lock: &SchemaLock, module: &str) -> Vec<String> {
+    let notes = check(lock, module).unwrap_or_else(|error| panic!("{module}: {error}"));
     let again = check(&locks.lock(), module).unwrap_or_else(|error| panic!("{module}: {error}"));
-    assert!(again.outdated.is_empty(), "{module}: {again}");
-    report
+    assert!(again.is_empty(), "{module}: {again:?}");
+    notes
 }
 
 fn locked(modules: &[&str]) -> LockDir {
@@ -38,18 +38,20 @@ fn locked(modules: &[&str]) -> LockDir {
 }
 
 /// Returns the only problem of adding `module`, which must leave the file unchanged.
-fn refused(locks: &LockDir, module: &str) -> (LockProblem, String) {
+fn refused(locks: &LockDir, module: &str) -> String {
     let text = locks.read(FILE);
     let problem = single_problem(check(&locks.lock().add_missing(true), module));
     assert_eq!(locks.read(FILE), text);
     problem
 }
 
+/// Returns the lines that list the rejected samples.
 fn rejected(locks: &LockDir, module: &str) -> Vec<String> {
-    let (problem, text) = refused(locks, module);
+    let text = refused(locks, module);
     assert!(text.contains("OUTBOX_LOCK_ACCEPT=stepped") && text.contains(FILE), "{text}");
-    let LockProblem::SamplesRejected { version: 1, failures, .. } = problem else { panic!("{text}") };
-    failures
+    let failures = text.strip_prefix("consumers would quarantine these samples of `stepped` version 1\n");
+    let failures = failures.unwrap_or_else(|| panic!("{text}")).lines();
+    failures.map_while(|line| line.strip_prefix("  ")).map(str::to_owned).collect()
 }
 
 fn add_example(locks: &LockDir, example: &Value) {
@@ -145,7 +147,7 @@ fn locked_failure_needs_acceptance_and_ends_with_a_repair() {
     pass(&locks, &locks.lock().accept("stepped"), "forgotten");
     assert!(locks.read(FILE).contains("\"v2\": null"));
     locks.replace(FILE, "\"x-accepted-changes\": 1", "\"x-accepted-changes\": 0");
-    assert!(matches!(single_problem(check(&locks.lock(), "forgotten")).0, LockProblem::SamplesRejected { .. }));
+    assert_contains(&single_problem(check(&locks.lock(), "forgotten")), "would quarantine these samples");
     pass(&locks, &locks.lock().add_missing(true), "repaired");
     assert!(!locks.read(FILE).contains("\"v2\": null"));
 }
@@ -166,10 +168,9 @@ fn acceptance_passes_the_baseline_and_covers_later_versions() {
 #[test]
 fn rejected_samples_and_ignored_fields_are_reported_together() {
     let error = check(&locked(&["ticket"]).lock().add_missing(true), "forgotten_and_misspelt").unwrap_err();
-    assert!(
-        matches!(error.problems[..], [LockProblem::SamplesRejected { .. }, LockProblem::FieldsIgnored { .. }]),
-        "{error}"
-    );
+    let [rejected, ignored] = &error.problems[..] else { panic!("{error}") };
+    assert_contains(rejected, "would quarantine these samples");
+    assert_contains(ignored, "never depends on");
 }
 
 revision!(count: #[event(type = "stepped", version = 1)] { count: u8 });
@@ -242,11 +243,10 @@ fn ignored_field_fails_until_it_is_accepted() {
         ("clocked", "lines"),
     ] {
         let locks = locked(&["order"]);
-        let (problem, text) = refused(&locks, module);
-        let LockProblem::FieldsIgnored { version: 1, fields, .. } = problem else { panic!("{text}") };
-        assert_eq!(fields, [field], "{module}");
-        let report = pass(&locks, &locks.lock().accept("stepped"), module);
-        assert!(report.notes.iter().any(|note| note.contains(field) && !note.contains("help:")), "{report}");
+        let text = refused(&locks, module);
+        assert_contains(&text, &format!("version 1 never depends on `{field}`\n"));
+        let notes = pass(&locks, &locks.lock().accept("stepped"), module);
+        assert!(notes.iter().any(|note| note.contains(field) && !note.contains("help:")), "{notes:?}");
     }
 }
 

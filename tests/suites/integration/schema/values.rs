@@ -7,10 +7,10 @@ use outbox_runtime::{
     BoxError,
     event::EventDescriptor,
     prelude::*,
-    schema::{LockError, LockProblem, LockReport, SchemaLock},
+    schema::{LockError, SchemaLock},
 };
 
-use super::{LockDir, single_problem};
+use super::{LockDir, assert_contains, single_problem};
 
 /// Declares one revision of an event.
 macro_rules! revision {
@@ -26,12 +26,12 @@ macro_rules! revision {
 }
 pub(super) use revision;
 
-pub(super) fn check(lock: &SchemaLock, module: &str) -> Result<LockReport, LockError> {
+pub(super) fn check(lock: &SchemaLock, module: &str) -> Result<Vec<String>, LockError> {
     let part = format!("::schema::values::{module}::");
     lock.check_events(EventDescriptor::all().filter(|event| event.rust_path.contains(&part)))
 }
 
-fn add(locks: &LockDir, module: &str) -> Result<LockReport, LockError> {
+fn add(locks: &LockDir, module: &str) -> Result<Vec<String>, LockError> {
     check(&locks.lock().add_missing(true), module)
 }
 
@@ -40,8 +40,8 @@ pub(super) fn locked(modules: &[&str]) -> LockDir {
     let locks = LockDir::new();
     for module in modules {
         add(&locks, module).unwrap_or_else(|error| panic!("{module}: {error}"));
-        let report = check(&locks.lock(), module).unwrap_or_else(|error| panic!("{module}: {error}"));
-        assert!(report.outdated.is_empty() && report.notes.is_empty(), "{module}: {report}");
+        let notes = check(&locks.lock(), module).unwrap_or_else(|error| panic!("{module}: {error}"));
+        assert!(notes.is_empty(), "{module}: {notes:?}");
     }
     locks
 }
@@ -105,13 +105,12 @@ fn edited_upcaster_fails_until_it_is_accepted() {
         let locks = if before == "times_100" { with_accepted_overflow() } else { locked(&["amount", before]) };
         let text = locks.read("valued.json");
         let error = check(&locks.lock().add_missing(true).accept("another"), after).unwrap_err();
-        let [LockProblem::ValueChanged { version: 1, reader: 2, field_path, locked, current, .. }] =
-            &error.problems[..]
-        else {
-            panic!("{after}: {error}")
-        };
+        let [problem] = &error.problems[..] else { panic!("{after}: {error}") };
+        assert_contains(problem, "version 1 would be upcast to version 2 differently");
+        let line = |label: &str| problem.lines().find(|line| line.starts_with(label)).unwrap();
+        let (locked, current) = (line("  locked:"), line("  now:"));
         // A sample that no longer upcasts has no field.
-        assert!(field_path == field || current.contains("overflow"), "{error}");
+        assert!(problem.contains(&format!("differently at `{field}`")) || current.contains("overflow"), "{error}");
         assert!(locked.contains(old) && current.contains(new), "{error}");
         assert!(error.to_string().contains("OUTBOX_LOCK_ACCEPT=valued"), "{error}");
         assert_eq!(locks.read("valued.json"), text);
@@ -124,22 +123,22 @@ fn edited_upcaster_fails_until_it_is_accepted() {
 
 fn with_accepted_overflow() -> LockDir {
     let locks = locked(&["amount"]);
-    assert!(matches!(single_problem(add(&locks, "times_100")).0, LockProblem::SamplesRejected { version: 1, .. }));
-    let report = check(&locks.lock().accept("valued"), "times_100").unwrap().to_string();
-    assert!(report.contains("would quarantine") && report.contains(r#"{"amount":4294967295}"#), "{report}");
-    assert!(check(&locks.lock(), "times_100").unwrap().outdated.is_empty());
+    assert_contains(&single_problem(add(&locks, "times_100")), "would quarantine these samples of `valued` version 1");
+    let notes = check(&locks.lock().accept("valued"), "times_100").unwrap().join("\n");
+    assert!(notes.contains("would quarantine") && notes.contains(r#"{"amount":4294967295}"#), "{notes}");
+    assert!(check(&locks.lock(), "times_100").unwrap().is_empty());
     locks
 }
 
 #[test]
 fn samples_that_an_upcaster_rejects_are_accepted_once() {
-    assert!(add(&with_accepted_overflow(), "times_100").unwrap().notes.is_empty());
+    assert!(add(&with_accepted_overflow(), "times_100").unwrap().is_empty());
 }
 
 #[test]
 fn accepting_does_not_allow_a_changed_schema() {
-    let (problem, _) = single_problem(check(&locked(&["amount"]).lock().accept("valued"), "wide"));
-    assert!(matches!(problem, LockProblem::Changed { .. }), "{problem}");
+    let text = single_problem(check(&locked(&["amount"]).lock().accept("valued"), "wide"));
+    assert_contains(&text, "changed without a new version");
 }
 
 #[test]
@@ -148,7 +147,7 @@ fn version_without_samples_is_not_locked() {
     let mut file: serde_json::Value = serde_json::from_str(&locks.read("valued.json")).unwrap();
     file["1"].as_object_mut().unwrap().remove("x-samples").unwrap();
     std::fs::write(locks.path().join("valued.json"), file.to_string()).unwrap();
-    assert!(matches!(single_problem(check(&locks.lock(), "amount")).0, LockProblem::NotLocked { version: 1, .. }));
+    assert_contains(&single_problem(check(&locks.lock(), "amount")), "version 1 is not locked yet");
 }
 
 revision!(tagged_map:
@@ -188,16 +187,15 @@ revision!(zero_becomes_default:
 #[test]
 fn type_that_cannot_read_its_own_values_is_not_locked() {
     let locks = LockDir::new();
-    let (problem, text) = single_problem(add(&locks, "tagged_map"));
-    assert!(matches!(problem, LockProblem::Unreadable { .. }) && text.contains(r#""shelves":{"1":"#), "{text}");
-    let (problem, _) = single_problem(add(&locks, "hidden_variant"));
-    assert!(matches!(&problem, LockProblem::HiddenVariant { field_path, .. } if field_path == "party"), "{problem}");
-    assert!(matches!(single_problem(add(&locks, "hidden_unit")).0, LockProblem::HiddenVariant { .. }));
+    let text = single_problem(add(&locks, "tagged_map"));
+    assert!(text.contains("cannot read a payload") && text.contains(r#""shelves":{"1":"#), "{text}");
+    assert_contains(&single_problem(add(&locks, "hidden_variant")), "has an untagged enum at `party`");
+    assert_contains(&single_problem(add(&locks, "hidden_unit")), "has an untagged enum");
     for module in ["rounded_integer", "flattened_tagged_map"] {
-        assert!(matches!(single_problem(add(&locks, module)).0, LockProblem::ValueNotPreserved { .. }), "{module}");
+        assert_contains(&single_problem(add(&locks, module)), "does not read back the value");
     }
-    let (problem, text) = single_problem(add(&locks, "zero_becomes_default"));
-    assert!(matches!(problem, LockProblem::ValueNotPreserved { .. }) && text.contains("{ days: 30 }"), "{text}");
+    let text = single_problem(add(&locks, "zero_becomes_default"));
+    assert!(text.contains("does not read back the value") && text.contains("{ days: 30 }"), "{text}");
     assert!(!locks.path().join("valued.json").exists());
 
     check(&locks.lock().accept("valued"), "zero_becomes_default").unwrap_or_else(|error| panic!("{error}"));
@@ -233,8 +231,8 @@ revision!(strict_with_examples:
 
 #[test]
 fn type_that_is_stricter_than_its_schema_needs_an_example() {
-    let (problem, text) = single_problem(add(&LockDir::new(), "strict"));
-    assert!(matches!(problem, LockProblem::Unreadable { .. }) && text.contains("#[schemars(example"), "{text}");
+    let text = single_problem(add(&LockDir::new(), "strict"));
+    assert!(text.contains("cannot read a payload") && text.contains("#[schemars(example"), "{text}");
     let text = locked(&["strict_with_examples"]).read("valued.json");
     for part in ["sku: Sku('SKU-1')", "counts: { Sku('SKU-2'): ", "by_size: { Small: 192.0.2.1:80 }"] {
         assert!(text.contains(part), "{part}: {text}");
@@ -331,12 +329,14 @@ fn redacted_field_stays_redacted_until_its_removal_is_accepted() {
         let locks = locked(history);
         let text = locks.read("valued.json");
         let error = add(&locks, module).unwrap_err();
-        let revealed = error.problems.iter().map(|problem| match problem {
-            LockProblem::RedactionRemoved { version, fields, .. } => (*version, fields.join(",")),
-            LockProblem::NotErasable { version, .. } => (*version, "not erasable".to_owned()),
-            other => panic!("{other}"),
-        });
-        assert!(revealed.eq(expected.iter().map(|(version, name)| (*version, (*name).to_owned()))), "{error}");
+        assert_eq!(error.problems.len(), expected.len(), "{error}");
+        for (problem, &(version, field)) in error.problems.iter().zip(expected) {
+            let part = match field {
+                "not erasable" => format!("cannot be erased up to version {version},"),
+                _ => format!("version {version} would show redacted data in `{field}`\n"),
+            };
+            assert_contains(problem, &part);
+        }
         assert_eq!(locks.read("valued.json"), text);
         assert!(check(&locks.lock(), module).unwrap_err().to_string().contains("would show redacted data in `"));
 
@@ -362,11 +362,11 @@ fn version_that_cannot_be_erased_fails_until_it_is_accepted() {
         (&["amount", "json_copy"], "json_redacted"),
     ] {
         let locks = locked(history);
-        let (problem, text) = single_problem(add(&locks, module));
-        assert!(matches!(problem, LockProblem::NotErasable { version: 1, .. }), "{text}");
+        let text = single_problem(add(&locks, module));
+        assert_contains(&text, "cannot be erased up to version 1,");
         assert!(text.contains("`with = path`") && text.contains("`from`"), "{text}");
         check(&locks.lock().accept("valued"), module).unwrap_or_else(|error| panic!("{error}"));
-        assert!(check(&locks.lock(), module).unwrap().outdated.is_empty());
+        assert!(check(&locks.lock(), module).unwrap().is_empty());
     }
 }
 
@@ -379,14 +379,15 @@ revision!(wide:
 
 #[test]
 fn report_notes_64_bit_integers_and_gives_advice_once() {
-    let report = add(&LockDir::new(), "wide").unwrap();
-    assert_eq!(report.notes, ["`valued` has 64-bit integers, which JavaScript rounds above 2^53: `lines.cents`"]);
+    let notes = add(&LockDir::new(), "wide").unwrap();
+    assert_eq!(notes[1..], ["`valued` has 64-bit integers, which JavaScript rounds above 2^53: `lines.cents`"]);
     assert_eq!(
-        add(&LockDir::new(), "added_14_v3").unwrap().to_string(),
-        "1 event type is locked\n\
-         `valued` version 1 added\n\
-         `valued` version 2 added, breaking for producers\n\
-         `valued` version 3 added, breaking for consumers and producers\n\
-         note: deploy consumers first, including those in other languages"
+        add(&LockDir::new(), "added_14_v3").unwrap(),
+        [
+            "`valued` version 1 added",
+            "`valued` version 2 added, breaking for producers",
+            "`valued` version 3 added, breaking for consumers and producers",
+            "deploy the consumers of `valued` first, including those in other languages",
+        ]
     );
 }

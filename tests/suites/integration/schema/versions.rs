@@ -274,18 +274,6 @@ pub mod duplicate_type {
     );
 }
 
-pub mod case_collision {
-    use super::*;
-    event!(
-        #[event(type = "locked.packed", version = 1)]
-        Lower { weight: u32 }
-    );
-    event!(
-        #[event(type = "locked.Packed", version = 1)]
-        Upper { weight: u32 }
-    );
-}
-
 /// A skipped field without a default. The derive macro allows this only on retired events.
 pub mod skipped_field {
     use super::*;

@@ -157,7 +157,8 @@ fn json_step_asks_once_for_a_review_of_earlier_steps() {
     let lock = SchemaLock::new(directory.path()).add_missing(true);
     let (last, earlier) = nested_change_before_json::RELEASES.split_last().unwrap();
     lock_each(earlier, &lock);
-    let notes = last.check(&lock).unwrap().notes;
+    let mut notes = last.check(&lock).unwrap();
+    notes.retain(|note| note.starts_with("review"));
     assert!(matches!(&notes[..], [note] if note.starts_with("review the new `v3` values of version 1")), "{notes:?}");
-    assert!(last.check(&lock).unwrap().notes.is_empty());
+    assert!(last.check(&lock).unwrap().is_empty());
 }

@@ -2,33 +2,38 @@
 
 use super::*;
 
+const MISMATCH: &str = "does not match locked version";
+const INVALID: &str = "invalid changelog of";
+const VALUE_CHANGED: &str = " differently";
+const NOT_COMPATIBLE: &str = "is declared compatible with";
+
 side! { [] [] [] []; struct TaxedLine { qty: u8, tax: u8 } }
 
 history! {
     misspelled_old_name,
     v1 = 1 {} event { line: OldLine }
     v2 = 2 {} #[changed(in = 2, renamed(line.qyt => quantity))] event { line: NewLine }
-    => fails { ChangelogMismatch, "qyt" }
+    => fails { MISMATCH, "qyt" }
 }
 
 history! {
     misspelled_new_name,
     v1 = 1 {} event { line: OldLine }
     v2 = 2 {} #[changed(in = 2, renamed(line.qty => quantiy))] event { line: NewLine }
-    => fails { InvalidChange, "quantity" }
+    => fails { INVALID, "quantity" }
 }
 
 history! {
     misspelled_name_without_lock_file,
     v2 = 2 {} #[changed(in = 2, added(line.txa = 19))] event { line: TaxedLine }
-    => fails { InvalidChange, "line.txa" }
+    => fails { INVALID, "line.txa" }
 }
 
 history! {
     second_field_of_same_type_forgotten,
     v1 = 1 {} event { line: OldLine, gift: OldLine }
     v2 = 2 {} #[changed(in = 2, renamed(line.qty => quantity))] event { line: NewLine, gift: NewLine }
-    => fails { ChangelogMismatch, "gift" }
+    => fails { MISMATCH, "gift" }
 }
 
 history! {
@@ -37,7 +42,7 @@ history! {
     v2 = 2 { struct Part { quantity: u8, children: Vec<Part> } }
     #[changed(in = 2, renamed(part.qty => quantity))]
     event { part: Part }
-    => fails { ChangelogMismatch, "children" }
+    => fails { MISMATCH, "children" }
 }
 
 history! {
@@ -46,7 +51,7 @@ history! {
     v2 = 2 { #[serde(tag = "type")] enum Pay { Credit, Bank } }
     #[changed(in = 2, renamed(pay::Card => Credit))]
     event { pay: Pay }
-    => fails { InvalidChange, "pay::Card" }
+    => fails { INVALID, "pay::Card" }
 }
 
 history! {
@@ -55,7 +60,7 @@ history! {
     v2 = 2 { #[serde(tag = "type")] enum Pay { Card { id: u8, fee: u8 }, Bank } }
     #[changed(in = 2, added(pay.fee = 3))]
     event { pay: Pay }
-    => fails { InvalidChange, "pay.fee" }
+    => fails { INVALID, "pay.fee" }
 }
 
 history! {
@@ -63,7 +68,7 @@ history! {
     v1 = 1 {} event { line: OldLine }
     v2 = 2 {} #[changed(in = 2, added(line.tax = 19))] event { line: TaxedLine }
     edited = 2 {} #[changed(in = 2, added(line.tax = 7))] event { line: TaxedLine }
-    => fails { ValueChanged, "tax: 19" }
+    => fails { VALUE_CHANGED, "tax: 19" }
 }
 
 history! {
@@ -74,7 +79,7 @@ history! {
     #[changed(in = 2, added(days = 14))]
     #[changed(in = 3, renamed(line.qty => quantity))]
     event { line: NewLine, days: u8 }
-    => fails { ValueChanged, "days: 30" }
+    => fails { VALUE_CHANGED, "days: 30" }
 }
 
 history! {
@@ -83,7 +88,7 @@ history! {
     v2 = 2 { #[serde(deny_unknown_fields)] struct Line { qty: u8, sku: Option<String> } }
     #[changed(in = 2, added(line.sku = None), compatible)]
     event { line: Line }
-    => fails { NotCompatible, "sku" }
+    => fails { NOT_COMPATIBLE, "sku" }
 }
 
 history! {
@@ -91,5 +96,5 @@ history! {
     v2 = 2 { struct Tree { children: Vec<Tree> } }
     #[changed(in = 2, removed(line.tree: Tree))]
     event { line: OldLine }
-    => fails { InvalidChange, "the old type is recursive" }
+    => fails { INVALID, "the old type is recursive" }
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, path::Path, process::Command};
 use outbox_runtime::{
     BoxError, Envelope, EventContext,
     event::{DecodeError, EventDescriptor},
-    schema::{LockError, LockProblem, LockReport, SchemaLock},
+    schema::{LockError, SchemaLock},
 };
 use serde_json::{Value, json};
 
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 /// Each release is `module = version { nested types } attributes event { fields }`. The outcome is one of:
 ///
 /// - `reads { version: stored => current, … }`: every release passes the lock without accepting a change;
-/// - `fails { Problem, "text" }`: the last release fails the lock with this problem, whose message contains the text.
+/// - `fails { PROBLEM, "text" }`: the last release fails the lock with a message that contains both texts.
 macro_rules! history {
     (
         $name:ident,
@@ -70,8 +70,7 @@ macro_rules! outcome {
         #[test]
         fn lock_fails() {
             let error = last_error(RELEASES);
-            let problem = error.problems.iter().find(|problem| matches!(problem, LockProblem::$problem { .. }));
-            assert!(problem.is_some_and(|problem| problem.to_string().contains($text)), "{error}");
+            assert!(error.problems.iter().any(|problem| problem.contains($problem) && problem.contains($text)), "{error}");
         }
     };
 }
@@ -92,7 +91,7 @@ struct Release {
 }
 
 impl Release {
-    fn check(&self, lock: &SchemaLock) -> Result<LockReport, LockError> {
+    fn check(&self, lock: &SchemaLock) -> Result<Vec<String>, LockError> {
         let path = format!("{}::Event", self.module);
         lock.check_events(std::iter::once(EventDescriptor::all().find(|event| event.rust_path == path).unwrap()))
     }
@@ -103,8 +102,8 @@ fn lock_each(releases: &[Release], lock: &SchemaLock) {
     for release in releases {
         let module = release.module;
         release.check(&lock.clone().add_missing(true)).unwrap_or_else(|error| panic!("adding {module}: {error}"));
-        let report = release.check(lock).unwrap_or_else(|error| panic!("checking {module}: {error}"));
-        assert!(report.outdated.is_empty(), "the lock file of {module} is outdated");
+        let notes = release.check(lock).unwrap_or_else(|error| panic!("checking {module}: {error}"));
+        assert!(!notes.iter().any(|note| note.contains("is outdated")), "the lock file of {module} is outdated");
     }
 }
 
