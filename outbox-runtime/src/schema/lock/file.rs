@@ -7,7 +7,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
 use super::error::file_problem;
@@ -16,40 +16,51 @@ use crate::schema::{
     normalize::{normalize, sort_keys},
 };
 
-/// The standard JSON Schema keyword, used for examples provided by the user.
-const EXAMPLES_KEY: &str = "examples";
-/// Holds a generated example, which is used only if the user provides none.
-const GENERATED_EXAMPLE_KEY: &str = "x-generated-example";
-const FROM_CHANGELOG_KEY: &str = "x-from-changelog";
-const DESCRIPTIONS_KEY: &str = "x-descriptions";
-const REDACTION_KEY: &str = "x-redact";
-const ACCEPTED_KEY: &str = "x-accepted-changes";
-const OPEN_ENUMS_KEY: &str = "x-open-enums";
-const UNERASABLE_KEY: &str = "x-unerasable";
-const SAMPLES_KEY: &str = "x-samples";
-
 /// Keeps temporary file names unique within the process.
 static NEXT_TEMP_ID: AtomicU32 = AtomicU32::new(0);
 
-/// One version in a lock file.
-#[derive(Clone, Debug, Default, PartialEq)]
+/// One version in a lock file: its JSON Schema, with additional keywords.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
 pub(super) struct LockEntry {
+    #[serde(flatten)]
     pub(super) schema: Value,
+    /// The examples that the user has provided.
+    #[serde(skip_serializing_if = "is_default")]
     pub(super) examples: Vec<Value>,
+    /// A generated example, which is used only if the user provides none.
+    #[serde(rename = "x-generated-example", deserialize_with = "present", skip_serializing_if = "is_default")]
     pub(super) generated: Option<Value>,
     /// Whether the schema was reconstructed from the changelog because a newer version existed when it was locked. Such
     /// a schema may not match the stored payloads.
+    #[serde(rename = "x-from-changelog", skip_serializing_if = "is_default")]
     pub(super) from_changelog: bool,
+    #[serde(rename = "x-descriptions", skip_serializing_if = "is_default")]
     pub(super) descriptions: Descriptions,
     /// The redaction rules, which the CLI interprets. `None` if they are unknown.
+    #[serde(rename = "x-redact", skip_serializing_if = "is_default")]
     pub(super) redaction: Option<Vec<RedactionRule>>,
+    /// `to_text` writes these last, in a more compact layout.
+    #[serde(rename = "x-samples", skip_serializing)]
     pub(super) samples: Vec<Sample>,
     /// Counts the accepted changes to values and redaction rules, which tells them apart from a regenerated file.
+    #[serde(rename = "x-accepted-changes", skip_serializing_if = "is_default")]
     pub(super) accepted: u32,
     /// The JSON Pointers of the enums that accepted unknown variants when this version was the latest.
+    #[serde(rename = "x-open-enums", skip_serializing_if = "is_default")]
     pub(super) open: Vec<String>,
     /// Whether the user has accepted that this version cannot be erased.
+    #[serde(rename = "x-unerasable", skip_serializing_if = "is_default")]
     pub(super) is_unerasable: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Keeps `null`, which is the payload of a unit struct.
+fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {
+    Value::deserialize(deserializer).map(Some)
 }
 
 /// The stored form of a [`Redaction`](crate::event::Redaction).
@@ -61,15 +72,18 @@ pub(super) enum RedactionRule {
 }
 
 /// A payload and the values that it decodes to.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(try_from = "Map<String, Value>")]
 pub(super) struct Sample {
     pub(super) payload: Value,
     /// The value as the payload's own version and as the next. `None` if decoding or upcasting fails.
     pub(super) values: BTreeMap<u16, Option<String>>,
 }
 
-impl Sample {
-    fn from_fields(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
+impl TryFrom<Map<String, Value>> for Sample {
+    type Error = serde_json::Error;
+
+    fn try_from(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
         let invalid = |problem| <serde_json::Error as serde::de::Error>::custom(format!("a sample has {problem}"));
         let payload = fields.remove("payload").ok_or_else(|| invalid("no `payload`"))?;
         let values = fields.into_iter().map(|(key, value)| {
@@ -78,7 +92,9 @@ impl Sample {
         });
         Ok(Self { payload, values: values.collect::<Result<_, serde_json::Error>>()? })
     }
+}
 
+impl Sample {
     /// Puts the payload and each value on one line.
     fn to_text(&self) -> String {
         let values =
@@ -87,13 +103,6 @@ impl Sample {
             [format!("\"payload\": {}", sort_keys(self.payload.clone()))].into_iter().chain(values).collect();
         format!("{{\n      {}\n    }}", lines.join(",\n      "))
     }
-}
-
-fn take<T: serde::de::DeserializeOwned + Default>(
-    keywords: &mut Map<String, Value>,
-    key: &str,
-) -> serde_json::Result<T> {
-    keywords.remove(key).map_or_else(|| Ok(T::default()), serde_json::from_value)
 }
 
 impl LockEntry {
@@ -110,64 +119,12 @@ impl LockEntry {
         }
     }
 
-    fn from_keywords(mut keywords: Map<String, Value>) -> Result<Self, serde_json::Error> {
-        let examples = match keywords.remove(EXAMPLES_KEY) {
-            Some(Value::Array(examples)) => examples,
-            Some(_) => return Err(serde::de::Error::custom("`examples` must be an array of payloads")),
-            None => Vec::new(),
-        };
-        let generated = keywords.remove(GENERATED_EXAMPLE_KEY);
-        let from_changelog = keywords.remove(FROM_CHANGELOG_KEY) == Some(Value::Bool(true));
-        let (descriptions, redaction) = (take(&mut keywords, DESCRIPTIONS_KEY)?, take(&mut keywords, REDACTION_KEY)?);
-        let samples: Vec<_> = take(&mut keywords, SAMPLES_KEY)?;
-        let samples = samples.into_iter().map(Sample::from_fields).collect::<Result<_, _>>()?;
-        let (accepted, open) = (take(&mut keywords, ACCEPTED_KEY)?, take(&mut keywords, OPEN_ENUMS_KEY)?);
-        let is_unerasable = take(&mut keywords, UNERASABLE_KEY)?;
-        // The file may have been edited, or written by a release that normalized less.
-        let schema = normalize(keywords.into());
-        Ok(Self {
-            schema,
-            examples,
-            generated,
-            from_changelog,
-            descriptions,
-            redaction,
-            samples,
-            accepted,
-            open,
-            is_unerasable,
-        })
-    }
-
     fn to_text(&self) -> Result<String, serde_json::Error> {
-        let mut keywords = self.schema.as_object().cloned().unwrap_or_default();
-        if !self.examples.is_empty() {
-            keywords.insert(EXAMPLES_KEY.into(), self.examples.clone().into());
-        }
-        if !self.descriptions.is_empty() {
-            keywords.insert(DESCRIPTIONS_KEY.into(), self.descriptions.clone().into_iter().collect());
-        }
-        if let Some(rules) = &self.redaction {
-            keywords.insert(REDACTION_KEY.into(), serde_json::to_value(rules)?);
-        }
-        if self.from_changelog {
-            keywords.insert(FROM_CHANGELOG_KEY.into(), true.into());
-        }
-        if !self.open.is_empty() {
-            keywords.insert(OPEN_ENUMS_KEY.into(), self.open.clone().into());
-        }
-        if self.is_unerasable {
-            keywords.insert(UNERASABLE_KEY.into(), true.into());
-        }
-        if self.accepted > 0 {
-            keywords.insert(ACCEPTED_KEY.into(), self.accepted.into());
-        }
-        keywords.extend(self.generated.clone().map(|payload| (GENERATED_EXAMPLE_KEY.to_owned(), payload)));
-        let separator = if keywords.is_empty() { "" } else { "," };
-        let text = serde_json::to_string_pretty(&sort_keys(keywords.into()))?;
+        let text = serde_json::to_string_pretty(&sort_keys(serde_json::to_value(self)?))?;
+        let separator = if text == "{}" { "" } else { "," };
         let open = text.strip_suffix('}').unwrap_or_default().trim_end();
         let samples: Vec<_> = self.samples.iter().map(Sample::to_text).collect();
-        Ok(format!("{open}{separator}\n  \"{SAMPLES_KEY}\": [\n    {}\n  ]\n}}", samples.join(",\n    ")))
+        Ok(format!("{open}{separator}\n  \"x-samples\": [\n    {}\n  ]\n}}", samples.join(",\n    ")))
     }
 }
 
@@ -209,8 +166,12 @@ impl LockFile {
 }
 
 pub(super) fn parse(text: &str) -> Result<BTreeMap<u16, LockEntry>, serde_json::Error> {
-    let versions: BTreeMap<u16, Map<String, Value>> = serde_json::from_str(text)?;
-    versions.into_iter().map(|(version, schema)| Ok((version, LockEntry::from_keywords(schema)?))).collect()
+    let mut versions: BTreeMap<u16, LockEntry> = serde_json::from_str(text)?;
+    for entry in versions.values_mut() {
+        // The file may have been edited, or written by a release that normalized less.
+        entry.schema = normalize(entry.schema.take().try_into()?);
+    }
+    Ok(versions)
 }
 
 /// Returns the event types that have a lock file, in sorted order.
