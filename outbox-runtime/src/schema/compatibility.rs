@@ -2,7 +2,7 @@
 //!
 //! The check is conservative: a reader keyword that it does not interpret must have the same value in the writer.
 
-use std::{collections::BinaryHeap, fmt};
+use std::fmt;
 
 use serde_json::{Map, Value};
 
@@ -68,24 +68,6 @@ pub(super) fn is_equivalent(one: &Value, other: &Value) -> bool {
         || (contains_ref(one)
             && compare(one, other, Strictness::Lossless, true).is_ok()
             && compare(other, one, Strictness::Lossless, true).is_ok())
-}
-
-/// Returns whether two normalized schemas differ at most in the names of fields and variants.
-pub(super) fn is_renamed(one: &Value, other: &Value) -> bool {
-    without_names(one) == without_names(other)
-}
-
-fn without_names(schema: &Value) -> String {
-    let sorted =
-        |parts: &mut dyn Iterator<Item = &Value>| parts.map(without_names).collect::<BinaryHeap<_>>().into_sorted_vec();
-    let Value::Object(keywords) = schema else { return schema.to_string() };
-    let describe = |(keyword, value): (&String, &Value)| match (keyword.as_str(), value) {
-        ("properties", Value::Object(fields)) => format!("{keyword}[{}]", sorted(&mut fields.values()).join(",")),
-        ("enum" | "required", Value::Array(names)) => format!("{keyword}:{}", names.len()),
-        (_, Value::Array(parts)) => format!("{keyword}[{}]", sorted(&mut parts.iter()).join(",")),
-        _ => format!("{keyword}:{}", without_names(value)),
-    };
-    format!("{{{}}}", keywords.iter().map(describe).collect::<Vec<_>>().join(","))
 }
 
 /// Returns the path of an untagged enum in which one variant accepts every value of a later one.

@@ -81,14 +81,6 @@ pair! {
 }
 
 pair! {
-    nested_field_renamed_with_alias_for_old_name: NeedsVersion,
-    both { event { price: Money } meaning |e| e.price.cents; }
-    before { struct Money { cents: i64 } }
-    after { struct Money { #[serde(rename = "minor", alias = "cents")] cents: i64 } }
-    values [Event { price: Money { cents: 4_200 } }]
-}
-
-pair! {
     alias_for_written_name_removed: Changes,
     both { event { price: Money } meaning |e| format!("{:?}", e.price.cents); }
     before { struct Money { #[serde(rename(deserialize = "minor"), alias = "cents")] cents: Option<i64> } }

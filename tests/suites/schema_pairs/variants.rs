@@ -84,14 +84,6 @@ pair! {
 }
 
 pair! {
-    variant_renamed_with_alias_for_old_name: NeedsVersion,
-    both { event { size: Size } meaning |e| matches!(e.size, Size::Large); }
-    before { enum Size { Small, Large } }
-    after { enum Size { Small, #[serde(rename = "Big", alias = "Large")] Large } }
-    values [Event { size: Size::Small }, Event { size: Size::Large }]
-}
-
-pair! {
     variant_merged_into_another_by_alias: Changes,
     both { event { tier: Tier } meaning |e| matches!(e.tier, Tier::Silver); }
     before { enum Tier { Basic, Silver, Gold } }

@@ -13,12 +13,12 @@ use super::{
     file::{LockEntry, LockFile},
     metadata::{leaked_fields, redaction_problem, refresh_metadata},
     open_enums::{find_open, widen},
-    values::{ValueChecker, has_same_values},
+    values::ValueChecker,
 };
 use crate::{
     event::{DecodeError, Envelope, EventDescriptor, INVALID_CHANGE, UpcasterError, chain, diff::diff},
     schema::{
-        compatibility::{Compatibility, Strictness, check_readable, find_paths, is_equivalent, is_renamed},
+        compatibility::{Compatibility, Strictness, check_readable, find_paths, is_equivalent},
         suggest::suggest_changed_attribute,
     },
 };
@@ -203,10 +203,6 @@ impl FileChecker<'_> {
                      {suggestion}\n\
                      note: this change is {compatibility}"
                 ));
-            }
-            // Schemas omit aliases, so only the samples show whether former names are still read.
-            if is_renamed(&locked.schema, writer_schema) && has_same_values(declared, version, locked) {
-                continue;
             }
             if let Err(field_path) = check_readable(reader_schema, &locked.schema, Strictness::Lossless) {
                 let provenance = if locked.from_changelog {

@@ -291,10 +291,3 @@ fn drops_data(schema: &Value, sample: &Value, saved: &Value) -> bool {
     };
     find_key(sample, saved, &is_dropped).is_some()
 }
-
-/// Returns whether `entry` has samples, and `reader` decodes all of them to their locked values.
-pub(super) fn has_same_values(reader: &DeclaredVersion, version: u16, entry: &LockEntry) -> bool {
-    let locked = entry.samples.iter().filter_map(|sample| Some((sample, sample.values.get(&version)?.as_ref()?)));
-    let pairs = locked.map(|(sample, text)| Some((Node::parse(text), read(reader, version, &sample.payload).ok()?)));
-    pairs.collect::<Option<Vec<_>>>().is_some_and(|pairs| !pairs.is_empty() && find_difference(&pairs).is_none())
-}
