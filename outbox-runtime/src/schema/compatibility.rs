@@ -6,8 +6,6 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::normalize::fingerprint;
-
 /// The compatibility of a schema version with its predecessor.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Compatibility {
@@ -52,29 +50,16 @@ pub(super) enum Strictness {
 /// Checks that `reader` accepts every payload of `writer`. The error is the path of the first incompatible value, which
 /// is empty for the root.
 pub(super) fn check_readable(reader: &Value, writer: &Value, strictness: Strictness) -> Result<(), String> {
-    compare(reader, writer, strictness, false)
-}
-
-fn compare(reader: &Value, writer: &Value, strictness: Strictness, is_exact: bool) -> CheckResult {
     let roots = (std::ptr::from_ref(reader), std::ptr::from_ref(writer));
-    let mut comparison = Comparison { reader, writer, strictness, is_exact, in_progress: vec![roots] };
+    let mut comparison = Comparison { reader, writer, strictness, in_progress: vec![roots] };
     comparison.check(reader, writer, true)
-}
-
-/// Returns whether two normalized schemas describe the same payloads, even if their recursive definitions are numbered
-/// differently.
-pub(super) fn is_equivalent(one: &Value, other: &Value) -> bool {
-    one == other
-        || (contains_ref(one)
-            && compare(one, other, Strictness::Lossless, true).is_ok()
-            && compare(other, one, Strictness::Lossless, true).is_ok())
 }
 
 /// Returns the path of an untagged enum in which one variant accepts every value of a later one.
 pub(super) fn find_hidden_variant(root: &Value) -> Option<String> {
     let accepts = |earlier: &Value, later: &Value| {
-        let (strictness, in_progress) = (Strictness::Lenient, Vec::new());
-        let mut comparison = Comparison { reader: root, writer: root, strictness, is_exact: false, in_progress };
+        let mut comparison =
+            Comparison { reader: root, writer: root, strictness: Strictness::Lenient, in_progress: Vec::new() };
         // An `Option` adds its `null` as the last branch, and a flattened one adds `true`.
         let is_added = later.get("type").is_some_and(|ty| ty == "null") || *later == true;
         earlier == later || (!is_added && comparison.check(earlier, later, false).is_ok())
@@ -112,8 +97,6 @@ struct Comparison<'a> {
     reader: &'a Value,
     writer: &'a Value,
     strictness: Strictness,
-    /// Whether to also reject differences that leave each schema readable by the other.
-    is_exact: bool,
     /// Pairs of definitions currently being compared. Assuming that they are compatible ends the recursion.
     in_progress: Vec<(*const Value, *const Value)>,
 }
@@ -122,11 +105,6 @@ type CheckResult = Result<(), String>;
 
 impl Comparison<'_> {
     fn check(&mut self, reader: &Value, writer: &Value, is_root: bool) -> CheckResult {
-        // Resolving a reference discards the keywords next to it, such as the tag of an enum variant.
-        let are_refs = reader.get("$ref").is_some() && writer.get("$ref").is_some();
-        if self.is_exact && are_refs && fingerprint(reader) != fingerprint(writer) {
-            return Err(String::new());
-        }
         let (resolved_reader, resolved_writer) = (resolve_ref(self.reader, reader), resolve_ref(self.writer, writer));
         if !std::ptr::eq(resolved_reader, reader) || !std::ptr::eq(resolved_writer, writer) {
             let pair = (std::ptr::from_ref(resolved_reader), std::ptr::from_ref(resolved_writer));
@@ -186,8 +164,6 @@ impl Comparison<'_> {
     ) -> CheckResult {
         let actual = writer_keywords.get(keyword);
         let is_satisfied = match keyword {
-            "uniqueItems" | "format" | "pattern" if self.is_exact => actual == Some(constraint),
-            "additionalProperties" if self.is_exact => actual.is_some(),
             "type" => actual.is_some_and(|ty| allows_type(constraint, ty)),
             "enum" => {
                 actual.and_then(Value::as_array).is_some_and(|all| all.iter().all(|one| contains(constraint, one)))
@@ -519,21 +495,6 @@ mod tests {
         };
         assert_lossless(&tree("number"), &tree("integer"), None);
         assert_lossless(&tree("integer"), &tree("number"), Some("leaf"));
-    }
-
-    #[test]
-    fn recursion_does_not_hide_differences() {
-        let tree = |field: &Value| object(&json!({ "field": field, "next": { "$ref": "#" } }), &[]);
-        let variant = |tag: &str| json!({ "$ref": "#", "properties": { "kind": { "enum": [tag] } } });
-        for (one, other) in [
-            (json!({ "type": "array" }), json!({ "type": "array", "uniqueItems": true })),
-            (json!({ "type": "object" }), json!({ "type": "object", "additionalProperties": false })),
-            (json!({ "format": "int" }), json!({ "format": "int64" })),
-            (variant("Left"), variant("Right")),
-        ] {
-            let (one, other) = (tree(&one), tree(&other));
-            assert!(!is_equivalent(&one, &other) && !is_equivalent(&other, &one), "{one}\n{other}");
-        }
     }
 
     #[test]

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn mutually_recursive_types_are_equivalent_in_any_order() {
+    fn ignores_names_of_mutually_recursive_types() {
         mod one {
             use super::*;
             #[derive(JsonSchema)]
@@ -284,8 +284,8 @@ mod tests {
             use super::*;
             #[derive(JsonSchema)]
             pub(super) struct Ströme {
-                link: Zurück,
                 next: Option<Box<Ströme>>,
+                link: Zurück,
             }
             #[derive(JsonSchema)]
             struct Zurück {
@@ -293,7 +293,7 @@ mod tests {
             }
         }
         let (one, other) = (normalized::<one::Node>(), normalized::<other::Ströme>());
-        assert!(crate::schema::compatibility::is_equivalent(&one, &other), "{one}\n{other}");
+        assert_eq!(one, other);
         assert!(!other.to_string().contains("Str"), "percent-encoded type names must be removed: {other}");
     }
 

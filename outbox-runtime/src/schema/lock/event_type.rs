@@ -18,7 +18,7 @@ use super::{
 use crate::{
     event::{DecodeError, Envelope, EventDescriptor, INVALID_CHANGE, UpcasterError, chain, diff::diff},
     schema::{
-        compatibility::{Compatibility, Strictness, check_readable, find_paths, is_equivalent},
+        compatibility::{Compatibility, Strictness, check_readable, find_paths},
         suggest::suggest_changed_attribute,
     },
 };
@@ -186,7 +186,7 @@ impl FileChecker<'_> {
         for (&version, locked) in file.versions.iter().rev() {
             let Some(declared) = self.declared.get(&version) else { continue };
             let DeclaredVersion { event, writer_schema, reader_schema, .. } = declared;
-            if is_equivalent(&locked.schema, writer_schema) {
+            if locked.schema == *writer_schema {
                 continue;
             }
             let (differences, rust_path) = (diff(&locked.schema, writer_schema).join("\n  "), event.rust_path);
