@@ -60,23 +60,13 @@ impl<T> OptionalField for Option<T> {}
 impl<T: OptionalField> OptionalField for Box<T> {}
 impl<T: OptionalField> OptionalField for Arc<T> {}
 
-/// Deserializes `raw`, which must have version `P::VERSION`.
-pub fn parse<P: Payload + DeserializeOwned>(raw: &Envelope) -> Result<P, DecodeError> {
-    crate::event::parse(raw)
-}
-
-/// Returns whether the type of `raw` is `event_type` or one of its former names.
-pub fn has_type(raw: &Envelope, event_type: &str, formerly: &[&str]) -> bool {
-    event::has_type(raw, event_type, formerly)
-}
-
 /// Deserializes `raw`, upcasting it if it is older than `P::VERSION`.
 pub fn parse_or_upcast<P, Old>(raw: &Envelope) -> Result<P, DecodeError>
 where
     P: Payload + DeserializeOwned + UpcastFrom<Old>,
     Old: Payload,
 {
-    if is_older::<P>(raw) { upcast(raw) } else { event::parse(raw) }
+    if is_older::<P>(raw) { upcast(raw) } else { parse(raw) }
 }
 
 /// Returns the payload of `raw`, which must have version `P::VERSION`.

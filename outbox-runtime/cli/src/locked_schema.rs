@@ -42,7 +42,7 @@ pub(super) struct LockedSchema {
     pub(super) keywords: Map<String, Value>,
 }
 
-/// The stored form of a [`Redaction`](outbox_runtime::event::Redaction).
+/// The stored form of the redaction rule of a version.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum RedactionRule {

@@ -51,7 +51,7 @@ impl EventSet for Envelope {
 }
 
 /// Returns whether the type of `raw` is `event_type` or one of its former names.
-pub(crate) fn has_type(raw: &Envelope, event_type: &str, formerly: &[&str]) -> bool {
+pub fn has_type(raw: &Envelope, event_type: &str, formerly: &[&str]) -> bool {
     raw.event_type == event_type || formerly.contains(&&*raw.event_type)
 }
 
@@ -82,7 +82,10 @@ fn newer_version<P: Payload>(raw: &Envelope) -> DecodeError {
 }
 
 /// Deserializes `raw` as version `P::VERSION`, without upcasting.
-pub(crate) fn parse<P: Payload + DeserializeOwned>(raw: &Envelope) -> Result<P, DecodeError> {
+///
+/// # Errors
+/// Fails if the type, the version or the payload does not match `P`.
+pub fn parse<P: Payload + DeserializeOwned>(raw: &Envelope) -> Result<P, DecodeError> {
     check_type_and_version::<P>(raw)?;
     if raw.schema_version > P::VERSION {
         // If the claim of compatibility does not hold for this struct, an upgrade resolves it. Serde's error is

@@ -123,6 +123,7 @@ impl EventDescriptor {
     /// Returns the redaction rule for `version`, or `None` if this descriptor does not cover that version.
     ///
     /// [`redacted`](crate::event::redacted) additionally applies the rule of the latest version.
+    #[doc(hidden)]
     pub fn redaction(&self, version: u16) -> Option<Redaction> {
         let index = version.checked_sub(self.oldest_version).filter(|_| version <= self.latest_version)?;
         Some(self.redactions.get(usize::from(index)).copied().unwrap_or(Redaction::NONE))

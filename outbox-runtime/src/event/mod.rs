@@ -37,8 +37,10 @@ pub(crate) use aggregates::names_of;
 pub use cloudevents::{CloudEventError, CloudEventMessage, CloudEvents};
 #[cfg(feature = "_database")]
 pub(crate) use decode::ANY_EVENT_TYPE;
-pub(crate) use decode::{check_type_and_version, deserialize_payload, has_type, has_type_of, parse};
-pub use descriptor::{EventDescriptor, Redaction};
+pub(crate) use decode::{check_type_and_version, deserialize_payload, has_type, has_type_of};
+pub use descriptor::EventDescriptor;
+#[doc(hidden)]
+pub use descriptor::Redaction;
 pub(crate) use descriptor::{check_decodable, reset_compatible_version};
 pub use emitted::DuplicateEventError;
 pub(crate) use emitted::check_emitted_events;
@@ -79,9 +81,8 @@ pub(crate) use validate::{to_payload, to_validated_json};
 
 /// Items used by the code that the derives generate.
 pub(crate) mod generated {
-    #[cfg(feature = "_schemas")]
-    pub use super::{descriptor::upcast_to_json, show::Show};
     pub use super::{
+        decode::{has_type, parse},
         descriptor::{EventSetDescriptor, payload_schema, schema_of, shape_of},
         edit::{Segment, edit_json, rename_key, to_json, visit},
         emitted::EmittedEvent,
@@ -89,4 +90,6 @@ pub(crate) mod generated {
         revert::{Undo, revert},
         upcaster::{ExternalStep, Upcaster, UpcasterDescriptor},
     };
+    #[cfg(feature = "_schemas")]
+    pub use super::{descriptor::upcast_to_json, show::Show};
 }
