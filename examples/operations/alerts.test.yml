@@ -64,7 +64,7 @@ tests:
     input_series:
       - *healthy
       - { series: 'outbox_oldest_ready_age_seconds{job="depot"}', values: 0+60x60 }
-      - { series: 'outbox_held_aggregates{job="depot",state="quarantined"}', values: 0+0x20 1+0x20 }
+      - { series: 'outbox_parked_aggregates{job="depot",state="quarantined"}', values: 0+0x20 1+0x20 }
     promql_expr_test:
       - { expr: *firing, eval_time: 6m, exp_samples: [] }
       - { expr: *firing, eval_time: 7m, exp_samples: [{ labels: '{alertname="OutboxEventsNotPublished"}', value: 1 }] }
@@ -75,7 +75,7 @@ tests:
     interval: 1m
     input_series:
       - *healthy
-      - { series: 'outbox_held_aggregates{job="depot",state="retrying"}', values: 0 1+0x4 0 2+0x20 }
+      - { series: 'outbox_parked_aggregates{job="depot",state="retrying"}', values: 0 1+0x4 0 2+0x20 }
     promql_expr_test:
       - { expr: *firing, eval_time: 21m, exp_samples: [] }
       - { expr: *firing, eval_time: 22m, exp_samples: [{ labels: '{alertname="OutboxEventsRetried"}', value: 1 }] }

@@ -82,7 +82,7 @@ groups:
 
       # Quarantined events need an operator. The one-minute delay ignores events that are repaired immediately.
       - alert: OutboxEventsQuarantined
-        expr: max without (instance, pod, state) (outbox_held_aggregates{state="quarantined"}) > 0
+        expr: max without (instance, pod, state) (outbox_parked_aggregates{state="quarantined"}) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -92,7 +92,7 @@ groups:
       # By default, rejected events are quarantined within 254 s. Retries that last 15 minutes indicate that the broker
       # is unavailable for specific events, which the relay retries indefinitely.
       - alert: OutboxEventsRetried
-        expr: max without (instance, pod, state) (outbox_held_aggregates{state="retrying"}) > 0
+        expr: max without (instance, pod, state) (outbox_parked_aggregates{state="retrying"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:

@@ -157,7 +157,7 @@ async fn stopped_relay_fires_alerts() {
 async fn poison_event_fires_only_quarantine_alert() {
     let program = Program::start(&["--fault", "quarantine"]).await;
     let mut scrapes = Vec::new();
-    program.wait_until_above(r#"outbox_held_aggregates{state="quarantined"}"#, 0.0).await;
+    program.wait_until_above(r#"outbox_parked_aggregates{state="quarantined"}"#, 0.0).await;
     for _ in 0..MINUTES {
         program.advance_one_minute().await;
         scrapes.push(Some(program.scrape().await));

@@ -174,7 +174,6 @@ fn to_json(event: &LoggedEvent) -> Value {
         "state": event.state.to_string(),
         "attempts": event.attempts,
         "error": event.error,
-        "relay": event.relay,
     })
 }
 
@@ -201,7 +200,6 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> R
         }
     } else if event.state != EventState::Delegated {
         line("attempts", &event.attempts);
-        line("relay", &event.relay.as_deref().unwrap_or("none"));
     }
     if let Some(error) = &event.error {
         line("error", error);

@@ -13,8 +13,6 @@ use super::{
     subscriptions,
 };
 
-/// The number of lanes listed with their backlog, largest first.
-const MAX_LISTED_LANES: usize = 5;
 const MAX_LISTED_UNCLAIMED: usize = 20;
 
 pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
@@ -81,17 +79,13 @@ fn outbox_text(status: &Status) -> String {
     let ready = backlog.oldest_ready.filter(|ready| Some(*ready) < backlog.oldest);
     let ready = ready.map_or_else(String::new, |ready| format!(", oldest ready {}", format_age(ready)));
     let mut text = format!("pending    {about}{}{oldest}{ready}\n", plural(backlog.pending, "event", "events"));
-    let more = if status.recorded_last_minute >= Status::RECENT_LIMIT { "more than " } else { "" };
-    let stored = plural(status.recorded_last_minute, "event", "events");
     if let Some(slot) = &status.debezium_slot {
         let publisher = format!("publisher  Debezium, through slot `{slot}`; only the slot's lag shows its progress");
         if backlog.pending == 0 {
-            return format!("{publisher}\nrecorded   {more}{stored} in the last minute");
+            return publisher;
         }
         let _ = writeln!(text, "{publisher}");
     }
-    let _ =
-        writeln!(text, "recorded   {more}{stored} in the last minute, {} still pending", status.pending_last_minute);
     let producer = status.producer_id.as_deref().unwrap_or_default();
     if status.uses_feed {
         return format!("{text}producer   {producer}\ntransport  database");
@@ -100,7 +94,7 @@ fn outbox_text(status: &Status) -> String {
     let _ = writeln!(
         text,
         "parked     {}: {} quarantined, {retrying} retrying",
-        plural(backlog.held, "aggregate", "aggregates"),
+        plural(backlog.parked, "aggregate", "aggregates"),
         backlog.quarantined
     );
     let _ = writeln!(text, "lanes      {}, {}", status.lanes.len(), describe_unclaimed(status));
@@ -124,17 +118,6 @@ fn outbox_text(status: &Status) -> String {
             }
         }
     }
-    if let Some(lanes) = &backlog.lanes {
-        let mut lanes: Vec<_> = lanes.iter().collect();
-        lanes.sort_by(|a, b| b.1.cmp(a.1));
-        let rows = lanes.iter().take(MAX_LISTED_LANES).map(|(lane, events)| {
-            let owner = status.lanes.iter().find(|owner| owner.lane == **lane).and_then(|owner| owner.relay.clone());
-            vec![lane.to_string(), events.to_string(), owner.unwrap_or_else(|| "none".to_owned())]
-        });
-        if !lanes.is_empty() {
-            let _ = write!(text, "\n\n{}", table(&["LANE", "PENDING", "RELAY"], rows));
-        }
-    }
     text
 }
 
@@ -153,8 +136,6 @@ fn describe_unclaimed(status: &Status) -> String {
 pub(super) fn to_json(status: &Status) -> Value {
     let backlog = &status.backlog;
     let seconds = |age: std::time::Duration| age.as_secs_f64();
-    let oldest_by_type: serde_json::Map<String, Value> =
-        backlog.oldest_by_type.iter().map(|(name, age)| (name.clone(), seconds(*age).into())).collect();
     json!({
         "producer_id": status.producer_id,
         "debezium_slot": status.debezium_slot,
@@ -167,12 +148,9 @@ pub(super) fn to_json(status: &Status) -> Value {
         "pending_is_estimated": backlog.is_estimated,
         "oldest_seconds": backlog.oldest.map(seconds),
         "oldest_ready_age_seconds": backlog.oldest_ready.map(seconds),
-        "oldest_seconds_by_aggregate_type": oldest_by_type,
-        "held_aggregates": backlog.held,
+        "parked_aggregates": backlog.parked,
         "overdue_timers": backlog.overdue_timers,
         "quarantined_aggregates": backlog.quarantined,
-        "recorded_last_minute": status.recorded_last_minute,
-        "pending_last_minute": status.pending_last_minute,
         "relays": status.relays.iter().map(|relay| json!({
             "relay": relay.relay, "live": relay.is_live, "lanes": relay.lanes, "age_seconds": seconds(relay.age),
             "heartbeat_overdue_seconds": relay.heartbeat_overdue.map(seconds),
@@ -181,7 +159,6 @@ pub(super) fn to_json(status: &Status) -> Value {
         "lanes": status.lanes.iter().map(|lane| json!({
             "lane": lane.lane,
             "relay": lane.relay,
-            "pending": backlog.lanes.as_ref().map(|lanes| lanes.get(&lane.lane).copied().unwrap_or(0)),
         })).collect::<Vec<_>>(),
         "consumers": consumers::to_json(&status.consumers),
         "parked": status.parked.iter().map(|parked| json!({

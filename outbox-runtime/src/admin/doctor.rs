@@ -12,7 +12,7 @@ use sea_orm::{DatabaseConnection, DbBackend};
 use super::{
     repair::Reason,
     sagas::SagaProblems,
-    status::{ParkedCount, RelayInfo, Status, status},
+    status::{Status, status},
 };
 use crate::{
     db::{StoreError, is_behind_pooler},
@@ -28,7 +28,8 @@ use crate::{
         },
         stats::{
             consumers::ConsumerHealth,
-            doctor, overview,
+            doctor,
+            overview::{self, ParkedCount, RelayInfo},
             slots::{SlotInfo, SlotState},
             subscriptions::{self, SubscriptionInfo},
         },

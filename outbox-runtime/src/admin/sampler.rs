@@ -8,26 +8,21 @@ use std::{
 use metrics::{Label, gauge};
 use sea_orm::DatabaseConnection;
 
-use super::status::backlog;
+use super::status::{self, Status};
 use crate::{
     db::StoreError,
     store::{
         inbox::{
             instances::ConsumerState,
             record::{ConsumerProgress, Verdict},
-            sagas,
         },
-        outbox::{debezium, subscriptions::feed_state},
-        stats::{
-            consumers::{self, ConsumerHealth},
-            database, overview,
-            slots::{self, SlotState},
-        },
+        quarantined::Reason,
+        stats::{consumers::ConsumerHealth, database, overview, slots::SlotState},
     },
     telemetry::{metrics as names, quiet},
 };
 
-/// Updates the [gauges](crate::metrics) for the backlog, holds, consumers, parked events, sagas, slots and table sizes.
+/// Updates the [gauges](crate::metrics) for the backlog, consumers, parked events, sagas, slots and table sizes.
 ///
 /// Call [`sample`](Self::sample) before each scrape or on a timer; there is no background task. One sampler per
 /// database is enough. Tables that are missing or that the role cannot read are omitted.
@@ -92,7 +87,6 @@ impl Sampler {
 
     async fn sample_tables(&self) -> Result<(), StoreError> {
         let tables = overview::tables(&self.db).await?;
-        let has_table = |name: &str| tables.iter().any(|table| table.name == name);
         if tables.is_empty() {
             return Err(StoreError::NotMigrated);
         }
@@ -102,34 +96,16 @@ impl Sampler {
             let label = database::label(&self.db).await?;
             self.label.get_or_init(|| label)
         };
-        let (mut values, mut pending) = (Vec::new(), 0);
-        // A producer's role can insert into this table, but may not be allowed to read it.
-        if has_table("outbox_pending")
-            && let Some((gauges, count)) = StoreError::unless_denied(self.sample_outbox().await)?
-        {
-            values.extend(gauges);
-            pending = count;
-        }
-        if has_table("consumer_parked")
-            && let Some(groups) = StoreError::unless_denied(overview::parked_groups(&self.db).await)?
-        {
-            for group in groups {
-                let labels = vec![("consumer", group.consumer), ("reason", group.reason)];
-                values.push(((names::PARKED, labels.clone()), to_f64(group.events)));
-                values.push(((names::OLDEST_PARKED_SECONDS, labels), group.oldest.as_secs_f64()));
+        let mut values = Vec::new();
+        // A producer's role can insert into the outbox without being allowed to read it, so each side can be denied.
+        for side in ["outbox_", "consumer_"] {
+            let has_table = |name: &str| name.starts_with(side) && tables.iter().any(|table| table.name == name);
+            if let Some(status) = StoreError::unless_denied(Box::pin(status::read(&self.db, has_table)).await)? {
+                values.extend(status_gauges(&status));
             }
         }
-        if has_table("consumer_parked") {
-            for consumer in StoreError::unless_denied(consumers::list(&self.db).await)?.unwrap_or_default() {
-                values.extend(consumer_gauges(&consumer));
-            }
-        }
-        if has_table("consumer_sagas") {
-            for saga in StoreError::unless_denied(sagas::problems(&self.db).await)?.unwrap_or_default() {
-                let labels = vec![("saga", saga.name)];
-                values.push(((names::STUCK_SAGAS, labels.clone()), to_f64(saga.stuck)));
-                values.push(((names::OVERDUE_SAGAS, labels), to_f64(saga.overdue)));
-            }
+        if let Some(usage) = overview::notification_queue_usage(&self.db).await? {
+            values.push(((names::NOTIFY_QUEUE_USAGE, Vec::new()), usage));
         }
         for table in tables {
             let sizes = [
@@ -142,55 +118,11 @@ impl Sampler {
                 values.push(((name, vec![("table", table.name.clone())]), to_f64(u64::try_from(size).unwrap_or(0))));
             }
         }
-        self.update(label, values, pending);
+        self.update(label, values);
         Ok(())
     }
 
-    /// Returns the outbox gauges and the number of pending events.
-    async fn sample_outbox(&self) -> Result<(Vec<(GaugeKey, f64)>, u64), StoreError> {
-        let backlog = backlog(&self.db).await?;
-        let (live, mut free) = overview::live_relays_and_free_lanes(&self.db).await?;
-        let debezium_slot = debezium::slot(&self.db).await?;
-        // Lanes need no relay while Debezium or the feed publishes every event.
-        if (debezium_slot.is_some() && backlog.pending == 0) || feed_state(&self.db).await?.is_in_use() {
-            free = 0;
-        }
-        let mut values = vec![
-            ((names::PENDING, Vec::new()), to_f64(backlog.pending)),
-            ((names::PENDING_IS_ESTIMATED, Vec::new()), f64::from(u8::from(backlog.is_estimated))),
-            ((names::OVERDUE_TIMERS, Vec::new()), to_f64(backlog.overdue_timers)),
-            ((names::LIVE_RELAYS, Vec::new()), to_f64(live)),
-            ((names::UNCLAIMED_LANES, Vec::new()), to_f64(free)),
-        ];
-        for (aggregate_type, age) in &backlog.oldest_by_type {
-            let labels = vec![("aggregate_type", aggregate_type.clone())];
-            values.push(((names::OLDEST_PENDING_SECONDS, labels), age.as_secs_f64()));
-        }
-        if let Some(age) = backlog.oldest_ready {
-            values.push(((names::OLDEST_READY_AGE_SECONDS, Vec::new()), age.as_secs_f64()));
-        }
-        let retrying = backlog.retrying();
-        let states = [("retrying", retrying), ("quarantined", backlog.quarantined)];
-        for (state, held) in states {
-            values.push(((names::HELD, vec![("state", state.to_owned())]), to_f64(held)));
-        }
-        if let Some(usage) = overview::notification_queue_usage(&self.db).await? {
-            values.push(((names::NOTIFY_QUEUE_USAGE, Vec::new()), usage));
-        }
-        for slot in slots::list(&self.db, debezium_slot.as_deref()).await? {
-            let gauges = [
-                (names::SLOT_LAG_BYTES, to_f64(slot.lag_bytes)),
-                (names::SLOT_RETAINED_BYTES, to_f64(slot.retained_bytes)),
-                (names::SLOT_RETENTION_USAGE, slot.retention_usage()),
-                (names::SLOT_INACTIVE, f64::from(u8::from(slot.state == SlotState::Inactive))),
-                (names::SLOT_LOST, f64::from(u8::from(matches!(slot.state, SlotState::Lost | SlotState::Missing)))),
-            ];
-            values.extend(gauges.map(|(name, value)| ((name, vec![("slot", slot.name.clone())]), value)));
-        }
-        Ok((values, backlog.pending))
-    }
-
-    fn update(&self, label: &str, values: Vec<(GaugeKey, f64)>, pending: u64) {
+    fn update(&self, label: &str, values: Vec<(GaugeKey, f64)>) {
         let mut current = self.previous.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = std::mem::take(&mut *current);
         for (gauge, value) in values {
@@ -198,10 +130,7 @@ impl Sampler {
             current.insert(gauge);
         }
         for stale in previous.difference(&current) {
-            // Ages are sampled at the front of each lane, so a missing age only means zero if the backlog is empty.
-            let is_age = [names::OLDEST_PENDING_SECONDS, names::OLDEST_READY_AGE_SECONDS].contains(&stale.0);
-            let is_known = !is_age || pending == 0;
-            set_gauge(label, stale, if is_known { 0.0 } else { f64::NAN });
+            set_gauge(label, stale, 0.0);
         }
     }
 }
@@ -222,6 +151,58 @@ impl Drop for Outcome<'_> {
     fn drop(&mut self) {
         self.sampler.report_outcome(self.has_failed);
     }
+}
+
+fn status_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
+    let mut values = if status.producer_id.is_some() { outbox_gauges(status) } else { Vec::new() };
+    for parked in &status.parked {
+        let reason = parked.reason.as_ref().map_or("behind_parked", Reason::as_str);
+        let labels = vec![("consumer", parked.consumer.clone()), ("reason", reason.to_owned())];
+        values.push(((names::PARKED, labels.clone()), to_f64(parked.events)));
+        values.push(((names::OLDEST_PARKED_SECONDS, labels), parked.oldest.as_secs_f64()));
+    }
+    values.extend(status.consumers.iter().flat_map(consumer_gauges));
+    for saga in &status.sagas {
+        let labels = vec![("saga", saga.name.clone())];
+        values.push(((names::STUCK_SAGAS, labels.clone()), to_f64(saga.stuck)));
+        values.push(((names::OVERDUE_SAGAS, labels), to_f64(saga.overdue)));
+    }
+    values
+}
+
+fn outbox_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
+    let backlog = &status.backlog;
+    let live = status.relays.iter().filter(|relay| relay.is_live).count();
+    // Lanes need no relay while Debezium or the feed publishes every event.
+    let needs_relay = !status.uses_feed && (status.debezium_slot.is_none() || backlog.pending > 0);
+    let free = status.lanes.iter().filter(|lane| needs_relay && lane.relay.is_none()).count();
+    // Ages are sampled at the front of each lane, so a missing age only means zero if the backlog is empty.
+    let missing_age = if backlog.pending == 0 { 0.0 } else { f64::NAN };
+    let mut values = vec![
+        ((names::PENDING, Vec::new()), to_f64(backlog.pending)),
+        ((names::PENDING_IS_ESTIMATED, Vec::new()), f64::from(u8::from(backlog.is_estimated))),
+        (
+            (names::OLDEST_READY_AGE_SECONDS, Vec::new()),
+            backlog.oldest_ready.map_or(missing_age, |age| age.as_secs_f64()),
+        ),
+        ((names::OVERDUE_TIMERS, Vec::new()), to_f64(backlog.overdue_timers)),
+        ((names::LIVE_RELAYS, Vec::new()), to_f64(live as u64)),
+        ((names::UNCLAIMED_LANES, Vec::new()), to_f64(free as u64)),
+    ];
+    for (state, parked) in [("retrying", backlog.retrying()), ("quarantined", backlog.quarantined)] {
+        values.push(((names::PARKED_AGGREGATES, vec![("state", state.to_owned())]), to_f64(parked)));
+    }
+    for slot in &status.slots {
+        let gauges = [
+            (names::SLOT_LAG_BYTES, to_f64(slot.lag_bytes)),
+            (names::SLOT_RETAINED_BYTES, to_f64(slot.retained_bytes)),
+            (names::SLOT_RETENTION_USAGE, slot.retention_usage()),
+            (names::SLOT_INACTIVE, f64::from(u8::from(slot.state == SlotState::Inactive))),
+            (names::SLOT_LOST, f64::from(u8::from(matches!(slot.state, SlotState::Lost | SlotState::Missing)))),
+        ];
+        values.extend(gauges.map(|(name, value)| ((name, vec![("slot", slot.name.clone())]), value)));
+    }
+    values
 }
 
 fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {

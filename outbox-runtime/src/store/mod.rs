@@ -9,6 +9,7 @@ pub(crate) mod outbox;
 pub(crate) mod payload_scan;
 pub(crate) mod preview;
 pub(crate) mod quarantine;
+pub(crate) mod quarantined;
 pub(crate) mod stats;
 
 pub use migrations::{DEFAULT_LANES, MAX_LANES, apply::MigrateError};

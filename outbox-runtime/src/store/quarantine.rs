@@ -7,13 +7,14 @@
 //! late commit makes it find more rows than that count.
 
 use chrono::{DateTime, Utc};
-use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
+use sea_orm::{DatabaseConnection, QueryResult, Value};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::quarantined::{Count, Group, QuarantinedEvent, RepairFilter};
 use crate::{
     db::{
-        Dialect, FromRow, Row as _, StoreError,
+        Dialect, FromRow, StoreError,
         autocommit::{self, Plan},
     },
     event::{ERASED_TEXT, SKIPPED_EVENT, UNREADABLE_EVENT, is_sensitive},
@@ -126,24 +127,25 @@ fn is_library_error(error: &str) -> bool {
             && error.ends_with(" is parked and may be the reply; see `outbox quarantine list`"))
 }
 
+/// SQL for [`QuarantinedEvent::aggregate_type`] in the outbox.
+pub(super) const TRACKED_TYPE: &str =
+    "CASE WHEN sequence_name LIKE 'outbox.shared.%' THEN aggregate_type ELSE sequence_name END";
+
 /// A set of events.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Selection {
+pub(crate) struct Selection<'a> {
     /// `None` for the outbox.
-    pub(crate) consumer: Option<String>,
-    /// The sequence name in the outbox.
+    pub(crate) consumer: Option<&'a str>,
+    pub(crate) filter: RepairFilter<'a>,
+    /// The filter's aggregate type, which in the outbox is resolved to its sequence name.
     pub(crate) aggregate_type: Option<String>,
-    pub(crate) event_type: Option<String>,
-    pub(crate) reason: Option<String>,
-    pub(crate) error: Option<String>,
-    pub(crate) error_group: Option<String>,
     pub(crate) changed_until: Option<DateTime<Utc>>,
     pub(crate) after: Option<Uuid>,
     /// Selects one event, which in the outbox may also be retrying.
     pub(crate) event_id: Option<Uuid>,
 }
 
-impl Selection {
+impl Selection<'_> {
     /// Returns a table named `q`. The outbox's has the same columns as `consumer_parked`.
     pub(super) fn table(&self) -> String {
         if self.consumer.is_some() {
@@ -164,20 +166,20 @@ impl Selection {
 
     /// Returns a condition on the [table](Self::table) and its parameters. A consumer's name is `$1`.
     pub(super) fn condition(&self, dialect: Dialect) -> (String, Vec<Value>) {
-        let text = |text: &Option<String>| text.as_deref().map(Value::from);
+        let RepairFilter { event_type, reason, error, error_group, .. } = self.filter;
         let conditions = [
-            ("consumer_name = ?", text(&self.consumer)),
+            ("consumer_name = ?", self.consumer.map(Value::from)),
             (
                 if self.consumer.is_some() { "aggregate_type = ?" } else { "sequence_name = ?" },
-                text(&self.aggregate_type),
+                self.aggregate_type.as_deref().map(Value::from),
             ),
-            ("COALESCE(event_type, '') = ?", text(&self.event_type)),
-            ("reason = ?", text(&self.reason)),
+            ("COALESCE(event_type, '') = ?", event_type.map(Value::from)),
+            ("reason = ?", reason.map(|reason| reason.as_str().into())),
             (
                 if dialect == Dialect::Postgres { "strpos(last_error, ?) > 0" } else { "instr(last_error, ?) > 0" },
-                text(&self.error),
+                error.map(Value::from),
             ),
-            ("COALESCE(error_group, 'none') = ?", text(&self.error_group)),
+            ("COALESCE(error_group, 'none') = ?", error_group.map(Value::from)),
             ("changed_at <= ?", self.changed_until.map(|time| dialect.timestamp(time))),
             ("event_id > ?", self.after.map(|id| dialect.uuid(id))),
             ("event_id = ?", self.event_id.map(|id| dialect.uuid(id))),
@@ -216,48 +218,26 @@ impl Selection {
     }
 }
 
-/// The columns of an event that are shown to an operator.
-#[derive(Debug, FromRow)]
-pub(crate) struct ListedRow {
-    pub(crate) event_id: Uuid,
-    /// `None` for a consumer.
-    pub(crate) sequence_name: Option<String>,
-    pub(crate) aggregate_type: String,
-    pub(crate) aggregate_id: String,
-    pub(crate) sequence_id: String,
-    pub(crate) aggregate_sequence: i64,
-    pub(crate) event_type: Option<String>,
-    pub(crate) reason: String,
-    #[row("attempt_count")]
-    pub(crate) attempts: u32,
-    #[row("last_error")]
-    pub(crate) error: Option<String>,
-    pub(crate) since: DateTime<Utc>,
-    /// The consumer's last applied sequence.
-    #[row("last_sequence")]
-    pub(crate) position: Option<i64>,
-    pub(crate) revision: i64,
-}
-
 /// Returns up to `limit` events, ordered by ID.
 pub(crate) async fn list(
     db: &DatabaseConnection,
-    selection: &Selection,
+    selection: &Selection<'_>,
     limit: u32,
-) -> Result<Vec<ListedRow>, StoreError> {
+) -> Result<Vec<QuarantinedEvent>, StoreError> {
     let own = if selection.consumer.is_some() {
-        "NULL AS sequence_name, ordering_key AS sequence_id, (SELECT p.last_sequence FROM consumer_positions p
-          WHERE p.consumer_name = q.consumer_name AND p.ordering_key = q.ordering_key) AS last_sequence"
+        "substr(aggregate_type, 1, 255) AS tracked_type, ordering_key AS sequence_id,
+         (SELECT p.last_sequence FROM consumer_positions p
+          WHERE p.consumer_name = q.consumer_name AND p.ordering_key = q.ordering_key) AS last_applied_sequence"
     } else {
-        "sequence_name, sequence_id, NULL AS last_sequence"
+        &format!("{TRACKED_TYPE} AS tracked_type, sequence_id, NULL AS last_applied_sequence")
     };
     let columns = format!(
-        "event_id, substr(aggregate_type, 1, 255) AS aggregate_type, substr(aggregate_id, 1, 255) AS aggregate_id,
-         aggregate_sequence, event_type, reason, attempt_count, substr(last_error, 1, 2000) AS last_error, since,
-         {own}, {} AS revision",
+        "event_id, substr(aggregate_id, 1, 255) AS aggregate_id, aggregate_sequence, reason, attempt_count, since,
+         COALESCE(event_type, '') AS type_name, substr(last_error, 1, 2000) AS last_error, {own}, {} AS revision",
         selection.revision()
     );
-    let mut rows: Vec<ListedRow> = selection.query(db, &columns, &format!("ORDER BY event_id LIMIT {limit}")).await?;
+    let mut rows: Vec<QuarantinedEvent> =
+        selection.query(db, &columns, &format!("ORDER BY event_id LIMIT {limit}")).await?;
     if selection.consumer.is_some() {
         // An inbox stores the sequence's ID only as a part of the ordering key.
         for row in &mut rows {
@@ -268,50 +248,28 @@ pub(crate) async fn list(
 }
 
 /// Returns the ID and revision of every event, ordered by ID.
-pub(crate) async fn revisions(db: &DatabaseConnection, selection: &Selection) -> Result<Vec<(Uuid, i64)>, StoreError> {
+pub(crate) async fn revisions(
+    db: &DatabaseConnection,
+    selection: &Selection<'_>,
+) -> Result<Vec<(Uuid, i64)>, StoreError> {
     selection.query(db, &format!("event_id, {} AS revision", selection.revision()), "ORDER BY event_id").await
 }
 
 const COUNT: &str = "count(*) AS total, max(changed_at) AS last_change";
 
 /// Returns the number of events, and the time at which the last of them changed.
-pub(crate) async fn count(db: &DatabaseConnection, selection: &Selection) -> Result<(u64, DateTime<Utc>), StoreError> {
-    let (total, last_change) =
+pub(crate) async fn count(db: &DatabaseConnection, selection: &Selection<'_>) -> Result<Count, StoreError> {
+    let (events, last_change) =
         selection.query::<(u64, Option<DateTime<Utc>>)>(db, COUNT, "").await?.pop().unwrap_or_default();
-    Ok((total, last_change.unwrap_or(DateTime::UNIX_EPOCH)))
-}
-
-/// Events with the same reason, event type and [`error_group`].
-#[derive(Debug)]
-pub(crate) struct GroupRow {
-    pub(crate) reason: String,
-    pub(crate) event_type: String,
-    pub(crate) error_group: String,
-    pub(crate) error: Option<String>,
-    pub(crate) since: DateTime<Utc>,
-    /// See [`count`].
-    pub(crate) count: (u64, DateTime<Utc>),
-}
-
-impl FromRow for GroupRow {
-    fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
-        Ok(Self {
-            reason: row.get("reason")?,
-            event_type: row.get("type_name")?,
-            error_group: row.get("group_name")?,
-            error: row.get("example")?,
-            since: row.get("oldest")?,
-            count: (row.get("total")?, row.get("last_change")?),
-        })
-    }
+    Ok(Count { events, as_of: last_change.unwrap_or(DateTime::UNIX_EPOCH) })
 }
 
 /// Returns the `limit` largest groups.
 pub(crate) async fn groups(
     db: &DatabaseConnection,
-    selection: &Selection,
+    selection: &Selection<'_>,
     limit: u32,
-) -> Result<Vec<GroupRow>, StoreError> {
+) -> Result<Vec<Group>, StoreError> {
     let columns = format!(
         "reason, COALESCE(event_type, '') AS type_name, COALESCE(error_group, 'none') AS group_name,
          min(substr(last_error, 1, 2000)) AS example, min(since) AS oldest, {COUNT}"

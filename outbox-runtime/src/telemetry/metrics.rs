@@ -162,16 +162,12 @@ define_metrics! {
     PENDING_IS_ESTIMATED: Gauge("outbox_pending_events_estimated", ["database"]),
         "1 if the number of pending events is an estimate, otherwise 0.";
 
-    /// NaN for a previously seen type whose events are hidden behind a large backlog of other types.
-    OLDEST_PENDING_SECONDS: Gauge("outbox_oldest_pending_seconds", ["database", "aggregate_type"]),
-        "Age of the oldest publishable event.";
-
     /// Typically milliseconds while the relay and broker are healthy. NaN if the age is unknown.
     OLDEST_READY_AGE_SECONDS: Gauge("outbox_oldest_ready_age_seconds", ["database"]),
         "Age of the oldest pending event that is not parked.";
 
     /// `state` is `retrying` or `quarantined`.
-    HELD: Gauge("outbox_held_aggregates", ["database", "state"]),
+    PARKED_AGGREGATES: Gauge("outbox_parked_aggregates", ["database", "state"]),
         "Aggregates whose next event the relay has parked.";
 
     OVERDUE_TIMERS: Gauge("outbox_overdue_timers", ["database"]),

@@ -2,28 +2,17 @@
 
 use sea_orm::DatabaseConnection;
 use serde_json::json;
-use uuid::Uuid;
 
-use super::types::{Audit, Change, Reason, Replacement, Request};
+use super::types::{Audit, Change, Replacement, Request};
 use crate::{
     admin::error::AdminError,
     event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, is_erasure, reset_compatible_version},
     store::{
         inbox::repair::{ParkedRepair, ParkedRow},
         outbox::repair::SKIP_MARKER_VERSION,
+        quarantined::Reason,
     },
 };
-
-pub(super) async fn check(
-    db: &DatabaseConnection,
-    consumer: &str,
-    event_id: Uuid,
-    change: &Change,
-) -> Result<(), AdminError> {
-    let request = Request { event_id, audit: Audit { actor: "", reason: "" }, revision: None };
-    let tx = begin(db, consumer, request, change).await?;
-    Ok(tx.rollback().await?)
-}
 
 pub(super) async fn apply(
     db: &DatabaseConnection,
@@ -57,7 +46,7 @@ async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
     let has_rival = !is_foreign && tx.has_duplicate_sequence().await?;
     // A foreign event has no sequence to fill.
     if is_foreign || has_rival || row.aggregate_sequence <= tx.position() {
-        let is_missed = match Reason::from_stored(&row.reason) {
+        let is_missed = match row.reason {
             Reason::SequenceConflict => false,
             // This may be a duplicate whose inbox row has expired.
             Reason::Quarantined if row.attempts == 0 && row.envelope.is_ok() => false,
@@ -69,7 +58,7 @@ async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
 }
 
 /// Locks the aggregate's position and checks that the event's state allows `change`.
-async fn begin(
+pub(super) async fn begin(
     db: &DatabaseConnection,
     consumer: &str,
     request: Request<'_>,
@@ -97,7 +86,7 @@ async fn begin(
 fn check_applicable(tx: &ParkedRepair) -> Result<(), AdminError> {
     let row = tx.row();
     // The sequence alone is not enough: an unordered consumer advances past failed events and can still retry them.
-    if row.aggregate_sequence <= tx.position() && Reason::from_stored(&row.reason) == Reason::SequenceConflict {
+    if row.aggregate_sequence <= tx.position() && row.reason == Reason::SequenceConflict {
         return Err(AdminError::SequenceConflict(row.event_id));
     }
     Ok(())
@@ -106,7 +95,7 @@ fn check_applicable(tx: &ParkedRepair) -> Result<(), AdminError> {
 /// Rejects skipping an event that follows a gap. The marker would be blocked too, so the skip would only lose data.
 async fn check_skippable(tx: &ParkedRepair) -> Result<(), AdminError> {
     let (row, missing) = (tx.row(), tx.position().saturating_add(1));
-    let is_out_of_order = match Reason::from_stored(&row.reason) {
+    let is_out_of_order = match row.reason {
         Reason::Gap => true,
         // `OrderPolicy::Reject` quarantines such an event without calling the handler.
         Reason::Quarantined => row.attempts == 0 && row.envelope.is_ok(),

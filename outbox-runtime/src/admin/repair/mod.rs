@@ -30,18 +30,21 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use self::types::Request;
-pub use self::types::{Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target};
 #[doc(hidden)]
-pub use self::types::{Count, Group, SkipReport};
+pub use self::types::SkipReport;
+pub use self::types::{Audit, Change, Replacement, Target};
 use super::error::AdminError;
+#[doc(hidden)]
+pub use crate::store::quarantined::{Count, Group};
+pub use crate::store::quarantined::{QuarantinedEvent, Reason, RepairFilter};
 use crate::{
     db::autocommit,
-    event::{Envelope, is_shared_sequence},
+    event::Envelope,
     notify::signal,
     store::{
         self,
         outbox::names,
-        quarantine::{self, GroupRow, ListedRow, Selection},
+        quarantine::{self, Selection},
     },
 };
 
@@ -75,7 +78,7 @@ pub async fn search(
     limit: u32,
 ) -> Result<Vec<QuarantinedEvent>, AdminError> {
     let selection = Selection { after, ..select(db, target, filter).await? };
-    Ok(quarantine::list(db, &selection, limit).await?.into_iter().map(quarantined_event).collect())
+    Ok(quarantine::list(db, &selection, limit).await?)
 }
 
 /// Groups all events that match `filter`, and returns the `limit` largest groups. Reads no payloads.
@@ -89,16 +92,7 @@ pub async fn groups(
     filter: &RepairFilter<'_>,
     limit: u32,
 ) -> Result<Vec<Group>, AdminError> {
-    let selection = select(db, target, filter).await?;
-    let group = |GroupRow { reason, event_type, error_group, error, since, count: (events, as_of) }| Group {
-        reason: Reason::from_stored(&reason),
-        event_type,
-        error_group,
-        error,
-        since,
-        count: Count { events, as_of },
-    };
-    Ok(quarantine::groups(db, &selection, limit).await?.into_iter().map(group).collect())
+    Ok(quarantine::groups(db, &select(db, target, filter).await?, limit).await?)
 }
 
 /// Returns the event if it is quarantined.
@@ -116,9 +110,9 @@ pub async fn find(
     let selection = Selection { event_id: Some(event_id), ..select(db, target, &RepairFilter::default()).await? };
     let mut row = quarantine::list(db, &selection, 1).await?.pop();
     if row.is_none() && target == Target::Outbox {
-        row = Box::pin(store::outbox::repair::find_corrupt(db, event_id)).await?.map(|(row, _)| row);
+        row = Box::pin(store::outbox::repair::find_corrupt(db, event_id)).await?;
     }
-    Ok(row.map(quarantined_event))
+    Ok(row)
 }
 
 /// Returns the payload and version of an event that [`find`] returns, with any earlier repair applied.
@@ -189,8 +183,7 @@ pub async fn apply(
 
 /// Checks that the event's current state allows `change`, without changing the event.
 ///
-/// For a dry run, combine this with [`Audit::validate`]. Checking a consumer's event briefly takes the same locks as
-/// the repair.
+/// For a dry run, combine this with [`Audit::validate`]. The check briefly takes the same locks as the repair.
 ///
 /// # Errors
 /// Returns the error with which [`apply`] would reject the repair.
@@ -201,9 +194,10 @@ pub async fn check(
     event_id: Uuid,
     change: &Change,
 ) -> Result<(), AdminError> {
+    let request = Request { event_id, audit: Audit::new("", ""), revision: None };
     match target {
-        Target::Outbox => outbox::check(db, event_id, change).await,
-        Target::Consumer(consumer) => inbox::check(db, consumer, event_id, change).await,
+        Target::Outbox => Ok(outbox::begin(db, request, change).await?.rollback().await?),
+        Target::Consumer(consumer) => Ok(inbox::begin(db, consumer, request, change).await?.rollback().await?),
     }
 }
 
@@ -294,57 +288,32 @@ pub async fn count_quarantined(
     filter: &RepairFilter<'_>,
 ) -> Result<Count, AdminError> {
     let selection = select_for_repair(db, target, filter).await?;
-    let (events, as_of) = quarantine::count(db, &selection).await?;
-    Ok(Count { events, as_of })
+    Ok(quarantine::count(db, &selection).await?)
 }
 
-async fn select(
+async fn select<'a>(
     db: &DatabaseConnection,
-    target: Target<'_>,
-    filter: &RepairFilter<'_>,
-) -> Result<Selection, AdminError> {
-    let consumer = if let Target::Consumer(name) = target { Some(name.to_owned()) } else { None };
+    target: Target<'a>,
+    filter: &RepairFilter<'a>,
+) -> Result<Selection<'a>, AdminError> {
+    let consumer = if let Target::Consumer(name) = target { Some(name) } else { None };
     let aggregate_type = match filter.aggregate_type {
         Some(name) if consumer.is_none() => Some(Box::pin(names::resolve(db, name, None)).await?),
         name => name.map(str::to_owned),
     };
-    Ok(Selection {
-        consumer,
-        aggregate_type,
-        event_type: filter.event_type.map(str::to_owned),
-        reason: filter.reason.map(|reason| reason.as_str().to_owned()),
-        error: filter.error.map(str::to_owned),
-        error_group: filter.error_group.map(str::to_owned),
-        ..Selection::default()
-    })
+    Ok(Selection { consumer, filter: *filter, aggregate_type, ..Selection::default() })
 }
 
 /// Leaves out the parked events that may still be applied without a repair, unless the filter asks for them.
-async fn select_for_repair(
+async fn select_for_repair<'a>(
     db: &DatabaseConnection,
-    target: Target<'_>,
-    filter: &RepairFilter<'_>,
-) -> Result<Selection, AdminError> {
+    target: Target<'a>,
+    filter: &RepairFilter<'a>,
+) -> Result<Selection<'a>, AdminError> {
+    static QUARANTINED: Reason = Reason::Quarantined;
     let mut selection = select(db, target, filter).await?;
-    if target != Target::Outbox && selection.reason.is_none() {
-        selection.reason = Some(Reason::Quarantined.as_str().to_owned());
+    if target != Target::Outbox {
+        selection.filter.reason.get_or_insert(&QUARANTINED);
     }
     Ok(selection)
-}
-
-fn quarantined_event(row: ListedRow) -> QuarantinedEvent {
-    QuarantinedEvent {
-        event_id: row.event_id,
-        aggregate_type: row.sequence_name.filter(|name| !is_shared_sequence(name)).unwrap_or(row.aggregate_type),
-        aggregate_id: row.aggregate_id,
-        sequence_id: row.sequence_id,
-        aggregate_sequence: row.aggregate_sequence,
-        event_type: row.event_type.unwrap_or_default(),
-        reason: Reason::from_stored(&row.reason),
-        attempts: row.attempts,
-        error: row.error,
-        since: row.since,
-        last_applied_sequence: row.position,
-        revision: row.revision,
-    }
 }

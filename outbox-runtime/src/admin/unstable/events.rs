@@ -24,7 +24,6 @@ use crate::{
         cleanup::archive::{self, ArchivedEvent},
         outbox::log,
         preview,
-        stats::overview,
     },
 };
 
@@ -42,8 +41,7 @@ pub async fn list(
     filter: &EventFilter<'_>,
     limit: u32,
 ) -> Result<Vec<LoggedEvent>, StoreError> {
-    let (mut events, _) = log::list(db, filter, limit, None).await?;
-    clear_expired_relays(db, &mut events).await?;
+    let (events, _) = log::list(db, filter, limit, None).await?;
     Ok(events)
 }
 
@@ -65,8 +63,7 @@ pub struct EventPage {
 /// # Errors
 /// Returns [`StoreError`] if a query fails.
 pub async fn search(db: &DatabaseConnection, filter: &EventFilter<'_>, limit: u32) -> Result<EventPage, StoreError> {
-    let (mut events, last_scanned) = log::list(db, filter, limit, Some(MAX_SCANNED)).await?;
-    clear_expired_relays(db, &mut events).await?;
+    let (events, last_scanned) = log::list(db, filter, limit, Some(MAX_SCANNED)).await?;
     let last_listed = events.last().filter(|_| events.len() >= limit as usize).map(|event| event.event_id);
     Ok(EventPage { events, next: last_listed.or(last_scanned) })
 }
@@ -100,9 +97,7 @@ pub async fn timeline(
 ) -> Result<Vec<LoggedEvent>, StoreError> {
     let (sequence, context) = (event.aggregate_sequence, i64::from(context));
     let range = sequence.saturating_sub(context)..=sequence.saturating_add(context);
-    let mut events = log::timeline(db, &event.sequence_name, &event.sequence_id, range).await?;
-    clear_expired_relays(db, &mut events).await?;
-    Ok(events)
+    log::timeline(db, &event.sequence_name, &event.sequence_id, range).await
 }
 
 /// Returns an event's state together with its payload, headers and repair, or `None` if it is not in the log.
@@ -112,7 +107,7 @@ pub async fn timeline(
 /// # Errors
 /// Returns [`StoreError`] if a query fails or the row cannot be decoded.
 pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(LoggedEvent, ArchivedEvent)>, StoreError> {
-    let Some(mut event) = log::find(db, event_id).await? else { return Ok(None) };
+    let Some(event) = log::find(db, event_id).await? else { return Ok(None) };
     let (events, error) = archive::load(db, &[event_id], true).await?;
     let stored = match (events.into_iter().next(), error) {
         (Some(stored), _) => stored,
@@ -120,7 +115,6 @@ pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(Log
         // Cleanup deleted the event between the two queries.
         (None, None) => return Ok(None),
     };
-    clear_expired_relays(db, std::slice::from_mut(&mut event)).await?;
     Ok(Some((event, stored)))
 }
 
@@ -131,16 +125,4 @@ pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(Log
 /// revealed.
 pub fn unparsed(payload: &serde_json::Value) -> Option<&str> {
     payload.as_str().filter(|text| preview::is_too_large(text))
-}
-
-/// Clears `relay` if its heartbeat has expired. A lane refers to a crashed relay until another relay claims it.
-async fn clear_expired_relays(db: &DatabaseConnection, events: &mut [LoggedEvent]) -> Result<(), StoreError> {
-    if events.iter().any(|event| event.relay.is_some()) {
-        let relays = overview::heartbeats(db).await?;
-        let is_live = |id: &String| relays.iter().any(|relay| relay.expires_in_ms > 0 && relay.relay == *id);
-        for event in events {
-            event.relay = event.relay.take().filter(is_live);
-        }
-    }
-    Ok(())
 }

@@ -11,7 +11,7 @@ pub use super::{
     migrations::installed_schemas,
     names::{aggregate_types, consumers},
     positions::{ResetPositions, reset_positions},
-    status::{LaneOwner, ParkedCount, RelayInfo, Status, backlog, status},
+    status::{Status, backlog, status},
 };
 pub use crate::{
     db::is_behind_pooler,
@@ -22,6 +22,7 @@ pub use crate::{
             activity::{AuditEntry, AuditSubject, Throughput},
             backlog::Backlog,
             database::database_name,
+            overview::{LaneOwner, ParkedCount, RelayInfo},
             slots::{SlotInfo, SlotState},
         },
     },

@@ -21,7 +21,7 @@ use crate::{
         read_committed,
     },
     event::{ANY_EVENT_TYPE, Envelope},
-    store::{preview, quarantine::Selection},
+    store::{preview, quarantine::Selection, quarantined::Reason},
 };
 
 /// Returns the query for the event `$2`, unless it is only blocked by an earlier one.
@@ -49,7 +49,7 @@ pub(crate) struct ParkedRow {
     pub(crate) aggregate_sequence: i64,
     /// The envelope with a [preview] of its payload, or the error from decoding it.
     pub(crate) envelope: Result<Envelope, String>,
-    pub(crate) reason: String,
+    pub(crate) reason: Reason,
     pub(crate) attempts: u32,
     pub(crate) since: DateTime<Utc>,
     /// The number of earlier repairs.
@@ -88,16 +88,16 @@ pub(crate) async fn find(
 pub(crate) async fn retry_all(
     db: &DatabaseConnection,
     consumer: &str,
-    selection: &Selection,
+    selection: &Selection<'_>,
     [actor, reason]: [&str; 2],
 ) -> Result<u64, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
     let filter = json!({
         "aggregate_type": selection.aggregate_type,
-        "event_type": selection.event_type,
-        "reason": selection.reason,
-        "error": selection.error,
-        "error_group": selection.error_group,
+        "event_type": selection.filter.event_type,
+        "reason": selection.filter.reason.map(Reason::as_str),
+        "error": selection.filter.error,
+        "error_group": selection.filter.error_group,
     })
     .to_string();
     // The entry comes first, so that a crash cannot leave a retry unrecorded.

@@ -144,15 +144,13 @@ pub struct LoggedEvent {
     /// The last error from the publisher.
     #[row("last_error")]
     pub error: Option<String>,
-    /// The live relay that owns the event's lane, if the event is unpublished.
-    pub relay: Option<String>,
 }
 
 impl LoggedEvent {
     /// Starts a query on the `outbox_status` view, aliased as `s`.
     fn select() -> SelectStatement {
         let columns = "s.event_id, s.aggregate_type, s.aggregate_id, s.aggregate_sequence, s.event_type,
-                       s.schema_version, s.recorded_at, s.state, s.attempts, s.last_error, s.relay, s.sequence_id";
+                       s.schema_version, s.recorded_at, s.state, s.attempts, s.last_error, s.sequence_id";
         let mut query = Query::select();
         query.expr(Expr::cust(columns)).from_as("outbox_status", "s");
         query
@@ -295,20 +293,6 @@ pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
     let mut query = LoggedEvent::select();
     query.and_where(Expr::col(("s", "event_id")).eq(dialect.uuid(event_id)));
     autocommit::fetch_optional(db, &db.get_database_backend().build(&query)).await
-}
-
-/// Returns the number of events recorded in the last minute, up to `limit`, and how many of those are pending.
-pub(crate) async fn count_recent(db: &DatabaseConnection, limit: u64) -> Result<(u64, u64), StoreError> {
-    let dialect = Dialect::of(db)?;
-    let cutoff = dialect.cutoff("60000");
-    // With a join, PostgreSQL would scan the whole queue.
-    let sql = format!(
-        "SELECT count(*) AS recorded, count(pending_id) AS pending
-         FROM (SELECT (SELECT p.event_id FROM outbox_pending p WHERE p.event_id = e.event_id) AS pending_id
-               FROM outbox_events e WHERE recorded_at > {cutoff} ORDER BY recorded_at DESC LIMIT $1) recent"
-    );
-    let statement = dialect.statement(sql, [i64::try_from(limit).unwrap_or(i64::MAX).into()]);
-    autocommit::fetch_one(db, &statement).await
 }
 
 /// Returns SQL for the earliest `recorded_at` in the batches that some subscription has not read, or else for now.

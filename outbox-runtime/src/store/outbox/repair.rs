@@ -8,11 +8,15 @@ use uuid::Uuid;
 
 use super::pending;
 use crate::{
-    db::{Dialect, Insert, Row as _, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
+    db::{
+        Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, TransactionGuard, TxError, autocommit, begin,
+        read_committed,
+    },
     event::Envelope,
     store::{
         preview,
-        quarantine::{ListedRow, Selection},
+        quarantine::{Selection, TRACKED_TYPE},
+        quarantined::QuarantinedEvent,
     },
 };
 
@@ -35,44 +39,22 @@ pub(crate) async fn content(db: &DatabaseConnection, event_id: Uuid) -> Result<O
     Ok(preview::parse(&text).ok().map(|payload| Envelope::new(event_type, version, payload)))
 }
 
-/// Returns the event and its schema version if it is pending and cannot be decoded. The relay never holds it.
+/// Returns the event if it is pending and cannot be decoded. The relay never holds it.
 pub(crate) async fn find_corrupt(
     db: &DatabaseConnection,
     event_id: Uuid,
-) -> Result<Option<(ListedRow, i32)>, StoreError> {
+) -> Result<Option<QuarantinedEvent>, StoreError> {
     let Some(problem) = Box::pin(pending::corruption(db, event_id)).await? else { return Ok(None) };
     let dialect = Dialect::of(db)?;
-    let sql = "SELECT sequence_name, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
-                 recorded_at, sequence_id, (SELECT count(*) FROM outbox_audit a WHERE a.event_id = $1) AS revision
-               FROM outbox_events WHERE event_id = $1";
-    let Some(row) = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await? else {
-        return Ok(None);
-    };
-    let event = ListedRow {
-        event_id,
-        sequence_name: row.get("sequence_name")?,
-        aggregate_type: row.get("aggregate_type")?,
-        aggregate_id: row.get("aggregate_id")?,
-        sequence_id: row.get("sequence_id")?,
-        aggregate_sequence: row.get("aggregate_sequence")?,
-        event_type: row.get("event_type")?,
-        reason: "rejected".to_owned(),
-        attempts: 0,
-        error: Some(problem),
-        since: row.get("recorded_at")?,
-        position: None,
-        revision: row.get("revision")?,
-    };
-    Ok(Some((event, row.get("schema_version")?)))
-}
-
-/// Stores the repair of an event that [`find_corrupt`] has returned. There is no hold to lock, and no publication to
-/// race with.
-pub(crate) async fn repair_corrupt(db: &DatabaseConnection, repair: &Repair<'_>) -> Result<(), StoreError> {
-    let dialect = Dialect::of(db)?;
-    let tx = begin(db, read_committed(db)).await?;
-    record(&tx, dialect, repair).await?;
-    Ok(tx.commit().await.map_err(TxError::from_commit)?)
+    let sql = format!(
+        "SELECT event_id, {TRACKED_TYPE} AS tracked_type, aggregate_id, sequence_id, aggregate_sequence,
+           event_type AS type_name, 'rejected' AS reason, recorded_at AS since, NULL AS last_error,
+           0 AS attempt_count, NULL AS last_applied_sequence,
+           (SELECT count(*) FROM outbox_audit a WHERE a.event_id = $1) AS revision
+         FROM outbox_events WHERE event_id = $1"
+    );
+    let event = autocommit::fetch_optional(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?;
+    Ok(event.map(|event: QuarantinedEvent| QuarantinedEvent { error: Some(problem), ..event }))
 }
 
 /// Resets the event's attempt count and makes it due, if it is quarantined or being retried.
@@ -96,7 +78,7 @@ fn retry_statement(dialect: Dialect, event_id: Uuid) -> Statement {
 /// Retries the selected events and returns their number.
 pub(crate) async fn retry_all(
     db: &DatabaseConnection,
-    selection: &Selection,
+    selection: &Selection<'_>,
     [actor, reason]: [&str; 2],
 ) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
@@ -110,7 +92,7 @@ pub(crate) async fn retry_all(
     // The entry comes first, so that a crash cannot leave a retry unrecorded.
     let entry = audit_entry(dialect, Uuid::nil(), ["retry_all", actor, reason])
         .value("aggregate_type", selection.aggregate_type.clone())
-        .value("event_type", selection.event_type.clone())
+        .value("event_type", selection.filter.event_type.map(str::to_owned))
         .build("");
     autocommit::execute(db, &entry).await?;
     autocommit::execute(db, &dialect.statement(sql, values)).await
@@ -180,47 +162,47 @@ pub(super) async fn audit(
 pub(crate) struct RepairTransaction {
     tx: TransactionGuard,
     dialect: Dialect,
-    original: Option<(String, i32)>,
-    is_pending: bool,
+    is_held: bool,
+    state: EventRow,
+}
+
+/// The type and version are `None` if the event is missing from the log.
+#[derive(FromRow)]
+struct EventRow {
+    event_type: Option<String>,
+    schema_version: Option<i32>,
+    pending: i64,
     revision: i64,
 }
 
 impl RepairTransaction {
-    /// Locks the event's hold and makes it due.
-    ///
-    /// Returns `None` if the event is neither quarantined nor being retried.
-    pub(crate) async fn begin(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<Self>, StoreError> {
+    /// Locks the event's hold, if it has one, and makes it due.
+    pub(crate) async fn begin(db: &DatabaseConnection, event_id: Uuid) -> Result<Self, StoreError> {
         let dialect = Dialect::of(db)?;
         let tx = begin(db, read_committed(db)).await?;
-        if tx.execute_raw(retry_statement(dialect, event_id)).await?.rows_affected() == 0 {
-            tx.rollback().await?;
-            return Ok(None);
-        }
+        let is_held = tx.execute_raw(retry_statement(dialect, event_id)).await?.rows_affected() > 0;
         let sql = "SELECT e.event_type, e.schema_version,
                      (SELECT count(*) FROM outbox_pending p WHERE p.event_id = $1) AS pending,
                      (SELECT count(*) FROM outbox_audit a WHERE a.event_id = $1) AS revision
                    FROM (SELECT 1 AS one) single_row LEFT JOIN outbox_events e ON e.event_id = $1";
         let row = tx.query_one_raw(dialect.statement(sql, [dialect.uuid(event_id)])).await?;
-        let Some(row) = row else {
-            tx.rollback().await?;
-            return Ok(None);
-        };
-        let original = match row.get::<Option<String>>("event_type")? {
-            Some(event_type) => Some((event_type, row.get("schema_version")?)),
-            None => None,
-        };
-        let is_pending = row.get::<i64>("pending")? > 0;
-        Ok(Some(Self { tx, dialect, original, is_pending, revision: row.get("revision")? }))
+        let state = row.decode()?.ok_or(StoreError::RowMissing { table: "outbox_events" })?;
+        Ok(Self { tx, dialect, is_held, state })
+    }
+
+    /// Returns whether the event is quarantined or being retried.
+    pub(crate) fn is_held(&self) -> bool {
+        self.is_held
     }
 
     /// Returns `false` if the event has been published, and only its hold remains.
     pub(crate) fn is_pending(&self) -> bool {
-        self.is_pending
+        self.state.pending > 0
     }
 
     /// Returns the number of earlier repairs of the event.
     pub(crate) fn revision(&self) -> i64 {
-        self.revision
+        self.state.revision
     }
 
     /// Records a retry of the locked event and commits.
@@ -231,7 +213,7 @@ impl RepairTransaction {
 
     /// Returns the event's original type and schema version, or `None` if it is missing from the log.
     pub(crate) fn original(&self) -> Option<(&str, i32)> {
-        self.original.as_ref().map(|(event_type, version)| (event_type.as_str(), *version))
+        self.state.event_type.as_deref().zip(self.state.schema_version)
     }
 
     /// Records `repair`, which must refer to the locked event, and commits.

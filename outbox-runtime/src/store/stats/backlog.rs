@@ -2,11 +2,11 @@
 //!
 //! The queries must stay cheap when the backlog is large, so they sample `outbox_pending` instead of scanning it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use super::query::{fetch, fetch_one, millis_since};
+use super::query::{fetch_one, millis_since};
 use crate::{
     db::{
         Dialect, Row as _, StoreError,
@@ -15,23 +15,23 @@ use crate::{
     store::outbox::firing::RETRY_DELAY,
 };
 
-/// The largest backlog that is counted per lane.
+/// The largest backlog that is counted exactly.
 const COUNT_LIMIT: u32 = 20_000;
 /// Rows sampled at the front of each lane to find its oldest ready event.
 const LANE_SAMPLE: i64 = 8;
+/// The number of holds that are sampled to find the oldest parked event.
+const HOLD_SAMPLE: i64 = 100;
 
 /// The size and age of the backlog of unpublished events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backlog {
-    /// The number of committed but unpublished events, including those of held aggregates.
+    /// The number of committed but unpublished events, including parked ones.
     pub pending: u64,
     /// Whether `pending` is an estimate, which is the case above 20,000 events except on SQLite. The estimate lags by
     /// a few seconds and is accurate within a few percent on PostgreSQL and within a factor of two on MariaDB.
     /// PostgreSQL can count the rows inserted just before an `ANALYZE` twice, until the next one.
     pub is_estimated: bool,
-    /// Pending events per non-empty lane, or `None` above 20,000 events.
-    pub lanes: Option<BTreeMap<u16, u64>>,
     /// The age of the oldest event, including failing and quarantined events. It is measured by the database clock
     /// from the time the event was recorded.
     ///
@@ -39,60 +39,40 @@ pub struct Backlog {
     pub oldest: Option<Duration>,
     /// The age of the oldest event that a relay could publish now. A healthy relay keeps this at milliseconds.
     pub oldest_ready: Option<Duration>,
-    /// `oldest` per aggregate type. Types without a sampled event are omitted.
-    pub oldest_by_type: BTreeMap<String, Duration>,
-    /// The number of held aggregates, including quarantined ones.
-    pub held: u64,
-    /// The number of aggregates held by an event that needs a [repair](crate::admin::repair).
+    /// The number of aggregates whose next event is parked, including quarantined ones.
+    pub parked: u64,
+    /// The number of aggregates whose next event needs a [repair](crate::admin::repair).
     pub quarantined: u64,
     /// The number of timers that have failed to fire or are more than a minute overdue, up to 20,000.
     pub overdue_timers: u64,
 }
 
 impl Backlog {
-    /// Returns the number of held aggregates that are being retried or released.
+    /// Returns the number of parked aggregates that are being retried or released.
     pub fn retrying(&self) -> u64 {
-        self.held.saturating_sub(self.quarantined)
+        self.parked.saturating_sub(self.quarantined)
     }
 }
 
 /// Measures the backlog. The queries share no snapshot, so the numbers may be inconsistent while a relay runs.
 pub(crate) async fn measure(db: &DatabaseConnection) -> Result<Backlog, StoreError> {
     let dialect = Dialect::of(db)?;
-    let lanes = count_by_lane(db).await?;
-    let counted: u64 = lanes.values().sum();
+    let sql = "SELECT count(*) AS total FROM (SELECT lane FROM outbox_pending LIMIT $1) sampled";
+    let counted: u64 = fetch_one(db, sql, &[i64::from(COUNT_LIMIT + 1).into()]).await?;
     let is_complete = counted <= u64::from(COUNT_LIMIT);
     // A stale estimate may be lower than the number of rows just counted.
     let pending = if is_complete { counted } else { estimate_pending(db, dialect).await?.max(counted) };
-
-    let ready = ready_ages(db, dialect).await?;
-    let held = held_ages(db, dialect).await?;
-    let mut oldest_by_type: BTreeMap<String, Duration> = BTreeMap::new();
-    let oldest_ready = ready.iter().map(|(_, age)| *age).max();
-    for (aggregate_type, age) in ready.into_iter().chain(held) {
-        let oldest = oldest_by_type.entry(aggregate_type).or_default();
-        *oldest = age.max(*oldest);
-    }
-
-    let (held, quarantined) = count_holds(db, dialect).await?;
+    let oldest_ready = ready_age(db, dialect).await?;
+    let (parked, quarantined) = count_holds(db, dialect).await?;
     Ok(Backlog {
         pending,
         is_estimated: !is_complete && dialect != Dialect::Sqlite,
-        lanes: is_complete.then_some(lanes),
-        oldest: oldest_by_type.values().max().copied(),
+        oldest: oldest_ready.max(parked_age(db, dialect).await?),
         oldest_ready,
-        oldest_by_type,
-        held,
+        parked,
         quarantined,
         overdue_timers: count_overdue_timers(db, dialect).await?,
     })
-}
-
-/// Counts pending events per lane, stopping one row after [`COUNT_LIMIT`].
-async fn count_by_lane(db: &DatabaseConnection) -> Result<BTreeMap<u16, u64>, StoreError> {
-    let sql = "SELECT lane, count(*) AS total FROM (SELECT lane FROM outbox_pending LIMIT $1) sampled GROUP BY lane";
-    let lanes = fetch::<(i16, u64)>(db, sql, &[i64::from(COUNT_LIMIT + 1).into()]).await?;
-    Ok(lanes.into_iter().map(|(lane, total)| (u16::try_from(lane).unwrap_or(0), total)).collect())
 }
 
 /// Estimates the number of pending events. The result is exact on SQLite.
@@ -123,22 +103,21 @@ async fn estimate_pending(db: &DatabaseConnection, dialect: Dialect) -> Result<u
     Ok(row.get::<Option<u64>>("rows").map(Option::unwrap_or_default).or_else(|_| row.try_get::<u64>("", "rows"))?)
 }
 
-/// Returns the aggregate type and age of the oldest ready events at the front of the lanes. Types may repeat.
-async fn ready_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<(String, Duration)>, StoreError> {
+/// Returns the age of the oldest ready event at the front of the lanes.
+async fn ready_age(db: &DatabaseConnection, dialect: Dialect) -> Result<Option<Duration>, StoreError> {
     let (age, max_age) = (millis_since(dialect, "e.recorded_at"), millis_since(dialect, "min(e.recorded_at)"));
     let sql = match dialect {
         Dialect::Postgres => format!(
-            "SELECT e.aggregate_type, {max_age} AS age_ms
+            "SELECT {max_age} AS age_ms
              FROM outbox_lanes l CROSS JOIN LATERAL (
                SELECT q.event_id FROM outbox_pending q WHERE q.lane = l.lane AND NOT q.held
                ORDER BY q.position LIMIT $1) p
-             JOIN outbox_events e ON e.event_id = p.event_id
-             GROUP BY e.aggregate_type"
+             JOIN outbox_events e ON e.event_id = p.event_id"
         ),
         // MariaDB has no lateral joins, so take the first ready event of each lane. With a GROUP BY, MariaDB 10.11
         // returns no rows.
         Dialect::MySql => format!(
-            "SELECT e.aggregate_type, {age} AS age_ms
+            "SELECT {age} AS age_ms
              FROM (SELECT (
                  SELECT q.position FROM outbox_pending q FORCE INDEX (outbox_pending_reading)
                  WHERE q.lane = l.lane AND q.held = 0
@@ -148,44 +127,29 @@ async fn ready_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<(St
              STRAIGHT_JOIN outbox_events e ON e.event_id = p.event_id"
         ),
         Dialect::Sqlite => format!(
-            "SELECT e.aggregate_type, {max_age} AS age_ms
+            "SELECT {max_age} AS age_ms
              FROM outbox_lanes l JOIN outbox_pending p ON p.position IN (
                SELECT q.position FROM outbox_pending q WHERE q.lane = l.lane AND NOT q.held
                ORDER BY q.position LIMIT $1)
-             JOIN outbox_events e ON e.event_id = p.event_id
-             GROUP BY e.aggregate_type"
+             JOIN outbox_events e ON e.event_id = p.event_id"
         ),
     };
-    autocommit::fetch_all(Plan::Custom(db), &dialect.statement(&sql, [LANE_SAMPLE.into()])).await
+    let statement = dialect.statement(&sql, [LANE_SAMPLE.into()]);
+    let ages: Vec<Option<Duration>> = autocommit::fetch_all(Plan::Custom(db), &statement).await?;
+    Ok(ages.into_iter().flatten().max())
 }
 
-/// Returns the aggregate type and age of the event under the oldest hold of each aggregate type.
-async fn held_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<(String, Duration)>, StoreError> {
-    let age = millis_since(dialect, "e.recorded_at");
-    let holds = "outbox_holds h WHERE h.state <> 'releasing'";
-    let from = match dialect {
-        Dialect::Postgres => format!(
-            "(SELECT DISTINCT ON (h.sequence_name) h.event_id FROM {holds} ORDER BY h.sequence_name, h.since) head
-             JOIN outbox_pending p ON p.event_id = head.event_id
-             JOIN outbox_events e ON e.event_id = head.event_id"
-        ),
-        Dialect::MySql => format!(
-            "(SELECT h.event_id, ROW_NUMBER() OVER (PARTITION BY h.sequence_name ORDER BY h.since) AS nth FROM {holds}) head
-             STRAIGHT_JOIN outbox_pending p ON p.event_id = head.event_id
-             STRAIGHT_JOIN outbox_events e ON e.event_id = head.event_id
-             WHERE head.nth = 1"
-        ),
-        // SQLite takes bare columns from the row that has the minimum.
-        Dialect::Sqlite => format!(
-            "(SELECT h.event_id, min(h.since) FROM {holds} GROUP BY h.sequence_name) head
-             JOIN outbox_pending p ON p.event_id = head.event_id
-             JOIN outbox_events e ON e.event_id = head.event_id"
-        ),
-    };
-    let sql = format!("SELECT e.aggregate_type, {age} AS age_ms FROM {from}");
-    // The unused parameter makes PostgreSQL plan the joins again.
-    autocommit::fetch_all(Plan::Custom(db), &dialect.statement(&sql, (dialect == Dialect::Postgres).then(|| 0.into())))
-        .await
+/// Returns the age of the oldest event under the oldest holds.
+async fn parked_age(db: &DatabaseConnection, dialect: Dialect) -> Result<Option<Duration>, StoreError> {
+    let (age, join) = (millis_since(dialect, "min(e.recorded_at)"), dialect.ordered_join());
+    let sql = format!(
+        "SELECT {age} AS age_ms
+         FROM (SELECT event_id FROM outbox_holds WHERE state <> 'releasing' ORDER BY since LIMIT $1) head
+         {join} outbox_pending p ON p.event_id = head.event_id
+         {join} outbox_events e ON e.event_id = head.event_id"
+    );
+    let statement = dialect.statement(&sql, [HOLD_SAMPLE.into()]);
+    Ok(autocommit::fetch_optional::<Option<Duration>>(Plan::Custom(db), &statement).await?.flatten())
 }
 
 /// Counts all holds, and the quarantined ones.

@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use super::query::{fetch, fetch_one, millis_between, millis_since};
-use crate::db::{Dialect, FromRow, StoreError};
+use super::query::{fetch, fetch_one, millis_since};
+use crate::{
+    db::{Dialect, FromRow, StoreError},
+    store::quarantined::Reason,
+};
 
 /// The maximum number of rows in each of the two samples of [`parked_groups`].
 const PARKED_SAMPLE: i64 = 20_000;
@@ -61,60 +64,56 @@ pub(crate) async fn sqlite_file_bytes(db: &DatabaseConnection) -> Result<i64, St
     fetch_one(db, "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size", &[]).await
 }
 
-/// Counts the relays with a current heartbeat and the lanes without a current lease. An open feed needs no leases.
-#[cfg(feature = "metrics")]
-pub(crate) async fn live_relays_and_free_lanes(db: &DatabaseConnection) -> Result<(u64, u64), StoreError> {
-    let now = Dialect::of(db)?.now();
-    let sql = format!(
-        "SELECT (SELECT count(*) FROM outbox_relays WHERE heartbeat_until > {now}) AS live,
-           (SELECT count(*) FROM outbox_lanes WHERE (claimed_by IS NULL OR claim_until < {now})
-              AND ({} OR NOT EXISTS (SELECT 1 FROM outbox_subscriptions))) AS free",
-        crate::store::outbox::feed::IS_CLOSED
-    );
-    fetch_one(db, &sql, &[]).await
-}
-
-/// A relay that is running, or that stopped without deregistering.
-#[derive(Debug, FromRow)]
-pub(crate) struct Heartbeat {
-    #[row("relay_id")]
-    pub(crate) relay: String,
-    /// Negative if the heartbeat has expired.
-    pub(crate) expires_in_ms: i64,
+/// A relay that is registered in the database.
+#[derive(Clone, Debug, PartialEq, Eq, FromRow)]
+#[non_exhaustive]
+pub struct RelayInfo {
+    /// The relay's ID, which changes on every start.
+    pub relay: String,
+    /// Whether the relay's heartbeat is current.
+    pub is_live: bool,
+    /// The time since the heartbeat expired, or `None` if the relay is live.
+    pub heartbeat_overdue: Option<Duration>,
     /// The time since the relay started.
-    #[row("age_ms")]
-    pub(crate) age: Duration,
-    #[row("standby")]
-    pub(crate) is_standby: bool,
-    pub(crate) error: Option<String>,
+    pub age: Duration,
+    /// The number of lanes on which the relay has a current lease.
+    pub lanes: u64,
+    /// Whether the relay leaves all lanes to others, because it is stopping or cannot reach a broker.
+    pub is_standby: bool,
+    /// Why the relay could not publish at its last heartbeat.
+    pub error: Option<String>,
 }
 
 /// Returns all registered relays, oldest first.
-pub(crate) async fn heartbeats(db: &DatabaseConnection) -> Result<Vec<Heartbeat>, StoreError> {
+pub(crate) async fn relays(db: &DatabaseConnection) -> Result<Vec<RelayInfo>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let expires_in = millis_between(dialect, dialect.now(), "heartbeat_until");
-    let age = millis_since(dialect, "started_at");
+    let (now, age) = (dialect.now(), millis_since(dialect, "started_at"));
+    let overdue = millis_since(dialect, "heartbeat_until");
     let sql = format!(
-        "SELECT relay_id, standby, error, {expires_in} AS expires_in_ms, {age} AS age_ms
-         FROM outbox_relays ORDER BY started_at, relay_id"
+        "SELECT relay_id AS relay, standby AS is_standby, error, {age} AS age, heartbeat_until > {now} AS is_live,
+           CASE WHEN heartbeat_until <= {now} THEN {overdue} END AS heartbeat_overdue,
+           (SELECT count(*) FROM outbox_lanes l WHERE l.claimed_by = r.relay_id AND l.claim_until > {now}) AS lanes
+         FROM outbox_relays r ORDER BY started_at, relay_id"
     );
     fetch(db, &sql, &[]).await
 }
 
-/// A lane and its latest lease, if any.
-#[derive(Debug, FromRow)]
-pub(crate) struct LaneLease {
-    pub(crate) lane: i16,
-    pub(crate) claimed_by: Option<String>,
-    /// Negative if the lease has expired.
-    pub(crate) expires_in_ms: Option<i64>,
+/// A lane and the relay that publishes its events.
+#[derive(Clone, Debug, PartialEq, Eq, FromRow)]
+#[non_exhaustive]
+pub struct LaneOwner {
+    /// The lane number, starting at 0.
+    pub lane: i16,
+    /// The relay with a current lease. If `None`, the lane's events wait until a relay claims it.
+    pub relay: Option<String>,
 }
 
 /// Returns all lanes in ascending order.
-pub(crate) async fn lane_leases(db: &DatabaseConnection) -> Result<Vec<LaneLease>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let expires_in = millis_between(dialect, dialect.now(), "claim_until");
-    let sql = format!("SELECT lane, claimed_by, {expires_in} AS expires_in_ms FROM outbox_lanes ORDER BY lane");
+pub(crate) async fn lanes(db: &DatabaseConnection) -> Result<Vec<LaneOwner>, StoreError> {
+    let now = Dialect::of(db)?.now();
+    let sql = format!(
+        "SELECT lane, CASE WHEN claim_until > {now} THEN claimed_by END AS relay FROM outbox_lanes ORDER BY lane"
+    );
     fetch(db, &sql, &[]).await
 }
 
@@ -127,21 +126,23 @@ pub(crate) async fn notification_queue_usage(db: &DatabaseConnection) -> Result<
 }
 
 /// The events that one consumer has parked for one reason.
-#[derive(Debug, FromRow)]
-pub(crate) struct ParkedGroup {
-    #[row("consumer_name")]
-    pub(crate) consumer: String,
-    pub(crate) reason: String,
-    #[row("total")]
-    pub(crate) events: u64,
-    #[row("age_ms")]
-    pub(crate) oldest: Duration,
+#[derive(Clone, Debug, PartialEq, Eq, FromRow)]
+#[non_exhaustive]
+pub struct ParkedCount {
+    /// The name of the consumer.
+    pub consumer: String,
+    /// Why the events are parked, or `None` if they are only parked behind an earlier event.
+    pub reason: Option<Reason>,
+    /// The number of events.
+    pub events: u64,
+    /// The time since the oldest event was parked.
+    pub oldest: Duration,
 }
 
 /// Counts parked events by consumer and reason.
 ///
 /// Blocked events (`behind_parked`) are sampled separately so that they cannot crowd out an event that needs a repair.
-pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedGroup>, StoreError> {
+pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedCount>, StoreError> {
     let dialect = Dialect::of(db)?;
     let select = "SELECT consumer_name, reason, since FROM";
     let samples = match dialect {
@@ -169,8 +170,8 @@ pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedG
     };
     let age = millis_since(dialect, "min(since)");
     let sql = format!(
-        "SELECT consumer_name, reason, count(*) AS total, {age} AS age_ms
-         FROM ({samples}) sampled GROUP BY consumer_name, reason"
+        "SELECT consumer_name AS consumer, NULLIF(reason, 'behind_parked') AS reason, count(*) AS events, {age} AS oldest
+         FROM ({samples}) sampled GROUP BY sampled.consumer_name, sampled.reason"
     );
     fetch(db, &sql, &[PARKED_SAMPLE.into()]).await
 }

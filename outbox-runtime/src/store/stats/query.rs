@@ -23,16 +23,12 @@ pub(super) async fn fetch_one<T: FromRow>(
     autocommit::fetch_one(db, &statement).await
 }
 
-/// Returns SQL for the milliseconds from `start` to `end` as a signed 64-bit integer.
-pub(super) fn millis_between(dialect: Dialect, start: &str, end: &str) -> String {
+/// Returns SQL for the milliseconds since `start` by the database clock, as a signed 64-bit integer.
+pub(super) fn millis_since(dialect: Dialect, start: &str) -> String {
+    let now = dialect.now();
     match dialect {
-        Dialect::Postgres => format!("CAST(EXTRACT(EPOCH FROM {end} - {start}) * 1000 AS bigint)"),
-        Dialect::MySql => format!("CAST(TIMESTAMPDIFF(MICROSECOND, {start}, {end}) DIV 1000 AS SIGNED)"),
-        Dialect::Sqlite => format!("({end} - {start}) / 1000"),
+        Dialect::Postgres => format!("CAST(EXTRACT(EPOCH FROM {now} - {start}) * 1000 AS bigint)"),
+        Dialect::MySql => format!("CAST(TIMESTAMPDIFF(MICROSECOND, {start}, {now}) DIV 1000 AS SIGNED)"),
+        Dialect::Sqlite => format!("({now} - {start}) / 1000"),
     }
-}
-
-/// Returns SQL for the milliseconds since `timestamp` by the database clock.
-pub(super) fn millis_since(dialect: Dialect, timestamp: &str) -> String {
-    millis_between(dialect, timestamp, dialect.now())
 }

@@ -77,11 +77,10 @@ async fn gauges_reflect_table_contents(db: TestDb) {
     let values = gauges(&snapshotter);
     assert_eq!(values["outbox_pending_events{}"], 6.0);
     assert_eq!(values["outbox_pending_events_estimated{}"], 0.0);
-    assert!(values["outbox_oldest_pending_seconds{aggregate_type=order}"] >= 7_200.0, "{values:?}");
     assert!(values["outbox_oldest_ready_age_seconds{}"] >= 7_200.0, "{values:?}");
     assert_eq!(values["outbox_live_relays{}"], 0.0);
     assert_eq!(values["outbox_unclaimed_lanes{}"], 64.0);
-    assert_eq!(values["outbox_held_aggregates{state=quarantined}"], 0.0);
+    assert_eq!(values["outbox_parked_aggregates{state=quarantined}"], 0.0);
     assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 6.0);
     let size_gauges = values.keys().filter(|name| name.starts_with(metrics::TABLE_BYTES)).count();
     assert_eq!(size_gauges > 0, db.kind != Kind::Sqlite, "{values:?}");
@@ -91,15 +90,13 @@ async fn gauges_reflect_table_contents(db: TestDb) {
     db.run("UPDATE outbox_pending SET held = true").await;
     sample(&sampler, &recorder).await;
     let values = gauges(&snapshotter);
-    let unknown = ["outbox_oldest_pending_seconds{aggregate_type=order}", "outbox_oldest_ready_age_seconds{}"];
-    assert!(unknown.iter().all(|name| values[*name].is_nan()), "{values:?}");
+    assert!(values["outbox_oldest_ready_age_seconds{}"].is_nan(), "{values:?}");
 
     // Gauges are reset to zero when their rows are deleted.
     db.run("DELETE FROM outbox_pending").await;
     db.run("DELETE FROM consumer_parked").await;
     sample(&sampler, &recorder).await;
     let values = gauges(&snapshotter);
-    assert_eq!(values["outbox_oldest_pending_seconds{aggregate_type=order}"], 0.0);
     assert_eq!(values["outbox_oldest_ready_age_seconds{}"], 0.0);
     assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 0.0);
 }

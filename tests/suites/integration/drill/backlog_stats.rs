@@ -18,8 +18,7 @@ use crate::{
 async fn backlog_reports_counts_and_ages_by_state(db: TestDb) {
     fixtures::create_tables(&db).await;
     let empty = admin::unstable::backlog(&db.conn).await.unwrap();
-    assert_eq!((empty.pending, empty.is_estimated, empty.oldest, empty.held), (0, false, None, 0));
-    assert_eq!(empty.lanes, Some(std::collections::BTreeMap::new()));
+    assert_eq!((empty.pending, empty.is_estimated, empty.oldest, empty.parked), (0, false, None, 0));
 
     // Nine orders and ten tallies. The oldest events belong to the order that is quarantined below.
     let ids = save_orders(&db, 9, 3).await;
@@ -30,9 +29,8 @@ async fn backlog_reports_counts_and_ages_by_state(db: TestDb) {
     db.run(&format!("UPDATE outbox_events SET recorded_at = {hour_ago} WHERE aggregate_id = '{poison_id}'")).await;
     let is_hour_old = |age: Option<Duration>| age.is_some_and(|age| (3_600..3_700).contains(&age.as_secs()));
     let before = admin::unstable::backlog(&db.conn).await.unwrap();
-    assert_eq!((before.pending, before.held, before.quarantined, before.retrying()), (37, 0, 0, 0));
+    assert_eq!((before.pending, before.parked, before.quarantined, before.retrying()), (37, 0, 0, 0));
     assert!(is_hour_old(before.oldest) && !before.is_estimated, "{before:?}");
-    assert_eq!(before.lanes.unwrap().values().sum::<u64>(), 37);
 
     hold_for_an_hour(&db, "aggregate_type = 'tally'").await;
     let decide = move |event: &Envelope| {
@@ -44,7 +42,7 @@ async fn backlog_reports_counts_and_ages_by_state(db: TestDb) {
     relay.status().wait_for(|status| status.quarantined == 1 && status.caught_up).await.unwrap();
     relay.stop().await.unwrap();
     let after = admin::unstable::backlog(&db.conn).await.unwrap();
-    assert_eq!((after.pending, after.held, after.quarantined, after.retrying()), (13, 11, 1, 10));
+    assert_eq!((after.pending, after.parked, after.quarantined, after.retrying()), (13, 11, 1, 10));
     assert!(is_hour_old(after.oldest) && after.oldest_ready.is_none(), "{after:?}");
     // Holds that are being released do not count towards the age.
     db.run("UPDATE outbox_holds SET state = 'releasing'").await;

@@ -53,20 +53,20 @@ async fn assert_others_are_not_starved(kind: Kind, backlog: i64) {
 #[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn hot_and_held_aggregates_do_not_starve_others_on_postgres() {
+async fn hot_and_parked_aggregates_do_not_starve_others_on_postgres() {
     assert_others_are_not_starved(Kind::Postgres, scale(20_000, 100_000)).await;
 }
 
 #[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn hot_and_held_aggregates_do_not_starve_others_on_mariadb() {
+async fn hot_and_parked_aggregates_do_not_starve_others_on_mariadb() {
     assert_others_are_not_starved(Kind::MariaDb, scale(3_000, 20_000)).await;
 }
 
 #[stage(drills)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hot_and_held_aggregates_do_not_starve_others_on_sqlite() {
+async fn hot_and_parked_aggregates_do_not_starve_others_on_sqlite() {
     assert_others_are_not_starved(Kind::Sqlite, scale(3_000, 20_000)).await;
 }
 
