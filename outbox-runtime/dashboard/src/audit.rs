@@ -4,10 +4,7 @@
 
 use axum::{Extension, extract::Query};
 use maud::{Markup, html};
-use outbox_runtime::admin::{
-    self,
-    unstable::{AuditEntry, AuditSubject},
-};
+use outbox_runtime::admin::{self, unstable::AuditEntry};
 use serde::Deserialize;
 use uuid::Uuid;
 
@@ -46,7 +43,7 @@ impl Row {
 
     fn subject(&self) -> Markup {
         let Some((consumer, ..)) = skip_key(&self.newest).filter(|_| self.count > 1) else {
-            return subject(&self.newest.subject);
+            return subject(&self.newest);
         };
         // The cursor is exclusive.
         let before = Uuid::from_u128(self.newest.id.as_u128().saturating_add(1));
@@ -59,8 +56,7 @@ impl Row {
 
 /// Returns the consumer, actor and reason of a skip.
 fn skip_key(entry: &AuditEntry) -> Option<(Option<&str>, &str, &str)> {
-    let AuditSubject::Event { consumer, .. } = &entry.subject else { return None };
-    (entry.kind == "skip").then_some((consumer.as_deref(), entry.actor.as_str(), entry.reason.as_str()))
+    (entry.kind == "skip").then_some((entry.consumer.as_deref(), entry.actor.as_str(), entry.reason.as_str()))
 }
 
 /// Returns the rows of a page and the cursor of the next page.
@@ -131,21 +127,15 @@ fn side(consumer: Option<&str>) -> Markup {
     html! { @match consumer { Some(name) => { " in consumer " (name) }, None => " in the relay" } }
 }
 
-fn subject(subject: &AuditSubject) -> Markup {
-    match subject {
-        AuditSubject::Event { consumer, event_id, .. } => {
-            html! { a href=(event_url(*event_id)) { (short_id(*event_id)) } (side(consumer.as_deref())) }
-        }
-        AuditSubject::Quarantined { consumer, .. } => html! { "Quarantined events" (side(consumer.as_deref())) },
-        AuditSubject::Subscription { consumer, .. } => html! { "Subscription of consumer " (consumer) },
-        AuditSubject::Saga { name, key, .. } => {
+fn subject(entry: &AuditEntry) -> Markup {
+    let (id, consumer) = (entry.event_id, entry.consumer.as_deref());
+    match (consumer, entry.saga_key()) {
+        (Some(name), Some(key)) => {
             html! { "Saga " a href=(url("saga", &[("name", name), ("key", key)])) { (name) " " (key) } }
         }
-        AuditSubject::Consumer { name, .. } => html! { "Consumer " (name) },
-        AuditSubject::Timer { timer_id, .. } => html! { "Timer " (timer_id) },
-        AuditSubject::Database => html! { "Database" },
-        AuditSubject::Owner => html! { "Owner of the outbox" },
-        AuditSubject::Feed => html! { "Feed of the database transport" },
-        _ => html! {},
+        _ if entry.kind.ends_with("_timer") => html! { "Timer " (id) },
+        _ if !id.is_nil() => html! { a href=(event_url(id)) { (short_id(id)) } (side(consumer)) },
+        (Some(name), None) => html! { "Consumer " (name) },
+        (None, _) => html! { "Database" },
     }
 }

@@ -19,7 +19,7 @@ pub use crate::{
         inbox::attempts::{Attempt, attempts},
         quarantine::redacted_error,
         stats::{
-            activity::{AuditEntry, AuditSubject, Throughput},
+            activity::{AuditEntry, Throughput},
             backlog::Backlog,
             database::database_name,
             overview::{LaneOwner, ParkedCount, RelayInfo},

@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
+use sea_orm::{DatabaseConnection, Value};
 use uuid::Uuid;
 
 use super::query::{fetch, millis_since};
-use crate::db::{Dialect, FromRow, Row as _, StoreError};
+use crate::db::{Dialect, FromRow, StoreError};
 
 const THROUGHPUT_WINDOW: Duration = Duration::from_mins(15);
 const THROUGHPUT_ROWS: u32 = 10_000;
@@ -44,108 +44,32 @@ pub(crate) async fn throughput(db: &DatabaseConnection, consumer: Option<&str>) 
 }
 
 /// A recorded repair.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct AuditEntry {
     /// The ID of the entry. IDs increase with time, by the clock of the process that made the repair.
     pub id: Uuid,
     /// The time of the repair, by the database clock.
     pub repaired_at: DateTime<Utc>,
-    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, `unsubscribe`, `erase`, `reset_owner`, `close_feed`,
-    /// `reopen_feed`, or for a saga `retry`, `resolve`, `abort` or `abandon`.
+    /// The action, such as `retry`, `pause`, `cancel_timer` or `saga_abort`.
     pub kind: String,
-    /// The subject of the repair.
-    pub subject: AuditSubject,
+    /// The event or timer. It is nil if the action concerns neither.
+    pub event_id: Uuid,
+    /// The consumer or saga, if the action concerns one.
+    pub consumer: Option<String>,
+    /// A JSON array that starts with the key of a saga instance.
+    saga: Option<serde_json::Value>,
     /// The person or process that made the repair.
     pub actor: String,
     /// The reason that the actor gave.
     pub reason: String,
 }
 
-impl FromRow for AuditEntry {
-    fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
-        let (kind, event_id) = (row.get::<String>("kind")?, row.get("event_id")?);
-        let consumer = row.get::<Option<String>>("consumer_name")?;
-        let (kind, subject) = match kind.strip_prefix("saga_") {
-            Some(kind) => {
-                let key: serde_json::Value = row.get("saga_key")?;
-                let key = key.get(0).and_then(|key| key.as_str()).unwrap_or_default().to_owned();
-                (kind.to_owned(), AuditSubject::Saga { name: consumer.unwrap_or_default(), key })
-            }
-            None if kind == "unsubscribe" => {
-                (kind, AuditSubject::Subscription { consumer: consumer.unwrap_or_default() })
-            }
-            None if kind.ends_with("_timer") => (kind, AuditSubject::Timer { timer_id: event_id }),
-            None if kind.ends_with("_feed") => (kind, AuditSubject::Feed),
-            None if kind.ends_with("_copy") => (kind, AuditSubject::Database),
-            None if kind == "reset_owner" => (kind, AuditSubject::Owner),
-            None if kind == "retry_all" => (kind, AuditSubject::Quarantined { consumer }),
-            None if matches!(&*kind, "pause" | "resume" | "start" | "drop_type" | "reset_positions" | "remove") => {
-                (kind, AuditSubject::Consumer { name: consumer.unwrap_or_default() })
-            }
-            None => (kind, AuditSubject::Event { consumer, event_id }),
-        };
-        Ok(Self {
-            id: row.get("id")?,
-            repaired_at: row.get("repaired_at")?,
-            kind,
-            subject,
-            actor: row.get("actor")?,
-            reason: row.get("reason")?,
-        })
+impl AuditEntry {
+    /// Returns the key of the repaired saga instance, if there is one.
+    pub fn saga_key(&self) -> Option<&str> {
+        self.saga.as_ref()?.get(0)?.as_str()
     }
-}
-
-/// The subject of an [`AuditEntry`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum AuditSubject {
-    /// One event.
-    #[non_exhaustive]
-    Event {
-        /// The consumer that had parked the event, or `None` for the outbox.
-        consumer: Option<String>,
-        /// The ID of the event.
-        event_id: Uuid,
-    },
-    /// All quarantined events that matched a filter.
-    #[non_exhaustive]
-    Quarantined {
-        /// The consumer that had parked the events, or `None` for the outbox.
-        consumer: Option<String>,
-    },
-    /// A subscription to the database transport.
-    #[non_exhaustive]
-    Subscription {
-        /// The name of the consumer.
-        consumer: String,
-    },
-    /// A consumer. The entry's kind is `pause`, `resume`, `start`, `drop_type`, `reset_positions` or `remove`.
-    #[non_exhaustive]
-    Consumer {
-        /// The name of the consumer.
-        name: String,
-    },
-    /// A saga instance.
-    #[non_exhaustive]
-    Saga {
-        /// The name of the saga.
-        name: String,
-        /// The key of the instance.
-        key: String,
-    },
-    /// A timer. The entry's kind is `cancel_timer` or `fire_timer`.
-    #[non_exhaustive]
-    Timer {
-        /// The ID of the timer.
-        timer_id: Uuid,
-    },
-    /// The record of the service that owns the outbox.
-    Owner,
-    /// The feed of the database transport.
-    Feed,
-    /// The outbox or inbox as a whole. The entry's kind is `mark_copy` or `unmark_copy`.
-    Database,
 }
 
 /// Returns up to `limit` entries of the inbox or outbox with an ID below `before`, newest first.
@@ -157,11 +81,11 @@ pub(crate) async fn audit_log(
 ) -> Result<Vec<AuditEntry>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = if is_inbox {
-        "SELECT repair_id AS id, repaired_at, kind, event_id, actor, reason, consumer_name,
-           CASE WHEN kind LIKE 'saga%' THEN original END AS saga_key
+        "SELECT repair_id AS id, repaired_at, kind, event_id, actor, reason, NULLIF(consumer_name, '') AS consumer,
+           CASE WHEN kind LIKE 'saga%' THEN original END AS saga
          FROM consumer_repairs WHERE repair_id < $1 ORDER BY repair_id DESC LIMIT $2"
     } else {
-        "SELECT audit_id AS id, repaired_at, kind, event_id, actor, reason, consumer_name
+        "SELECT audit_id AS id, repaired_at, kind, event_id, actor, reason, consumer_name AS consumer, NULL AS saga
          FROM outbox_audit WHERE audit_id < $1 ORDER BY audit_id DESC LIMIT $2"
     };
     fetch(db, sql, &[dialect.uuid(before), i64::from(limit).into()]).await

@@ -7,7 +7,7 @@ use std::{env, future::ready, time::Duration};
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     MigrateOptions, StoreError,
-    admin::{self, AdminError, repair::Audit, unstable::AuditSubject},
+    admin::{self, AdminError, repair::Audit},
     prelude::*,
     replay::{Replay, Selection},
     transport::{ConsumerInfo, Incoming, Router, Routes, SourceError},
@@ -197,6 +197,6 @@ async fn command_marks_either_schema_and_audits_only_changes() {
         }
         let entries = admin::unstable::audit_log(&db.conn, None, 10).await.unwrap();
         assert_eq!(entries.iter().map(|entry| &*entry.kind).collect::<Vec<_>>(), ["unmark_copy", "mark_copy"]);
-        assert!(entries.iter().all(|entry| entry.subject == AuditSubject::Database && entry.actor == "ada"));
+        assert!(entries.iter().all(|entry| entry.consumer.is_none() && entry.actor == "ada"));
     }
 }

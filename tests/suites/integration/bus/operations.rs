@@ -7,7 +7,7 @@ use outbox_runtime::{
     admin::{
         self, AdminError, debezium,
         repair::Audit,
-        unstable::{AuditSubject, Finding, Severity},
+        unstable::{Finding, Severity},
     },
     relay::RelayError,
     transport::{Incoming, PublishError, Publisher, Router, Routes, Source as _, SourceError},
@@ -82,7 +82,7 @@ async fn abandoned_subscription_is_reported_and_its_removal_is_audited(db: TestD
     assert!(matches!(admin::unsubscribe(&db.conn, "legacy", AUDIT).await, Err(AdminError::NotSubscribed(_))));
     let entries = admin::unstable::audit_log(&db.conn, None, 10).await.unwrap();
     assert_eq!((entries.len(), &*entries[0].kind, &*entries[0].actor), (1, "unsubscribe", "ada"));
-    assert!(matches!(&entries[0].subject, AuditSubject::Subscription { consumer, .. } if consumer == "legacy"));
+    assert_eq!(entries[0].consumer.as_deref(), Some("legacy"));
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -191,7 +191,7 @@ async fn feed_is_reopened_after_a_relay_has_only_waited(db: TestDb) {
     mail.stop().await.unwrap();
     assert_eq!(calls.sequences(), [1, 2, 3, 4]);
     let mut entries = admin::unstable::audit_log(&db.conn, None, 10).await.unwrap();
-    entries.retain(|entry| entry.subject == AuditSubject::Feed);
+    entries.retain(|entry| entry.kind.ends_with("_feed"));
     assert_eq!(entries.iter().map(|entry| &*entry.kind).collect::<Vec<_>>(), ["reopen_feed", "close_feed"]);
 }
 

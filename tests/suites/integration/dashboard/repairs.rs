@@ -165,7 +165,7 @@ async fn stuck_saga_is_shown_and_resolved(db: TestDb) {
         Page::fetch(site.form("operator", path, &fields[..count])).await.assert(status, kept);
     }
     wait_for(&db.conn, 1, "compensating reserve").await;
-    assert_eq!(audit_log(&db).await, ["operator resolve refunded"]);
+    assert_eq!(audit_log(&db).await, ["operator saga_resolve refunded"]);
 
     db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
     site.get("reader", "sagas").await.assert(200, &path.replace('&', "&amp;"));
@@ -174,7 +174,7 @@ async fn stuck_saga_is_shown_and_resolved(db: TestDb) {
         [("version", page.input("version")), ("repair", "abandon"), ("reason", "corrupt"), ("confirm", "true")];
     Page::fetch(site.form("operator", path, &fields)).await.assert(303, "");
     wait_for(&db.conn, 1, "abandoned reserve").await;
-    assert_eq!(audit_log(&db).await[1..], ["operator abandon corrupt"]);
+    assert_eq!(audit_log(&db).await[1..], ["operator saga_abandon corrupt"]);
 }
 
 #[tokio::test]

@@ -32,6 +32,6 @@ async fn stopped_subscription_is_listed_and_removed() {
     remove("operator", "retired", "true").await.assert(409, "has no subscription");
     assert!(!site.get("reader", "subscriptions").await.body.contains("retired"));
     assert_eq!(audit_log(&db).await, ["operator unsubscribe obsolete"]);
-    site.get("reader", "audit").await.assert(200, "Subscription of consumer retired");
+    site.get("reader", "audit").await.assert(200, "Consumer retired");
     service.stop().await.unwrap();
 }

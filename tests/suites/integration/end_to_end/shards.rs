@@ -629,7 +629,7 @@ async fn stopped_relay_keeps_its_outbox_until_the_owner_is_reset(db: TestDb) {
     admin::reset_owner(&db.conn, Audit::new("bob", "again")).await.unwrap();
     let entries = admin::unstable::audit_log(&db.conn, None, 10).await.unwrap();
     assert_eq!((entries.len(), &*entries[0].kind, &*entries[0].actor), (1, "reset_owner", "ada"));
-    assert_eq!(entries[0].subject, admin::unstable::AuditSubject::Owner);
+    assert!(entries[0].event_id.is_nil() && entries[0].consumer.is_none());
     assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
     assert!(refusal(&db, To("NATS", Some("shop")), None).await.is_some());
 }
