@@ -10,7 +10,7 @@ use crate::{
     telemetry,
 };
 
-/// An error from a repair or another administrative change. A rejected request changes nothing.
+/// An error from a repair, a verification or another administrative operation. A rejected request changes nothing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
@@ -201,6 +201,29 @@ pub enum AdminError {
         /// The key of the instance.
         key: String,
     },
+    /// No outbox was added to a verification.
+    #[error("cannot verify a consumer without an outbox; add one with `Verify::outbox`")]
+    NoOutbox,
+    /// Two outboxes have this producer ID.
+    #[error("two outboxes have the producer ID `{0}`; pass each outbox once")]
+    DuplicateProducer(String),
+    /// Neither an outbox nor the consumer knows this aggregate type.
+    #[error("no outbox has events of the aggregate type `{0}`; check its name")]
+    UnknownAggregateType(String),
+    /// Running missed events was requested without [`Verify::since`](super::verify::Verify::since).
+    #[error("cannot run missed events without a start time; set one with `Verify::since`")]
+    StartRequired,
+    /// Running missed events was requested for a projection.
+    #[error("cannot run a projection's missed events out of order; rebuild the projection")]
+    RebuildRequired,
+    /// Acknowledging expired evidence would also excuse the report's other events, once their evidence has expired.
+    #[error(
+        "cannot acknowledge expired evidence while other events are recoverable; repair, run or dismiss them first"
+    )]
+    UnresolvedEvents,
+    /// A verification's report belongs to another consumer, or the projection has been reset or taken over since.
+    #[error("cannot resolve a report that is outdated or belongs to another consumer; verify again")]
+    OutdatedReport,
     /// An erasure has failed and was rolled back.
     #[error("failed to erase the aggregate")]
     Erase(#[source] Box<SaveError>),

@@ -9,7 +9,10 @@ use std::{
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
-use super::verify::{Verdict, Verify, VerifyError};
+use super::{
+    error::AdminError,
+    verify::{Verdict, Verify},
+};
 use crate::{
     db::StoreError,
     store::{
@@ -51,7 +54,7 @@ impl Target {
         Ok(is_claimed.load(Ordering::Relaxed))
     }
 
-    async fn verify_if_due(&self, interval: Duration) -> Result<Option<Verdict>, VerifyError> {
+    async fn verify_if_due(&self, interval: Duration) -> Result<Option<Verdict>, AdminError> {
         if !self.claim(interval).await? {
             return Ok(None);
         }

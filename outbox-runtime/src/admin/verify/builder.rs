@@ -8,7 +8,6 @@ use sea_orm::DatabaseConnection;
 use super::{
     barrier::Barrier,
     classify::Reader,
-    error::VerifyError,
     missed,
     report::{Action, EventState, MAX_CANDIDATES, Report, VerifyProgress},
     resolve,
@@ -17,7 +16,7 @@ use super::{
     wait,
 };
 use crate::{
-    admin::repair::Audit,
+    admin::{error::AdminError, repair::Audit},
     db::StoreError,
     event::{ANY_EVENT_TYPE, FOREIGN_PRODUCER},
     store::{
@@ -125,8 +124,8 @@ impl Verify {
     /// Cancel safe.
     ///
     /// # Errors
-    /// Returns [`VerifyError`] if a name is unknown or a query fails.
-    pub async fn run(&self) -> Result<Report, VerifyError> {
+    /// Returns [`AdminError`] if a name is unknown or a query fails.
+    pub async fn run(&self) -> Result<Report, AdminError> {
         // Box the large futures so that they do not inflate the caller's.
         let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
         let report = Box::pin(self.compare(&subject)).await?;
@@ -156,31 +155,31 @@ impl Verify {
     /// Some events may have been changed. Repeating the action runs no event twice.
     ///
     /// # Errors
-    /// Returns [`VerifyError::RebuildRequired`] or [`VerifyError::StartRequired`] if missed events cannot be run,
-    /// [`VerifyError::OutdatedReport`], [`VerifyError::InvalidAudit`], or an error of [`run`](Self::run).
+    /// Returns [`AdminError::RebuildRequired`] or [`AdminError::StartRequired`] if missed events cannot be run,
+    /// [`AdminError::OutdatedReport`], [`AdminError::InvalidAudit`], or an error of [`run`](Self::run).
     #[doc(hidden)]
-    pub async fn resolve(&self, report: &Report, action: Action, audit: Audit<'_>) -> Result<u64, VerifyError> {
-        audit.validate().map_err(|_| VerifyError::InvalidAudit)?;
+    pub async fn resolve(&self, report: &Report, action: Action, audit: Audit<'_>) -> Result<u64, AdminError> {
+        audit.validate()?;
         let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
         let found = &report.candidates;
         if action == Action::RunMissed && subject.record.is_projection {
-            Err(VerifyError::RebuildRequired)
+            Err(AdminError::RebuildRequired)
         } else if action == Action::RunMissed && self.since.is_none() {
-            Err(VerifyError::StartRequired)
+            Err(AdminError::StartRequired)
         } else if action == Action::Acknowledge && found.expired > 0 && found.missing.len() + found.missed.len() > 0 {
-            Err(VerifyError::UnresolvedEvents)
+            Err(AdminError::UnresolvedEvents)
         } else if self.outboxes.is_empty() {
-            Err(VerifyError::NoOutbox)
+            Err(AdminError::NoOutbox)
         } else if report.affected(action) == 0 {
             Ok(0)
         } else if found.owner == (subject.name.clone(), subject.record.generation) {
             Ok(Box::pin(resolve::apply(&subject, &self.outboxes, report, action, audit)).await?)
         } else {
-            Err(VerifyError::OutdatedReport)
+            Err(AdminError::OutdatedReport)
         }
     }
 
-    async fn compare(&self, subject: &Subject) -> Result<Report, VerifyError> {
+    async fn compare(&self, subject: &Subject) -> Result<Report, AdminError> {
         let (origins, mut report) = (self.origins().await?, subject.empty_report());
         if let progress @ Some(_) = subject.obstacle(&origins).await? {
             return Ok(Report { progress, ..report });
@@ -223,16 +222,16 @@ impl Verify {
         Ok(report)
     }
 
-    async fn origins(&self) -> Result<Vec<Origin>, VerifyError> {
+    async fn origins(&self) -> Result<Vec<Origin>, AdminError> {
         let mut origins: Vec<Origin> = Vec::new();
         for db in &self.outboxes {
             let origin = Box::pin(Origin::load(db)).await?;
             if origins.iter().any(|other| other.producer_id == origin.producer_id) {
-                return Err(VerifyError::DuplicateProducer(origin.producer_id));
+                return Err(AdminError::DuplicateProducer(origin.producer_id));
             }
             origins.push(origin);
         }
-        if origins.is_empty() { Err(VerifyError::NoOutbox) } else { Ok(origins) }
+        if origins.is_empty() { Err(AdminError::NoOutbox) } else { Ok(origins) }
     }
 
     /// Returns the producer IDs and sequence names to verify, and reports what that omits.
@@ -242,7 +241,7 @@ impl Verify {
         origins: &[Origin],
         received: &BTreeSet<Prefix>,
         report: &mut Report,
-    ) -> Result<BTreeSet<Prefix>, VerifyError> {
+    ) -> Result<BTreeSet<Prefix>, AdminError> {
         let record = &subject.record;
         let stored: BTreeSet<Prefix> = origins.iter().flat_map(|origin| origin.stored.keys().cloned()).collect();
         // A restored outbox may lack a name that the consumer has.
@@ -279,7 +278,7 @@ impl Verify {
                 selected.extend(found);
             }
         }
-        unknown.pop_first().map_or(Ok(selected), |name| Err(VerifyError::UnknownAggregateType(name)))
+        unknown.pop_first().map_or(Ok(selected), |name| Err(AdminError::UnknownAggregateType(name)))
     }
 }
 

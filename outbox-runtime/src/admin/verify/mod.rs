@@ -5,10 +5,10 @@
 //! has recorded that it has read past the event's publication. A verification needs no broker and blocks no delivery.
 //!
 //! ```
-//! use outbox_runtime::admin::verify::{Verify, VerifyError};
+//! use outbox_runtime::admin::{AdminError, verify::Verify};
 //! use sea_orm::DatabaseConnection;
 //!
-//! async fn check(billing: DatabaseConnection, orders: DatabaseConnection) -> Result<(), VerifyError> {
+//! async fn check(billing: DatabaseConnection, orders: DatabaseConnection) -> Result<(), AdminError> {
 //!     let report = Verify::new(billing, "billing").outbox(orders).run().await?;
 //!     println!("{}", report.verdict());
 //!     Ok(())
@@ -18,7 +18,6 @@
 mod barrier;
 mod builder;
 mod classify;
-mod error;
 mod missed;
 mod report;
 mod resolve;
@@ -27,7 +26,6 @@ mod sides;
 mod wait;
 
 pub use builder::Verify;
-pub use error::VerifyError;
 pub use report::Report;
 #[doc(hidden)]
 pub use report::{Action, EventRange, EventState, VerifyProgress};

@@ -16,14 +16,16 @@ use chrono::{DateTime, Utc};
 use super::{
     barrier::Barrier,
     classify::{Evidence, Finding, Reader},
-    error::VerifyError,
     report::{EventState, Report},
     sides::{Origin, Prefix, Subject},
 };
-use crate::store::{
-    inbox::record::BEGINNING,
-    outbox::history,
-    stats::verify::{self as store, Located, Logged, Numbered, PAGE_ROWS},
+use crate::{
+    admin::error::AdminError,
+    store::{
+        inbox::record::BEGINNING,
+        outbox::history,
+        stats::verify::{self as store, Located, Logged, Numbered, PAGE_ROWS},
+    },
 };
 
 /// The number of events that are looked up together.
@@ -92,7 +94,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Examines the undecided events again. `barriers` has one element per outbox.
-    pub(super) async fn recheck(&mut self, barriers: &[Barrier<'_>], report: &mut Report) -> Result<(), VerifyError> {
+    pub(super) async fn recheck(&mut self, barriers: &[Barrier<'_>], report: &mut Report) -> Result<(), AdminError> {
         let undecided = mem::take(&mut self.undecided);
         for chunk in undecided.chunks(EVENTS_PER_LOOKUP) {
             self.examine(chunk, barriers, report).await?;
@@ -105,7 +107,7 @@ impl<'a> Scan<'a> {
         &mut self,
         report: &mut Report,
         on_page: &(dyn Fn(u64) + Send + Sync),
-    ) -> Result<(), VerifyError> {
+    ) -> Result<(), AdminError> {
         let (holders, mut matched) = (self.holders.clone(), 0_u64);
         for (index, holder) in holders.iter().enumerate() {
             let mut after: Option<String> = None;
@@ -139,7 +141,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Removes the sequences that an earlier holder than `index` has, and raises the others to their highest number.
-    async fn merge_copies(&self, index: usize, mut page: Vec<Numbered>) -> Result<Vec<Numbered>, VerifyError> {
+    async fn merge_copies(&self, index: usize, mut page: Vec<Numbered>) -> Result<Vec<Numbered>, AdminError> {
         for (other, holder) in self.holders.iter().enumerate() {
             if other == index {
                 continue;
@@ -155,7 +157,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns each event that is in a log, with the index of that outbox.
-    async fn find_logged(&self, events: &[Numbered]) -> Result<Vec<Option<(usize, Logged)>>, VerifyError> {
+    async fn find_logged(&self, events: &[Numbered]) -> Result<Vec<Option<(usize, Logged)>>, AdminError> {
         let mut found: Vec<Option<(usize, Logged)>> = vec![None; events.len()];
         for (index, origin) in self.origins.iter().enumerate() {
             if found.iter().all(Option::is_some) {
@@ -171,7 +173,7 @@ impl<'a> Scan<'a> {
 
     /// Examines the events that the positions do not account for. Returns the number of positions that are above 0 and
     /// not ahead.
-    async fn compare(&mut self, page: &[Numbered], report: &mut Report) -> Result<u64, VerifyError> {
+    async fn compare(&mut self, page: &[Numbered], report: &mut Report) -> Result<u64, AdminError> {
         let positions = self.read_positions(page).await?;
         let (mut matched, mut events) = (0, Vec::new());
         for ((id, last), position) in page.iter().zip(positions) {
@@ -194,7 +196,7 @@ impl<'a> Scan<'a> {
 
     /// Returns the position of each sequence. One range has them all if the databases sort alike. The others are looked
     /// up by key.
-    async fn read_positions(&self, page: &[Numbered]) -> Result<Vec<i64>, VerifyError> {
+    async fn read_positions(&self, page: &[Numbered]) -> Result<Vec<i64>, AdminError> {
         let Subject { db, name: consumer, .. } = self.subject;
         let (Some((first, _)), Some((last, _))) = (page.iter().min(), page.iter().max()) else { return Ok(Vec::new()) };
         let range = store::positions_between(db, consumer, &self.key(first), &self.key(last)).await?;
@@ -221,7 +223,7 @@ impl<'a> Scan<'a> {
         candidates: &[Undecided],
         barriers: &[Barrier<'_>],
         report: &mut Report,
-    ) -> Result<(), VerifyError> {
+    ) -> Result<(), AdminError> {
         let Subject { db, name: consumer, .. } = self.subject;
         let events: Vec<Numbered> = candidates.iter().map(|candidate| candidate.event.clone()).collect();
         let keys: Vec<Numbered> = events.iter().map(|(id, sequence)| (self.key(id), *sequence)).collect();
@@ -303,7 +305,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Compares each position up to the key `end` with its sequence, which may not exist.
-    async fn find_ahead(&self, end: &str, report: &mut Report) -> Result<(), VerifyError> {
+    async fn find_ahead(&self, end: &str, report: &mut Report) -> Result<(), AdminError> {
         let Subject { db, name: consumer, .. } = self.subject;
         let mut from = self.prefix.clone();
         loop {

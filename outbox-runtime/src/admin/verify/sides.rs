@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 
-use super::{error::VerifyError, report::Report};
+use super::report::Report;
 use crate::{
+    admin::error::AdminError,
     db::StoreError,
     store::{
         inbox::{
@@ -36,11 +37,11 @@ impl Subject {
         db: &DatabaseConnection,
         consumer: &str,
         since: Option<DateTime<Utc>>,
-    ) -> Result<Self, VerifyError> {
+    ) -> Result<Self, AdminError> {
         Schema::Inbox.check(db).await?;
         Schema::Inbox.check_settings(db).await?;
         let found = registry::find(db, consumer).await?;
-        let Entry { name, record, now, .. } = found.ok_or_else(|| VerifyError::UnknownConsumer(consumer.to_owned()))?;
+        let Entry { name, record, now, .. } = found.ok_or_else(|| AdminError::UnknownConsumer(consumer.to_owned()))?;
         Ok(Self { db: db.clone(), name, record, as_of: now, since })
     }
 

@@ -6,12 +6,11 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     barrier::Barrier,
-    error::VerifyError,
     report::Report,
     scan::{Awaited, Scan},
     sides::Subject,
 };
-use crate::store::stats::verify as store;
+use crate::{admin::error::AdminError, store::stats::verify as store};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for any change if neither a barrier nor a retry is expected.
@@ -24,7 +23,7 @@ pub(super) async fn until_decided(
     barriers: &mut [Barrier<'_>],
     limit: Duration,
     report: &mut Report,
-) -> Result<(), VerifyError> {
+) -> Result<(), AdminError> {
     let Subject { db, name, .. } = subject;
     let (started_at, mut changed_at) = (Instant::now(), Instant::now());
     let mut awaited = list_awaited(scans, store::count_late(db, name).await?);

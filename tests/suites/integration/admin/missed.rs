@@ -12,9 +12,9 @@ use chrono::{DateTime, Utc};
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Projection, RetryPolicy, Tx,
     admin::{
-        self,
+        self, AdminError,
         repair::{self, Change, Target},
-        verify::{Action, Verdict, Verify, VerifyError},
+        verify::{Action, Verdict, Verify},
     },
     consumer::{ConsumerBuilder, effects::Effects},
     testing::advance_clock,
@@ -69,7 +69,7 @@ async fn events_that_preceded_their_handler_run_once_with_their_effects(db: Test
     assert_report(&report, Verdict::Lost, &["4 unhandled"]);
     assert_eq!((report.affected(Action::RunMissed), report.affected(Action::Repair)), (4, 0));
     let refused = verification(&db).outbox(db.conn.clone()).resolve(&report, Action::RunMissed, AUDIT).await;
-    assert!(matches!(refused, Err(VerifyError::StartRequired)), "{refused:?}");
+    assert!(matches!(refused, Err(AdminError::StartRequired)), "{refused:?}");
 
     assert_eq!(run_missed(&db).await, 4);
     assert_report(&verify(&db).await, Verdict::Unknown, &["4 pending"]);
@@ -166,7 +166,7 @@ async fn projection_must_rebuild_instead(db: TestDb) {
     let report = verify(&db).await;
     assert_eq!((report.verdict(), report.is_projection), (Verdict::Lost, true), "{report:?}");
     let refused = since(&db, DateTime::UNIX_EPOCH).resolve(&report, Action::RunMissed, AUDIT).await;
-    assert!(matches!(refused, Err(VerifyError::RebuildRequired)), "{refused:?}");
+    assert!(matches!(refused, Err(AdminError::RebuildRequired)), "{refused:?}");
     assert_eq!(db.rows("consumer_parked").await, 0);
 }
 

@@ -13,9 +13,9 @@ use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{
-        self, Cleanup, ConsumerProgress,
+        self, AdminError, Cleanup, ConsumerProgress,
         repair::Audit,
-        verify::{Action, EventState, Report, Verdict, Verify, VerifyError},
+        verify::{Action, EventState, Report, Verdict, Verify},
     },
     consumer::{ConsumerBuilder, OrderPolicy, effects::Effects},
     replay::Selection,
@@ -279,7 +279,7 @@ async fn unread_topics_are_listed_but_not_missing(db: TestDb) {
     assert_eq!((report.verdict(), report.events.len(), report.unread_types.len()), (Verdict::Unknown, 0, 1));
     let only = async |name: &str| verification(&db).outbox(db.conn.clone()).aggregate_type(name).run().await;
     assert_eq!(only("order").await.unwrap().verdict(), Verdict::Complete);
-    assert!(matches!(only("typo").await, Err(VerifyError::UnknownAggregateType(_))));
+    assert!(matches!(only("typo").await, Err(AdminError::UnknownAggregateType(_))));
     // The aggregate was renamed.
     db.run("INSERT INTO outbox_aggregates (aggregate_type, sequence_name) VALUES ('jotting', 'memo')").await;
     assert_eq!(ranges(&only("jotting").await.unwrap()), ["unrecoverable 1..=2"]);
@@ -427,7 +427,7 @@ async fn acknowledging_expired_evidence_is_refused_while_an_event_is_missing(db:
     publish(&db).await;
     let report = verify(&db).await;
     let refused = verification(&db).outbox(db.conn.clone()).resolve(&report, Action::Acknowledge, AUDIT).await;
-    assert!(matches!(refused, Err(VerifyError::UnresolvedEvents)), "{refused:?}");
+    assert!(matches!(refused, Err(AdminError::UnresolvedEvents)), "{refused:?}");
     assert_report(&verify(&db).await, Verdict::Lost, &["1 missing", "3 unknown"]);
 
     assert_eq!(repair(&db).await.1, 1);
@@ -480,5 +480,5 @@ async fn outboxes_may_differ_in_database_and_sort_order(db: TestDb) {
     let keys: Vec<_> = report.ranges.iter().map(|range| range.ordering_key.as_str()).collect();
     assert_eq!((keys, report.affected(Action::Acknowledge)), (vec!["notes/memo/z", "notes/memo/c2"], 1));
     assert_eq!(one().run().await.unwrap().other_producers.len(), 1);
-    assert!(matches!(one().outbox(db.conn.clone()).run().await, Err(VerifyError::DuplicateProducer(_))));
+    assert!(matches!(one().outbox(db.conn.clone()).run().await, Err(AdminError::DuplicateProducer(_))));
 }
