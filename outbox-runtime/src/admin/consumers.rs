@@ -82,7 +82,7 @@ async fn set_paused(
     Ok(execute(db, &name, if is_paused { "pause" } else { "resume" }, audit, statements).await?)
 }
 
-/// Gives a [waiting](super::ConsumerProgress::Waiting) consumer its start, and records this in the audit log. Running
+/// Gives a waiting consumer its start, and records this in the audit log. Running
 /// instances begin within about a second. Changes nothing if the consumer already has this start.
 ///
 /// # Errors

@@ -33,7 +33,9 @@ pub mod unstable;
 pub mod verify;
 
 pub use cleanup::Cleanup;
-pub use consumers::{consumer_health, drop_event_type, pause_consumer, resume_consumer, start_consumer};
+#[doc(hidden)]
+pub use consumers::consumer_health;
+pub use consumers::{drop_event_type, pause_consumer, resume_consumer, start_consumer};
 pub use consumption::{Consumption, wait_for_consumer};
 pub use copy::set_copy;
 pub use decoding::{DecodeCount, DecodeReport, check_events};
@@ -47,15 +49,12 @@ pub use publication::wait_for_publication;
 pub use sampler::Sampler;
 pub use subscriptions::{close_feed, reopen_feed, subscriptions, unsubscribe};
 
+#[doc(hidden)]
+pub use crate::store::{
+    inbox::{instances::ConsumerState, record::ConsumerProgress},
+    stats::consumers::{ConsumerHealth, ConsumerInstance},
+};
 pub use crate::{
     retention::{error::CleanupError, status::CleanupReport},
-    store::{
-        inbox::{instances::ConsumerState, record::ConsumerProgress},
-        migrations::Schema,
-        outbox::log::Publication,
-        stats::{
-            consumers::{ConsumerHealth, ConsumerInstance},
-            subscriptions::SubscriptionInfo,
-        },
-    },
+    store::{migrations::Schema, outbox::log::Publication, stats::subscriptions::SubscriptionInfo},
 };

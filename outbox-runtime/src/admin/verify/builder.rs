@@ -115,7 +115,7 @@ impl Verify {
         self
     }
 
-    /// Runs the verification in bounded memory, and stores its result as the consumer's last [`Verification`].
+    /// Runs the verification in bounded memory, and stores its result for `outbox doctor` and the metrics.
     ///
     /// An unknown result never replaces a loss. With [`aggregate_type`](Self::aggregate_type), only a loss is stored.
     /// Nothing is stored with [`since`](Self::since), or without the privilege to update `consumer_registry`.

@@ -30,4 +30,6 @@ pub use report::Report;
 #[doc(hidden)]
 pub use report::{Action, EventRange, EventState, VerifyProgress};
 
-pub use crate::store::inbox::record::{Verdict, Verification};
+pub use crate::store::inbox::record::Verdict;
+#[doc(hidden)]
+pub use crate::store::inbox::record::Verification;

@@ -136,6 +136,7 @@ pub struct Report {
     pub other_producers: BTreeSet<String>,
     /// The consumer's progress, if nothing was verified because it is waiting, needs a rebuild, or was catching up
     /// during the verification, or because a database has failed over.
+    #[doc(hidden)]
     pub progress: Option<ConsumerProgress>,
     pub(super) candidates: Box<Candidates>,
 }
