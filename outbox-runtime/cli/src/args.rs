@@ -462,7 +462,7 @@ pub(super) enum UnpublishedState {
     /// Ready to be published
     Pending,
     /// Parked behind an earlier event of its aggregate
-    Waiting,
+    Parked,
     /// Failed and will be retried
     Retrying,
     /// Needs a repair

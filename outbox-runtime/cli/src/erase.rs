@@ -210,12 +210,12 @@ fn describe(report: &ErasureReport) -> (String, Value) {
         let state = match found.state {
             None => "does_not_read",
             Some(ErasureState::NotReceived) => "not_received",
-            Some(ErasureState::Blocked) => "blocked",
+            Some(ErasureState::Parked) => "parked",
             Some(ErasureState::Skipped) => "skipped",
             Some(ErasureState::Scrubbing) => "scrubbing",
             Some(ErasureState::Finished) => "finished",
         };
-        let shown = if state == "blocked" { "parked".to_owned() } else { state.replace('_', " ") };
+        let shown = state.replace('_', " ");
         lines.push(format!("Consumer {} in {}: {shown}", found.consumer, found.database));
         if found.state.is_some() && !found.has_handler {
             lines.push("  has no handler for outbox.erased, so its own tables are unchanged".to_owned());

@@ -43,7 +43,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
         } => {
             let state = state.map(|state| match state {
                 UnpublishedState::Pending => EventState::Pending,
-                UnpublishedState::Waiting => EventState::Waiting,
+                UnpublishedState::Parked => EventState::Parked,
                 UnpublishedState::Retrying => EventState::Retrying,
                 UnpublishedState::Quarantined => EventState::Quarantined,
             });

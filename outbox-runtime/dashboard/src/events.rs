@@ -31,7 +31,7 @@ const TIMELINE_CONTEXT: u32 = 10;
 const UNPUBLISHED: &str = "unpublished";
 const STATES: [EventState; 6] = [
     EventState::Pending,
-    EventState::Waiting,
+    EventState::Parked,
     EventState::Retrying,
     EventState::Quarantined,
     EventState::Published,

@@ -76,7 +76,7 @@ pub(super) fn state_badge(state: &EventState) -> Markup {
     let tone = match state {
         EventState::Published => "good",
         EventState::Quarantined => "problem",
-        EventState::Retrying | EventState::Waiting => "warning",
+        EventState::Retrying | EventState::Parked => "warning",
         _ => "note",
     };
     badge(tone, state)

@@ -45,7 +45,7 @@ pub enum ErasureState {
     /// The [`Erased`] event has not arrived.
     NotReceived,
     /// The [`Erased`] event is parked, so its handler has not succeeded.
-    Blocked,
+    Parked,
     /// An operator has skipped or discarded the [`Erased`] event.
     Skipped,
     /// The [`Erased`] event is applied, and a final check for late writes is scheduled.
@@ -72,7 +72,7 @@ pub(crate) async fn progress(
         return Ok((ErasureState::NotReceived, Vec::new()));
     };
     let state = if row.get::<bool>("is_parked")? {
-        ErasureState::Blocked
+        ErasureState::Parked
     } else if row.get::<bool>("is_skipped")? {
         ErasureState::Skipped
     } else if row.get::<bool>("is_scrubbing")? {

@@ -272,7 +272,7 @@ SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.eve
        CASE WHEN p.event_id IS NULL THEN (SELECT CASE WHEN debezium_slot IS NULL THEN 'published' ELSE 'delegated' END
                                           FROM outbox_meta)
             WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
-            WHEN p.held THEN 'waiting'
+            WHEN p.held THEN 'parked'
             ELSE 'pending' END AS state,
        CASE WHEN h.event_id = e.event_id THEN h.attempt_count ELSE 0 END AS attempts,
        CASE WHEN h.event_id = e.event_id THEN h.last_error END AS last_error,

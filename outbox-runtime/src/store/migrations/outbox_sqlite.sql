@@ -259,7 +259,7 @@ SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.eve
        e.producer_id, e.sequence_name, e.sequence_id, e.occurred_at, e.recorded_at,
        CASE WHEN p.event_id IS NULL THEN 'published'
             WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
-            WHEN p.held THEN 'waiting'
+            WHEN p.held THEN 'parked'
             ELSE 'pending' END AS state,
        CASE WHEN h.event_id = e.event_id THEN h.attempt_count ELSE 0 END AS attempts,
        CASE WHEN h.event_id = e.event_id THEN h.last_error END AS last_error,

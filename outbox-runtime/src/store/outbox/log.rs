@@ -63,8 +63,8 @@ pub(crate) async fn publication_state(db: &DatabaseConnection, event_id: Uuid) -
 pub enum EventState {
     /// The event is ready for a relay to publish.
     Pending,
-    /// The event is blocked by an earlier event of its aggregate.
-    Waiting,
+    /// The event is parked behind an earlier event of its aggregate.
+    Parked,
     /// Publishing failed and will be retried.
     Retrying,
     /// The event needs a [repair](crate::admin::repair).

@@ -82,8 +82,8 @@ async fn poison_event_is_reported_and_skipped(db: TestDb) {
     let id = list[0]["event_id"].as_str().unwrap().to_owned();
     let waiting = outbox_ok(&db, &["events", "list", "--unpublished", "--json"]).await.json();
     let states: Vec<_> = waiting.as_array().unwrap().iter().map(|event| event["state"].as_str().unwrap()).collect();
-    assert_eq!(states, ["quarantined", "waiting", "waiting"]);
-    let blocked = outbox_ok(&db, &["events", "list", "--state", "waiting", "--json"]).await.json();
+    assert_eq!(states, ["quarantined", "parked", "parked"]);
+    let blocked = outbox_ok(&db, &["events", "list", "--state", "parked", "--json"]).await.json();
     assert_eq!(blocked.as_array().unwrap(), &waiting.as_array().unwrap()[1..]);
     let ready = outbox_ok(&db, &["events", "list", "--state", "pending"]).await;
     assert_eq!(ready.stdout.trim(), "No matching events.");

@@ -275,7 +275,7 @@ impl Snapshot {
                     .extend(inbox.rows.iter().map(|(sequence, cents)| format!("{prefix} {sequence} {cents}")));
                 for sequence in inbox.parked.keys() {
                     let is_quarantined = inbox.is_quarantined && *sequence == inbox.position + 1;
-                    let state = if is_quarantined { "quarantined" } else { "waiting" };
+                    let state = if is_quarantined { "quarantined" } else { "parked" };
                     all.parked.push(format!("{prefix} {sequence} {state}"));
                 }
             }

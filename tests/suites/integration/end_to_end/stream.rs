@@ -156,7 +156,7 @@ async fn poison_event_stops_only_the_stream_until_it_is_repaired(db: TestDb) {
     let mut filter = RepairFilter::default();
     filter.aggregate_type = Some("wallet");
     assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap().events, 1);
-    assert_eq!(db.count("SELECT count(*) FROM outbox_status WHERE state = 'waiting'").await, 2);
+    assert_eq!(db.count("SELECT count(*) FROM outbox_status WHERE state = 'parked'").await, 2);
 
     is_broken.store(false, Ordering::SeqCst);
     repair::apply(&db.conn, Target::Outbox, stuck[0].event_id, None, Change::Skip, Audit::new("ada", "poison"))

@@ -73,7 +73,7 @@ async fn failing_event_is_quarantined_and_blocks_later_events(db: TestDb) {
     let mut status = relay.status();
     status.wait_for(|status| status.published == 36 && status.caught_up).await.unwrap();
     assert_eq!((status.borrow().quarantined, status.borrow().rejected), (1, 3));
-    assert_eq!(event_states(&db, &bad).await, ["quarantined", "waiting", "waiting", "waiting"]);
+    assert_eq!(event_states(&db, &bad).await, ["quarantined", "parked", "parked", "parked"]);
     // A new event of the held aggregate is blocked too, while that of another aggregate is published.
     outbox_runtime::transact(&db.conn, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {
         for id in [ids[0], ids[1]] {
@@ -124,7 +124,7 @@ async fn attempt_count_survives_relay_restarts(db: TestDb) {
         }
     }
     assert_eq!(*attempts.borrow(), 6);
-    assert_eq!(event_states(&db, &bad).await, ["quarantined", "waiting"]);
+    assert_eq!(event_states(&db, &bad).await, ["quarantined", "parked"]);
     assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM outbox_holds").await, 6);
     drop(relays);
 }
