@@ -186,8 +186,8 @@ impl Projection {
     }
 
     /// Returns whether the projection has applied the events in its logs and has reached the live ones, which can lag
-    /// or be parked as usual. Returns `false` for an unknown name, and in every other
-    /// [state](crate::admin::ConsumerProgress).
+    /// or be parked as usual. Returns `false` for an unknown name, and while it waits,
+    /// catches up or needs a rebuild.
     ///
     /// A rebuild in place makes this `false` in the transaction that clears the tables. To never see a partial model,
     /// call it and read the tables in one `REPEATABLE READ` transaction.
