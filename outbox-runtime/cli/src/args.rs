@@ -1085,9 +1085,9 @@ pub(super) struct ReplayArgs {
     /// Replay aggregates even if some of their events are missing from the log
     #[arg(long)]
     pub(super) accept_gaps: bool,
-    /// Continue on errors: send undecodable payloads unchanged and skip events the broker rejects
+    /// Skip the events that the broker rejects instead of stopping
     #[arg(long)]
-    pub(super) continue_on_error: bool,
+    pub(super) skip_rejected: bool,
     /// Show error messages that may quote redacted fields
     #[arg(long)]
     pub(super) reveal: bool,

@@ -9,12 +9,11 @@ use std::{
 use indicatif::ProgressBar;
 use outbox_runtime::{
     admin::{repair::Target, unstable::redacted_error},
-    replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, ReplayProgress, ReportedEvent, Selection},
+    replay::{RejectedEvent, Replay, ReplayError, ReplayReport, Selection},
     transport::BoxPublisher,
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
-use uuid::Uuid;
 
 use super::{
     args::ReplayArgs,
@@ -69,23 +68,22 @@ pub(super) async fn run(
         Some(point) => Replay::resume(db.clone(), point, publisher),
     };
     if args.accept_gaps {
-        replay = replay.gaps(Gaps::Accept);
+        replay = replay.accept_gaps();
     }
-    if args.continue_on_error {
-        replay = replay.on_undecodable(OnBadEvent::Continue).on_rejected(OnBadEvent::Continue);
+    if args.skip_rejected {
+        replay = replay.skip_rejected();
     }
     if let Some(rate) = args.rate {
         replay = replay.rate(rate);
     }
-    let id = replay.id();
     let bar = if total > 0 { ProgressBar::new(total) } else { ProgressBar::new_spinner() };
-    let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel::<ReplayProgress>();
+    let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel::<ReplayReport>();
     let replay = replay.on_progress(move |progress| drop(sender.send(progress.clone())));
     let (mut point, mut print_at) = (None, Instant::now());
     let mut running = std::pin::pin!(replay.run_until(tokio::signal::ctrl_c()));
     let mut stall_timer = std::pin::pin!(tokio::time::sleep(STALL_WARNING_DELAY));
     let mut stall_checked = false;
-    let mut result: Option<Result<Outcome, ReplayError>> = None;
+    let mut result: Option<Result<ReplayReport, ReplayError>> = None;
     let outcome = loop {
         if let Some(outcome) = result.take_if(|_| reports.is_empty()) {
             break outcome;
@@ -118,13 +116,13 @@ pub(super) async fn run(
     };
     bar.finish_and_clear();
     let mut outcome = outcome.map_err(|error| CliError::from(describe_error(point, error, args.reveal)))?;
-    for event in &mut outcome.bad_events {
+    for event in &mut outcome.rejected_events {
         hide_problem(event, args.reveal);
     }
-    Ok(report(id, &outcome))
+    Ok(report(&outcome))
 }
 
-fn describe_point(progress: &ReplayProgress, is_json: bool) -> String {
+fn describe_point(progress: &ReplayReport, is_json: bool) -> String {
     if is_json {
         json!({ "replay_id": progress.replay_id, "resume_point": progress.resume_point }).to_string()
     } else {
@@ -132,15 +130,15 @@ fn describe_point(progress: &ReplayProgress, is_json: bool) -> String {
     }
 }
 
-/// Hides the error of a publisher or upcaster, which may quote the payload.
-fn hide_problem(event: &mut ReportedEvent, reveal: bool) {
+/// Hides the error of a publisher, which may quote the payload.
+fn hide_problem(event: &mut RejectedEvent, reveal: bool) {
     if !reveal {
         event.problem = redacted_error(Some(&event.event_type), &event.problem);
     }
 }
 
 fn describe_error(point: Option<String>, mut error: ReplayError, reveal: bool) -> String {
-    if let ReplayError::Undecodable { event, .. } | ReplayError::Rejected { event, .. } = &mut error {
+    if let ReplayError::Rejected { event, .. } = &mut error {
         hide_problem(event, reveal);
     }
     let next =
@@ -149,8 +147,8 @@ fn describe_error(point: Option<String>, mut error: ReplayError, reveal: bool) -
         ReplayError::HistoryGap { .. } => {
             "to replay the remaining events, run the command again with --accept-gaps".to_owned()
         }
-        ReplayError::Undecodable { .. } | ReplayError::Rejected { .. } => {
-            format!("fix the cause or add --continue-on-error, then {next}")
+        ReplayError::Rejected { .. } => {
+            format!("fix the cause or add --skip-rejected, then {next}")
         }
         _ => next,
     };
@@ -160,17 +158,17 @@ fn describe_error(point: Option<String>, mut error: ReplayError, reveal: bool) -
     format!("{}; {remedy}", error_chain(&error))
 }
 
-fn report(id: Uuid, outcome: &Outcome) -> Output {
+fn report(outcome: &ReplayReport) -> Output {
     let sent = plural(outcome.sent, "event", "events");
     let mut text = if outcome.was_stopped {
         format!("Stopped after {sent}. Continue with --resume {}", outcome.resume_point)
     } else {
-        format!("{sent} replayed, {} undecodable, {} rejected.", outcome.undecodable, outcome.rejected)
+        format!("{sent} replayed, {} rejected.", outcome.rejected)
     };
-    for event in &outcome.bad_events {
+    for event in &outcome.rejected_events {
         let _ = write!(text, "\n{}: {}", escape(&event.to_string()), escape(&event.problem));
     }
-    let omitted = (outcome.undecodable + outcome.rejected).saturating_sub(outcome.bad_events.len() as u64);
+    let omitted = outcome.rejected.saturating_sub(outcome.rejected_events.len() as u64);
     if omitted > 0 {
         let _ = write!(text, "\n{omitted} more not shown (beyond the first 1,000).");
     }
@@ -184,12 +182,11 @@ fn report(id: Uuid, outcome: &Outcome) -> Output {
         .map(|(ty, id, from)| json!({ "aggregate_type": ty, "aggregate_id": id, "from_sequence": from }))
         .collect();
     let json = json!({
-        "replay_id": id,
+        "replay_id": outcome.replay_id,
         "resume_point": outcome.resume_point,
         "events": outcome.sent,
-        "undecodable": outcome.undecodable,
         "rejected": outcome.rejected,
-        "bad_events": outcome.bad_events.iter().map(event_to_json).collect::<Vec<_>>(),
+        "rejected_events": outcome.rejected_events.iter().map(event_to_json).collect::<Vec<_>>(),
         "held": held,
         "dry_run": false,
         "completed": !outcome.was_stopped,
@@ -197,7 +194,7 @@ fn report(id: Uuid, outcome: &Outcome) -> Output {
     Output { exit_code: if outcome.was_stopped { EXIT_FAILURE } else { 0 }, ..Output::new(text, json) }
 }
 
-fn event_to_json(event: &ReportedEvent) -> Value {
+fn event_to_json(event: &RejectedEvent) -> Value {
     json!({
         "event_id": event.event_id,
         "event_type": event.event_type,
@@ -205,7 +202,6 @@ fn event_to_json(event: &ReportedEvent) -> Value {
         "aggregate_type": event.aggregate_type,
         "aggregate_id": event.aggregate_id,
         "aggregate_sequence": event.aggregate_sequence,
-        "path": event.path,
         "problem": event.problem,
     })
 }

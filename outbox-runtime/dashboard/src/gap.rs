@@ -11,7 +11,7 @@ use outbox_runtime::{
         repair::{self, QuarantinedEvent, Target},
     },
     event::OrderingKey,
-    replay::{Gaps, Replay, Selection},
+    replay::{Replay, Selection},
     transport::{BoxPublisher, DatabaseBus, Publisher as _},
 };
 use serde::Deserialize;
@@ -124,7 +124,7 @@ pub(super) async fn redeliver(
     let gap = gap.ok_or_else(|| PageError::Conflict("No missing event is in this database's log.".into()))?;
     let publisher =
         gap.publisher.clone().ok_or_else(|| PageError::Invalid("The dashboard has no publisher.".into()))?;
-    let replay = Replay::publish(db.clone(), gap.selection(), publisher).gaps(Gaps::Accept);
+    let replay = Replay::publish(db.clone(), gap.selection(), publisher).accept_gaps();
     let (user, replay_id) = (context.access.user(), replay.id().to_string());
     tracing::info!(user, consumer = consumer.as_str(), replay_id = replay_id.as_str(), "redelivering missing events");
     let (sent, problem) = match Box::pin(replay.run_until(sleep(MAX_DURATION))).await {

@@ -90,7 +90,7 @@ impl Cleanup {
 
     /// Counts the published events that are old enough to delete. The query scans all of them.
     ///
-    /// A pass deletes fewer events if some were published late or a replay is running.
+    /// A pass deletes fewer events if some were published late.
     ///
     /// # Errors
     /// Returns [`CleanupError::RetainedForever`], [`CleanupError::ArchiveRequired`] or [`CleanupError::Store`].

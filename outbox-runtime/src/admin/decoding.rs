@@ -1,7 +1,7 @@
 //! Checks that this program can decode the stored events.
 //!
 //! The check needs no snapshot. It reads timers before the log, so a timer that fires during the check is still
-//! decoded. Unlike a replay, it reports unknown types and versions as failures.
+//! decoded. It reports unknown types and versions as failures.
 
 use std::{
     collections::BTreeMap,

@@ -7,11 +7,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
-    config::{Gaps, OnBadEvent, ReplayConfig},
-    error::ReplayError,
-    outcome::{Outcome, ReplayProgress},
-    point::ResumePoint,
-    runner::Runner,
+    config::ReplayConfig, error::ReplayError, point::ResumePoint, report::ReplayReport, runner::Runner,
     selection::Selection,
 };
 use crate::{
@@ -51,11 +47,11 @@ impl<P: Publisher> Replay<P> {
         Self { db, id: Uuid::now_v7(), start, publisher, config: ReplayConfig::default() }
     }
 
-    /// Continues a replay of the same database from any [`ReplayProgress::resume_point`] that it has reported.
+    /// Continues a replay of the same database from any [`ReplayReport::resume_point`] that it has reported.
     ///
     /// Only the selection and the progress are restored. Set all other options again.
     ///
-    /// Cleanup retains events only for running replays. Events deleted in the meantime are [gaps](Self::gaps).
+    /// Events that were deleted in the meantime are [gaps](Self::accept_gaps).
     pub fn resume(db: DatabaseConnection, resume_point: impl Into<String>, publisher: P) -> Self {
         let start = Start::Resume(resume_point.into());
         Self { db, id: Uuid::now_v7(), start, publisher, config: ReplayConfig::default() }
@@ -69,7 +65,7 @@ impl<P: Publisher> Replay<P> {
 
     /// Sets the initial and maximum delay between publish attempts. Defaults to 100 ms and 30 seconds.
     ///
-    /// An unavailable publisher is retried indefinitely. An event counts as [rejected](Self::on_rejected) after eight
+    /// An unavailable publisher is retried indefinitely. An event counts as [rejected](Self::skip_rejected) after eight
     /// retryable rejections. A longer [`retry_after`](crate::transport::PublishError::retry_after) is respected, up to
     /// one hour.
     pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
@@ -83,23 +79,21 @@ impl<P: Publisher> Replay<P> {
         self.id
     }
 
-    /// Sets the policy for events that have been deleted from the log. Defaults to [`Gaps::Reject`].
-    pub fn gaps(mut self, gaps: Gaps) -> Self {
-        self.config.gaps = gaps;
-        self
-    }
-
-    /// Sets the policy for events that cannot be decoded. Defaults to [`OnBadEvent::Stop`].
+    /// Replays the remaining events if some have been deleted from the log. By default, the replay then fails with
+    /// [`ReplayError::HistoryGap`].
     ///
-    /// Only event types linked into this binary are checked. Unknown types and newer versions are sent unchanged.
-    pub fn on_undecodable(mut self, policy: OnBadEvent) -> Self {
-        self.config.on_undecodable = policy;
+    /// The selected sequences are checked when the replay starts or resumes, and whenever cleanup has reached its
+    /// position. The check includes the events that were already sent. With a start time, each sequence is checked from
+    /// its first selected event that is in the log.
+    pub fn accept_gaps(mut self) -> Self {
+        self.config.accepts_gaps = true;
         self
     }
 
-    /// Sets the policy for events that the publisher rejects. Defaults to [`OnBadEvent::Stop`].
-    pub fn on_rejected(mut self, policy: OnBadEvent) -> Self {
-        self.config.on_rejected = policy;
+    /// Skips the events that the publisher rejects, and lists them in [`ReplayReport::rejected_events`]. By default,
+    /// the replay fails with [`ReplayError::Rejected`], and resuming it retries that event.
+    pub fn skip_rejected(mut self) -> Self {
+        self.config.skips_rejected = true;
         self
     }
 
@@ -118,9 +112,9 @@ impl<P: Publisher> Replay<P> {
     }
 
     /// Sets a callback that runs before and after the first event, after each page of up to 200 events, while waiting
-    /// for the relay, when [`ReplayProgress::publisher_error`] changes, and when sending ends or fails. It must not
+    /// for the relay, when [`ReplayReport::publisher_error`] changes, and when sending ends or fails. It must not
     /// block.
-    pub fn on_progress(mut self, callback: impl Fn(&ReplayProgress) + Send + Sync + 'static) -> Self {
+    pub fn on_progress(mut self, callback: impl Fn(&ReplayReport) + Send + Sync + 'static) -> Self {
         self.config.on_progress = Some(Box::new(callback));
         self
     }
@@ -128,24 +122,23 @@ impl<P: Publisher> Replay<P> {
     /// Runs the replay until it completes or fails.
     ///
     /// # Cancellation
-    /// If the future is dropped, cleanup stays paused for about a minute. On MariaDB, do not drop the future:
-    /// use [`run_until`](Self::run_until).
+    /// On MariaDB, do not drop the future: use [`run_until`](Self::run_until).
     ///
     /// # Errors
     /// After a [`ReplayError`], resume from the last point that [`on_progress`](Self::on_progress) received. If it
     /// received none, this run has sent nothing.
-    pub async fn run(self) -> Result<Outcome, ReplayError> {
+    pub async fn run(self) -> Result<ReplayReport, ReplayError> {
         // Box the large future so that it does not inflate the caller's.
         Box::pin(self.run_inner(CancellationToken::new())).await
     }
 
     /// Like [`run`](Self::run), but stops after the current event once `shutdown` completes. The replay can then be
-    /// resumed, and [`Outcome::was_stopped`] is set. If the replay ends first, `shutdown` is dropped.
+    /// resumed, and [`ReplayReport::was_stopped`] is set. If the replay ends first, `shutdown` is dropped.
     ///
     /// # Errors
     /// Fails like [`run`](Self::run).
     #[doc(alias("graceful shutdown", "stop"))]
-    pub async fn run_until<F: IntoFuture>(self, shutdown: F) -> Result<Outcome, ReplayError> {
+    pub async fn run_until<F: IntoFuture>(self, shutdown: F) -> Result<ReplayReport, ReplayError> {
         let stop = CancellationToken::new();
         let mut running = Box::pin(self.run_inner(stop.clone()));
         tokio::select! {
@@ -156,7 +149,7 @@ impl<P: Publisher> Replay<P> {
         running.await
     }
 
-    async fn run_inner(self, shutdown: CancellationToken) -> Result<Outcome, ReplayError> {
+    async fn run_inner(self, shutdown: CancellationToken) -> Result<ReplayReport, ReplayError> {
         let Self { db, id, start, publisher, config } = self;
         if config.publish_timeout.is_zero() {
             return Err(ReplayError::InvalidConfig("the publish timeout must be greater than zero".into()));

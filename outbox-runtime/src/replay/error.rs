@@ -1,6 +1,6 @@
 //! Replay errors.
 
-use super::outcome::ReportedEvent;
+use super::report::RejectedEvent;
 use crate::{db::StoreError, transport::PublishError};
 
 /// An error that prevented a replay from starting or completing.
@@ -10,7 +10,7 @@ pub enum ReplayError {
     /// A selected event has been deleted from the log.
     #[error(
         "history gap: sequence {expected} of {sequence_name} {sequence_id} is missing from the log (next available: \
-         {}); restore the events or use `Gaps::Accept`", found.map_or_else(|| "none".to_owned(), |n| n.to_string())
+         {}); restore the events or use `accept_gaps`", found.map_or_else(|| "none".to_owned(), |n| n.to_string())
     )]
     #[non_exhaustive]
     HistoryGap {
@@ -23,19 +23,12 @@ pub enum ReplayError {
         /// The sequence number found instead, if any.
         found: Option<i64>,
     },
-    /// An event could not be decoded.
-    #[error("failed to decode {event}: {}; fix the event type or use `OnBadEvent::Continue`", event.problem)]
-    #[non_exhaustive]
-    Undecodable {
-        /// The undecodable event.
-        event: Box<ReportedEvent>,
-    },
     /// The publisher rejected an event.
-    #[error("{event} was rejected; fix the cause and resume, or use `OnBadEvent::Continue`")]
+    #[error("{event} was rejected; fix the cause and resume, or use `skip_rejected`")]
     #[non_exhaustive]
     Rejected {
         /// The rejected event.
-        event: Box<ReportedEvent>,
+        event: Box<RejectedEvent>,
         /// The publisher's error.
         #[source]
         source: PublishError,
@@ -43,8 +36,8 @@ pub enum ReplayError {
     /// The configuration of the replay is invalid.
     #[error("invalid replay configuration: {0}")]
     InvalidConfig(String),
-    /// Reading the log or pausing cleanup failed.
-    #[error("failed to read the log or pause its cleanup")]
+    /// Reading the log failed.
+    #[error("failed to read the log")]
     Store(#[from] StoreError),
 }
 

@@ -22,21 +22,23 @@
 //!
 //! A replay never overtakes the relay. It waits until pending events have been published, so a relay must be running.
 //! If an event is quarantined or has been failing for five minutes while others succeed, the replay omits the rest of
-//! its aggregate and lists it in [`Outcome::held`].
+//! its aggregate and lists it in [`ReplayReport::held`].
 //!
-//! Progress is not stored. To continue an interrupted replay, pass a [`ReplayProgress::resume_point`] to
+//! A replay only reads the database, so it does not delay cleanup. If cleanup deletes selected events before they are
+//! sent, the replay fails with [`ReplayError::HistoryGap`].
+//!
+//! Progress is not stored. To continue an interrupted replay, pass a [`ReplayReport::resume_point`] to
 //! [`Replay::resume`].
 
 mod builder;
 mod config;
 mod error;
-mod outcome;
 mod point;
+mod report;
 mod runner;
 mod selection;
 
 pub use builder::Replay;
-pub use config::{Gaps, OnBadEvent};
 pub use error::ReplayError;
-pub use outcome::{Outcome, ReplayProgress, ReportedEvent};
+pub use report::{RejectedEvent, ReplayReport};
 pub use selection::Selection;

@@ -1,7 +1,10 @@
-//! Reads the selected events page by page and publishes them, while keeping cleanup paused.
+//! Reads the selected events page by page and publishes them.
+//!
+//! A replay holds no lease. Like a catch-up, it learns from `outbox_expired` whether cleanup has reached its position,
+//! so a process that freezes for any time still notices deleted events.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     time::Duration,
 };
 
@@ -14,15 +17,15 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
-    config::{Gaps, OnBadEvent, ReplayConfig},
+    config::ReplayConfig,
     error::{Interrupt, ReplayError},
-    outcome::{Outcome, ReplayProgress, ReportedEvent},
     point::ResumePoint,
+    report::{RejectedEvent, ReplayReport},
 };
 use crate::{
     backoff::Backoff,
     db::{Dialect, StoreError},
-    event::{self, DecodeError, Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER, SKIPPED_EVENT, UpcasterError},
+    event::{Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
     fault::{FaultPoint, reach},
     rate_limiter::RateLimiter,
     store::{
@@ -42,25 +45,17 @@ const MAX_REPORTED_EVENTS: usize = 1_000;
 const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
 /// Number of retryable rejections after which an event is treated as permanently rejected.
 const MAX_REJECTIONS: u32 = 8;
-/// How long cleanup stays paused after a renewal, in addition to the publish timeout.
-const LEASE: Duration = Duration::from_mins(1);
 
 pub(super) struct Runner<P> {
     db: DatabaseConnection,
     publisher: P,
     config: ReplayConfig,
-    id: Uuid,
     point: ResumePoint,
-    /// The aggregate type, aggregate ID and number of each held sequence's first omitted event, by `<name>/<ID>`.
-    held: BTreeMap<String, (String, String, i64)>,
-    sent: u64,
-    undecodable: u64,
-    rejected: u64,
-    renew_at: Instant,
+    /// The number of each held sequence's first omitted event, by `<name>/<ID>`.
+    held: BTreeMap<String, i64>,
+    report: ReplayReport,
     shutdown: CancellationToken,
     rate_limiter: RateLimiter,
-    publisher_error: Option<String>,
-    bad_events: Vec<ReportedEvent>,
 }
 
 impl<P: Publisher> Runner<P> {
@@ -68,65 +63,46 @@ impl<P: Publisher> Runner<P> {
         db: DatabaseConnection,
         publisher: P,
         config: ReplayConfig,
-        id: Uuid,
+        replay_id: Uuid,
         point: ResumePoint,
         shutdown: CancellationToken,
     ) -> Self {
-        let (rate_limiter, bad_events) = (RateLimiter::new(config.events_per_second), Vec::new());
-        Self {
-            db,
-            publisher,
-            config,
-            id,
-            point,
-            held: BTreeMap::new(),
-            sent: 0,
-            undecodable: 0,
-            rejected: 0,
-            renew_at: Instant::now(),
-            shutdown,
-            rate_limiter,
-            publisher_error: None,
-            bad_events,
-        }
+        let rate_limiter = RateLimiter::new(config.events_per_second);
+        let report = ReplayReport { replay_id, ..ReplayReport::default() };
+        Self { db, publisher, config, point, held: BTreeMap::new(), report, shutdown, rate_limiter }
     }
 
-    /// Runs the replay and then lets cleanup continue.
-    pub(super) async fn run(mut self) -> Result<Outcome, ReplayError> {
-        self.renew().await?;
-        let result = self.check_and_send().await;
-        if let Err(error) = replays::release_cleanup(&self.db, self.id).await {
-            let error = telemetry::chain(&error);
-            tracing::warn!(replay = %self.id, error, "failed to release the replay's lease; cleanup waits for it");
-        }
-        let was_stopped = match result {
-            Ok(()) => false,
-            Err(Interrupt::Stopped) => true,
-            Err(Interrupt::Error(error)) => return Err(error),
-        };
-        let Self { id: replay_id, point, held, sent, undecodable, rejected, bad_events, .. } = self;
-        let (resume_point, held) = (point.encode(), held.into_values().collect());
-        Ok(Outcome { replay_id, resume_point, sent, undecodable, rejected, bad_events, held, was_stopped })
-    }
-
-    async fn check_and_send(&mut self) -> Result<(), Interrupt> {
-        // The lease keeps cleanup from deleting events after this check.
-        if self.config.gaps == Gaps::Reject
-            && let Some(gap) = replays::find_gap(&self.db, &self.point.spec).await?
-        {
-            let Gap { sequence_name, sequence_id, expected, next_found: found } = gap;
-            return Err(ReplayError::HistoryGap { sequence_name, sequence_id, expected, found }.into());
+    pub(super) async fn run(mut self) -> Result<ReplayReport, ReplayError> {
+        if !self.config.accepts_gaps {
+            self.check_gaps().await?;
         }
         self.report_progress();
         let result = self.send_pages().await;
+        self.report.was_stopped = matches!(result, Err(Interrupt::Stopped));
         self.report_progress();
-        result
+        match result {
+            Ok(()) | Err(Interrupt::Stopped) => Ok(self.report),
+            Err(Interrupt::Error(error)) => Err(error),
+        }
+    }
+
+    async fn check_gaps(&self) -> Result<(), ReplayError> {
+        match replays::find_gap(&self.db, &self.point.spec).await? {
+            Some(Gap { sequence_name, sequence_id, expected, next_found: found }) => {
+                Err(ReplayError::HistoryGap { sequence_name, sequence_id, expected, found })
+            }
+            None => Ok(()),
+        }
     }
 
     async fn send_pages(&mut self) -> Result<(), Interrupt> {
         let mut range = self.point.range;
         loop {
             let (mut rows, mut finished) = self.read_page(range).await?;
+            // Cleanup records a deletion in the same transaction, so this finds any that preceded the read.
+            if !self.config.accepts_gaps && !history::expired(&self.db, range.after.timestamp).await?.is_empty() {
+                self.check_gaps().await?;
+            }
             let log_order: Vec<_> = rows.iter().map(|row| (row.event_id, row.cursor)).collect();
             let Some(&(_, end)) = log_order.last() else { return Ok(()) };
             let mut remaining = log_order.into_iter().peekable();
@@ -142,7 +118,7 @@ impl<P: Publisher> Runner<P> {
                 // A sequence stays omitted after its release, or its later events would follow a gap.
                 let key = event.context.ordering_key();
                 let held = self.held.get(&format!("{}/{}", key.name, key.id));
-                if held.is_none_or(|(_, _, first)| event.context.aggregate_sequence < *first) {
+                if held.is_none_or(|first| event.context.aggregate_sequence < *first) {
                     self.send(event).await?;
                     finished.insert(event_id);
                 }
@@ -164,7 +140,7 @@ impl<P: Publisher> Runner<P> {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
         let (mut previous, mut read_at) = (Vec::new(), Instant::now());
         loop {
-            self.wait_until(read_at).await?;
+            sleep(read_at, &self.shutdown).await?;
             let rows = history::read(&self.db, range, &filter, PAGE_SIZE, self.config.max_buffer_bytes).await?;
             let ids: Vec<_> = rows.iter().map(|row| row.event_id).collect();
             let states = replays::relay_states(&self.db, &ids).await?;
@@ -175,8 +151,11 @@ impl<P: Publisher> Runner<P> {
                 // The states were the same before the read, so no repair has outdated the rows.
                 let mut omitted = BTreeSet::new();
                 for state in states.into_iter().filter(|state| state.is_pending) {
-                    let first = (state.aggregate_type, state.aggregate_id, state.aggregate_sequence);
-                    self.held.entry(format!("{}/{}", state.sequence_name, state.sequence_id)).or_insert(first);
+                    let key = format!("{}/{}", state.sequence_name, state.sequence_id);
+                    if let Entry::Vacant(entry) = self.held.entry(key) {
+                        entry.insert(state.aggregate_sequence);
+                        self.report.held.push((state.aggregate_type, state.aggregate_id, state.aggregate_sequence));
+                    }
                     omitted.insert(state.event_id);
                 }
                 return Ok((rows, omitted));
@@ -185,33 +164,21 @@ impl<P: Publisher> Runner<P> {
         }
     }
 
-    /// Publishes an event, applies the policies for bad events and updates the counts.
+    /// Publishes an event, or skips it after a rejection, and updates the report.
     async fn send(&mut self, mut event: Envelope) -> Result<(), Interrupt> {
-        if let Err(error) = check_payload(&event) {
-            let mut report = ReportedEvent::new(&event, telemetry::chain(&error));
-            if let DecodeError::Payload { path, .. } = error {
-                report.path = Some(path);
-            }
-            if self.config.on_undecodable == OnBadEvent::Stop {
-                return Err(ReplayError::Undecodable { event: Box::new(report) }.into());
-            }
-            self.undecodable += 1;
-            self.report_bad_event(report);
-        }
-        event.context.headers.insert(REDELIVERY_HEADER.to_owned(), self.id.to_string());
+        event.context.headers.insert(REDELIVERY_HEADER.to_owned(), self.report.replay_id.to_string());
         if let Some(recipient) = &self.point.spec.recipient {
             event.context.headers.insert(RECIPIENT_HEADER.to_owned(), recipient.clone());
         }
         if let Err(source) = self.publish(&event).await? {
-            let report = ReportedEvent::new(&event, telemetry::chain(&source));
-            if self.config.on_rejected == OnBadEvent::Stop {
-                return Err(ReplayError::Rejected { event: Box::new(report), source }.into());
+            let rejected = RejectedEvent::new(&event, telemetry::chain(&source));
+            if !self.config.skips_rejected {
+                return Err(ReplayError::Rejected { event: Box::new(rejected), source }.into());
             }
-            self.rejected += 1;
-            self.report_bad_event(report);
+            self.report_rejection(rejected);
         } else {
-            self.sent += 1;
-            if self.sent == 1 {
+            self.report.sent += 1;
+            if self.report.sent == 1 {
                 self.report_progress();
             }
         }
@@ -223,7 +190,7 @@ impl<P: Publisher> Runner<P> {
         let mut backoff = Backoff::new(self.config.initial_backoff, self.config.max_backoff);
         let (mut send_at, mut rejections) = (self.rate_limiter.reserve(Instant::now()), 0);
         loop {
-            self.wait_until(send_at).await?;
+            sleep(send_at, &self.shutdown).await?;
             let attempt = async { (0, self.publisher.publish(event).await) };
             let (_, result) = publish_with_timeout(self.config.publish_timeout, attempt).await;
             self.set_publisher_error(match &result {
@@ -242,57 +209,36 @@ impl<P: Publisher> Runner<P> {
         }
     }
 
-    /// Pauses cleanup until well after the next renewal, which one publish attempt can delay.
-    async fn renew(&mut self) -> Result<(), StoreError> {
-        self.renew_at = Instant::now() + LEASE / 6;
-        let ttl = LEASE + self.config.publish_timeout.min(Duration::from_hours(24));
-        replays::pause_cleanup(&self.db, self.id, ttl).await
-    }
-
-    /// Waits until `deadline` while renewing the lease.
-    ///
-    /// Returns [`Interrupt::Stopped`] if a stop was requested, even if `deadline` has already passed.
-    async fn wait_until(&mut self, deadline: Instant) -> Result<(), Interrupt> {
-        loop {
-            sleep(deadline.min(self.renew_at), &self.shutdown).await?;
-            if self.renew_at <= Instant::now() {
-                self.renew().await?;
-            }
-            if deadline <= Instant::now() {
-                return Ok(());
-            }
-        }
-    }
-
     /// Sets or clears the reason that the publisher is unavailable, and reports a change.
     fn set_publisher_error(&mut self, error: Option<String>) {
-        if self.publisher_error == error {
+        if self.report.publisher_error == error {
             return;
         }
         if let Some(error) = error.as_deref() {
-            tracing::warn!(replay = %self.id, error, "replay target unavailable; retrying");
+            tracing::warn!(replay = %self.report.replay_id, error, "replay target unavailable; retrying");
         }
-        self.publisher_error = error;
+        self.report.publisher_error = error;
         self.report_progress();
     }
 
-    fn report_progress(&self) {
+    fn report_progress(&mut self) {
+        self.report.resume_point = self.point.encode();
         if let Some(callback) = &self.config.on_progress {
-            let Self { id: replay_id, sent, undecodable, rejected, .. } = *self;
-            let (resume_point, publisher_error) = (self.point.encode(), self.publisher_error.clone());
-            callback(&ReplayProgress { replay_id, resume_point, sent, undecodable, rejected, publisher_error });
+            callback(&self.report);
         }
     }
 
-    fn report_bad_event(&mut self, event: ReportedEvent) {
+    fn report_rejection(&mut self, event: RejectedEvent) {
         let problem = redacted_error(Some(&event.event_type), &event.problem);
-        tracing::warn!(replay = %self.id, %event, problem, "event failed; continuing replay");
-        if self.bad_events.len() < MAX_REPORTED_EVENTS {
-            self.bad_events.push(event);
+        tracing::warn!(replay = %self.report.replay_id, %event, problem, "event rejected; continuing replay");
+        self.report.rejected += 1;
+        if self.report.rejected_events.len() < MAX_REPORTED_EVENTS {
+            self.report.rejected_events.push(event);
         }
     }
 }
 
+/// Returns [`Interrupt::Stopped`] if a stop was requested, even if `deadline` has already passed.
 async fn sleep(deadline: Instant, shutdown: &CancellationToken) -> Result<(), Interrupt> {
     tokio::select! {
         biased;
@@ -300,22 +246,6 @@ async fn sleep(deadline: Instant, shutdown: &CancellationToken) -> Result<(), In
         // A timer rounds even an elapsed deadline up to the next millisecond, which would limit the event rate.
         () = consume_budget(), if deadline <= Instant::now() => Ok(()),
         () = sleep_until(deadline) => Ok(()),
-    }
-}
-
-/// Checks that the payload decodes, if its type and version are linked into this binary.
-fn check_payload(event: &Envelope) -> Result<(), DecodeError> {
-    if event.event_type == SKIPPED_EVENT {
-        return Ok(());
-    }
-    match event::check_decodable(event) {
-        // Another binary wrote the event, and its consumers may be able to decode it.
-        Err(DecodeError::NewerVersion { .. } | DecodeError::OlderVersion { .. } | DecodeError::UnknownType { .. }) => {
-            Ok(())
-        }
-        // Only the consumers may have the upcaster.
-        Err(error) if matches!(UpcasterError::cause_of(&error), Some(UpcasterError::Missing { .. })) => Ok(()),
-        result => result,
     }
 }
 

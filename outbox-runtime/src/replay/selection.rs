@@ -64,7 +64,8 @@ impl Selection {
 
     /// Keeps the events recorded before `until`, by the database clock.
     ///
-    /// Unlike with [`recorded`](Self::recorded), events deleted from the start of a sequence are [gaps](super::Gaps).
+    /// Unlike with [`recorded`](Self::recorded), events deleted from the start of a sequence are
+    /// [gaps](super::Replay::accept_gaps).
     pub fn recorded_before(mut self, until: DateTime<Utc>) -> Self {
         self.0.recorded_until = Some(until);
         self

@@ -8,8 +8,8 @@ use std::{sync::Arc, time::Duration};
 pub struct CleanupReport {
     /// Number of deleted events.
     pub deleted: u64,
-    /// Number of expired events kept because they are unpublished, were published late, may be needed by a running
-    /// replay or cannot be decoded for archiving. Excludes the events kept for a subscription, which are not scanned.
+    /// Number of expired events kept because they are unpublished, were published late or cannot be decoded
+    /// for archiving. Excludes the events kept for a subscription, which are not scanned.
     pub kept: u64,
 }
 

@@ -44,8 +44,8 @@ fn retention_cte(dialect: Dialect) -> String {
 
 /// Returns the condition under which the expired event `e` may be deleted.
 ///
-/// The event must not be pending, and no replay may be running. If it was published after more than half of
-/// the retention, the retention must also have elapsed since its publication.
+/// The event must not be pending. If it was published after more than half of the retention, the retention
+/// must also have elapsed since its publication.
 fn deletable_condition(dialect: Dialect) -> String {
     let now = dialect.now();
     // `OFFSET 0` keeps PostgreSQL from hashing the subquery's whole table for each batch.
@@ -70,9 +70,7 @@ fn deletable_condition(dialect: Dialect) -> String {
     };
     format!(
         "(NOT EXISTS (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id{barrier})
-          AND NOT EXISTS ({late_publication}{barrier})
-          AND NOT EXISTS (SELECT 1 FROM outbox_cleanup_leases x
-            WHERE x.task LIKE 'replay:%' AND x.lease_until > {now}))"
+          AND NOT EXISTS ({late_publication}{barrier}))"
     )
 }
 

@@ -1,4 +1,4 @@
-//! Replay selections, and the leases that pause cleanup during a replay.
+//! Replay selections, and the pending and deleted events among them.
 
 use std::time::Duration;
 
@@ -88,24 +88,6 @@ pub(crate) async fn resolve(db: &DatabaseConnection, mut spec: ReplaySpec) -> Re
         spec.sequence_name = Some(names::resolve(db, aggregate_type, spec.sequence_id.as_deref()).await?);
     }
     Ok(spec)
-}
-
-/// Keeps cleanup from deleting events for `ttl`.
-///
-/// Each run has its own row, so that it can release it. The row has no retention, which would also affect relays.
-pub(crate) async fn pause_cleanup(db: &DatabaseConnection, id: Uuid, ttl: Duration) -> Result<(), StoreError> {
-    let dialect = Dialect::of(db)?;
-    let (until, upsert) = (dialect.after("$2"), dialect.upsert("task", &["lease_until"]));
-    let sql = format!("INSERT INTO outbox_cleanup_leases (task, lease_until) VALUES ($1, {until}) {upsert}");
-    let statement = dialect.statement(sql, [format!("replay:{id}").into(), millis(ttl).into()]);
-    autocommit::execute(db, &statement).await.map(drop)
-}
-
-/// Ends [`pause_cleanup`] for one run.
-pub(crate) async fn release_cleanup(db: &DatabaseConnection, id: Uuid) -> Result<(), StoreError> {
-    let sql = "DELETE FROM outbox_cleanup_leases WHERE task = $1";
-    let statement = Dialect::of(db)?.statement(sql, [format!("replay:{id}").into()]);
-    autocommit::execute(db, &statement).await.map(drop)
 }
 
 /// Counts the events in the log that match `spec`.

@@ -1311,7 +1311,7 @@ async fn relay_and_replay_hide_rejections_that_may_quote_the_payload() {
 
     db.run("DELETE FROM outbox_pending").await;
     db.run("DELETE FROM outbox_holds").await;
-    for flag in ["--json", "--continue-on-error", "--reveal"] {
+    for flag in ["--json", "--skip-rejected", "--reveal"] {
         let argv = ["outbox", "--database-url", &db.url, "replay", "--all-consumers", "--to", "bus", "--yes", flag];
         let command = <outbox_cli::Cli as outbox_cli::clap::Parser>::try_parse_from(argv).unwrap();
         let (mut out, mut err) = (Vec::new(), Vec::new());

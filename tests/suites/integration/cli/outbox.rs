@@ -341,7 +341,7 @@ async fn replay_reports_rejected_events(db: TestDb) {
             "--all-consumers",
             "--to",
             "bus",
-            "--continue-on-error",
+            "--skip-rejected",
             "--yes",
         ];
         let cli =
@@ -353,7 +353,7 @@ async fn replay_reports_rejected_events(db: TestDb) {
     let description = format!("event {second} (`order.raised` version 1, sequence 2 of order");
     assert!(outputs[0].contains(&description) && outputs[0].contains("the broker says 422"), "{outputs:?}");
     let json: Value = serde_json::from_str(&outputs[1]).unwrap();
-    let reported = json["bad_events"][0]["event_id"].as_str();
+    let reported = json["rejected_events"][0]["event_id"].as_str();
     assert_eq!((json["rejected"].as_u64(), reported), (Some(1), Some(&*second)), "{json}");
 }
 

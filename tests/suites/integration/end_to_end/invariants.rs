@@ -16,7 +16,7 @@ use outbox_runtime::{
     aggregate::TxPolicy,
     consumer::{ConsumerStatus, OrderPolicy},
     relay::DEFAULT_LANES,
-    replay::{Gaps, Replay, Selection},
+    replay::{Replay, Selection},
     testing::LocalBus,
     transact,
     transport::{DatabaseBus, PublishError, Publisher, Routes, StartFrom, Transport},
@@ -268,7 +268,7 @@ async fn run_scenario(db: &TestDb, pool: &DatabaseConnection, bus: &impl Transpo
             consumers[0].status.wait_for(|status| status.applied >= 10).await.unwrap();
             // Without a relay, a replay provides the duplicates.
             let replay = Replay::publish(pool.clone(), Selection::all(), bus.publisher().unwrap());
-            Box::pin(replay.gaps(Gaps::Accept).run()).await.unwrap();
+            Box::pin(replay.accept_gaps().run()).await.unwrap();
         }
         let consumers_first = rng.random();
         if consumers_first {

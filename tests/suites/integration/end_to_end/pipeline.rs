@@ -20,7 +20,7 @@ use outbox_runtime::{
     aggregate::{Append as _, TxPolicy},
     consumer::{ConsumerBuilder, ProjectionBuilder, effects::Effects, permanent, unavailable},
     event::{Erased, SKIPPED_EVENT},
-    replay::{Gaps, Replay, Selection},
+    replay::{Replay, Selection},
     transact,
     transport::{DatabaseBus, PublishError, Publisher, Routes, StartFrom},
     with_headers,
@@ -414,7 +414,7 @@ impl Pipeline {
             }
             Step::Replay => {
                 let replay = Replay::publish(db, Selection::all(), self.publisher.bus.clone());
-                Box::pin(replay.gaps(Gaps::Accept).run()).await.unwrap();
+                Box::pin(replay.accept_gaps().run()).await.unwrap();
             }
             Step::Join { role, batches, .. } | Step::Start { role, batches } => {
                 Box::pin(self.start(reference, role, batches)).await;

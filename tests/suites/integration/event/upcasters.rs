@@ -9,7 +9,6 @@ use outbox_runtime::{
     consumer::{ConsumerError, RebuildError},
     event::{EventDescriptor, UpcasterError},
     prelude::*,
-    replay::{Replay, ReplayError, Selection},
 };
 use serde_json::{Value, json};
 
@@ -19,7 +18,7 @@ use crate::{
         shop::{shop, unbook},
     },
     schema::{LockDir, single_problem},
-    support::{Kind, TestDb, publisher::Recorder},
+    support::{Kind, TestDb},
 };
 
 /// Has no `#[upcaster]` functions.
@@ -199,20 +198,6 @@ async fn rebuild_uses_closures(db: TestDb) {
     assert!(matches!(error, RebuildError::Consumer(ConsumerError::Upcaster(_))), "{error}");
     assert!(error.to_string().contains("toll.charged"), "{error}");
     assert_eq!(db.count("SELECT amount FROM ledger").await, 200);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn replay_checks_payloads_with_the_linked_upcasters(db: TestDb) {
-    shop(&db, 1, 1).await;
-    let replay = || Replay::publish(db.conn.clone(), Selection::all(), Recorder::new());
-    for event_type in ["meter.read", "toll.charged"] {
-        rewrite_log(&db, event_type, json!({ "value": 7 })).await;
-        assert_eq!(within(replay().run()).await.unwrap().sent, 1);
-    }
-    rewrite_log(&db, "meter.read", json!({ "value": i64::MAX })).await;
-    let error = within(replay().run()).await.unwrap_err();
-    let ReplayError::Undecodable { event, .. } = &error else { panic!("{error:?}") };
-    assert!(event.problem.contains("reading is too large"), "{error}");
 }
 
 #[test]

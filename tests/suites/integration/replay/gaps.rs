@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Envelope,
-    replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
+    replay::{Replay, ReplayError, Selection},
     transport::PublishError,
 };
 use uuid::Uuid;
@@ -43,7 +43,7 @@ pub(super) async fn fail_replay_at(db: &TestDb, aggregate: Uuid, sequence: i64) 
     (point.last(), recorder)
 }
 
-/// Asserts that resuming fails at the gap without sending anything, and succeeds with `Gaps::Accept`.
+/// Asserts that resuming fails at the gap without sending anything, and succeeds with `accept_gaps`.
 async fn assert_gap(db: &TestDb, replay: &str, aggregate: Uuid, first_missing: i64, found: Option<i64>) -> Recorder {
     let rest = Recorder::new();
     let gap = Replay::resume(db.conn.clone(), replay, rest.clone()).run().await;
@@ -52,7 +52,7 @@ async fn assert_gap(db: &TestDb, replay: &str, aggregate: Uuid, first_missing: i
     };
     assert_eq!((sequence_id.as_str(), *missing, *next), (&*aggregate.to_string(), first_missing, found));
     assert_eq!(rest.log().len(), 0);
-    let outcome = Replay::resume(db.conn.clone(), replay, rest.clone()).gaps(Gaps::Accept).run().await.unwrap();
+    let outcome = Replay::resume(db.conn.clone(), replay, rest.clone()).accept_gaps().run().await.unwrap();
     assert!(!outcome.was_stopped);
     rest
 }
@@ -122,7 +122,7 @@ async fn resume_reports_no_gap_in_complete_log(db: TestDb) {
     for (sequence, left) in [(1, 18), (4, 15), (6, 13)] {
         let (replay, before) = fail_replay_at(&db, ids[1], sequence).await;
         let rest = Recorder::new();
-        let resumed = Replay::resume(db.conn.clone(), replay, rest.clone()).on_rejected(OnBadEvent::Continue).run();
+        let resumed = Replay::resume(db.conn.clone(), replay, rest.clone()).skip_rejected().run();
         assert_eq!(usize::try_from(resumed.await.unwrap().sent).unwrap(), left);
         assert_eq!((before.log().len(), rest.log().len()), (24 - left, left));
     }
@@ -159,7 +159,7 @@ async fn retryable_rejection_is_retried_up_to_a_limit(db: TestDb) {
     let one = Selection::of("order").aggregate(ids[0].to_string()).sequences(1, 1);
     let replay = Replay::publish(db.conn.clone(), one, always_rejecting)
         .backoff(Duration::from_millis(1), Duration::from_millis(5))
-        .on_rejected(OnBadEvent::Continue);
+        .skip_rejected();
     let outcome = replay.run().await.unwrap();
     assert_eq!((outcome.sent, outcome.rejected), (0, 1));
 }

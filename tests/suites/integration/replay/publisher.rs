@@ -16,7 +16,7 @@ use outbox_runtime::{
     },
     aggregate::{NotCancelSafe, TxPolicy},
     event::REDELIVERY_HEADER,
-    replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, Selection},
+    replay::{Replay, ReplayError, ReplayReport, Selection},
     transact,
     transport::{PublishError, Publisher},
 };
@@ -72,7 +72,7 @@ async fn raise(db: &TestDb, id: Uuid, by: &[i64]) {
 }
 
 /// Starts a replay, and returns when it has found pending events in its first page three times.
-async fn waiting_replay(db: &TestDb, recorder: &Recorder) -> JoinHandle<Result<Outcome, ReplayError>> {
+async fn waiting_replay(db: &TestDb, recorder: &Recorder) -> JoinHandle<Result<ReplayReport, ReplayError>> {
     let (sender, mut reports) = watch::channel(0);
     let replay = Replay::publish(db.conn.clone(), Selection::all(), recorder.clone())
         .on_progress(move |_| sender.send_modify(|count| *count += 1));
@@ -335,37 +335,20 @@ async fn history_gap_fails_replay_before_sending(db: TestDb) {
     assert_eq!(recorder.log().len(), 0);
     let fourth = Selection::of("order").aggregate(ids[1].to_string()).sequences(4, 5);
     assert_eq!(Replay::publish(db.conn.clone(), fourth, recorder.clone()).run().await.unwrap().sent, 2);
-    let replay = Replay::publish(db.conn.clone(), Selection::of("order"), recorder).gaps(Gaps::Accept);
+    let replay = Replay::publish(db.conn.clone(), Selection::of("order"), recorder).accept_gaps();
     assert_eq!(replay.run().await.unwrap().sent, 7);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn one_bad_row_is_reported_and_handled_by_policy(db: TestDb) {
+async fn undecodable_payload_is_sent_unchanged(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let ids = save_orders(&db, 100, 100).await;
+    let ids = save_orders(&db, 1, 3).await;
     db.run("DELETE FROM outbox_pending").await;
-    let bad = ids[50];
-    db.run(&format!(
-        "UPDATE outbox_events SET payload = '{{\"by_cents\": \"many\"}}' \
-         WHERE aggregate_id = '{bad}' AND aggregate_sequence = 77"
-    ))
-    .await;
+    db.run(r#"UPDATE outbox_events SET payload = '{"by_cents": "many"}' WHERE aggregate_sequence = 2"#).await;
     let recorder = Recorder::new();
-    let replay = Replay::publish(db.conn.clone(), Selection::of("order"), recorder.clone());
-    let (replay, point) = track(replay);
-    let stopped = replay.run().await.unwrap_err();
-    let ReplayError::Undecodable { event, .. } = &stopped else { panic!("{stopped:?}") };
-    assert_eq!((&*event.event_type, event.schema_version, event.aggregate_sequence), ("order.raised", 1, 77));
-    assert_eq!((event.path.as_deref(), &*event.aggregate_id), (Some("by_cents"), &*bad.to_string()));
-    let remaining = 10_000 - u64::try_from(recorder.log().len()).unwrap();
-    let text = stopped.to_string();
-    let event_id = event.event_id.to_string();
-    assert!([&*event_id, "order.raised", "version 1", "`by_cents`"].iter().all(|part| text.contains(part)), "{text}");
-    let replay = Replay::resume(db.conn.clone(), point.last(), recorder.clone()).on_undecodable(OnBadEvent::Continue);
-    let outcome = replay.run().await.unwrap();
-    assert_eq!((outcome.sent, outcome.undecodable, outcome.bad_events.len()), (remaining, 1, 1));
-    assert_eq!(outcome.bad_events[0].event_id, event.event_id);
-    assert_in_order(&recorder, &ids, 100);
+    Replay::publish(db.conn.clone(), Selection::of("order"), recorder.clone()).run().await.unwrap();
+    assert_in_order(&recorder, &ids, 3);
+    assert_eq!(recorder.log()[1].payload["by_cents"], "many");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -387,9 +370,9 @@ async fn replay_retries_outages_and_applies_rejection_policy(db: TestDb) {
     let rejected = replay.run().await.unwrap_err();
     assert!(matches!(&rejected, ReplayError::Rejected { event, .. } if event.aggregate_sequence == 3), "{rejected:?}");
     assert_eq!(publisher.recorder.log().len(), 2);
-    let replay = Replay::resume(db.conn.clone(), point.last(), publisher.clone()).on_rejected(OnBadEvent::Continue);
+    let replay = Replay::resume(db.conn.clone(), point.last(), publisher.clone()).skip_rejected();
     let outcome = replay.run().await.unwrap();
-    assert_eq!((outcome.sent, outcome.rejected, outcome.bad_events.len()), (2, 2, 2));
+    assert_eq!((outcome.sent, outcome.rejected, outcome.rejected_events.len()), (2, 2, 2));
     assert_eq!(publisher.recorder.log().len(), 4);
 }
 
@@ -474,19 +457,17 @@ async fn concurrent_replays_and_relay_each_keep_order(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn cleanup_keeps_events_while_replay_runs(db: TestDb) {
+async fn replay_fails_if_cleanup_overtakes_it(db: TestDb) {
     fixtures::create_tables(&db).await;
-    save_orders(&db, 3, 2).await;
-    publish_all(&db).await;
+    save_orders(&db, 1, 250).await;
+    db.run("DELETE FROM outbox_pending").await;
+    age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
     let gated = Gated::new();
-    let replay = Replay::publish(db.conn.clone(), Selection::all(), gated.clone());
-    let running = tokio::spawn(replay.run());
-    gated.wait_for_arrivals(1).await;
-    // A replay that ends releases only its own lease.
-    Replay::publish(db.conn.clone(), Selection::all(), Recorder::new()).run().await.unwrap();
-    let retention = Duration::from_millis(1);
-    assert_eq!(Cleanup::older_than(retention).run(&db.conn).await.unwrap().deleted, 0);
-    gated.let_through(6);
-    assert_eq!(running.await.unwrap().unwrap().sent, 6);
-    assert_eq!(Cleanup::older_than(retention).run(&db.conn).await.unwrap().deleted, 6);
+    let running = tokio::spawn(Replay::publish(db.conn.clone(), Selection::all(), gated.clone()).run());
+    // The replay has read only its first page.
+    tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(1)).await.unwrap();
+    assert_eq!(Cleanup::older_than(Duration::from_hours(1)).run(&db.conn).await.unwrap().deleted, 250);
+    gated.let_through(250);
+    let result = running.await.unwrap();
+    assert!(matches!(result, Err(ReplayError::HistoryGap { found: None, .. })), "{result:?}");
 }

@@ -199,7 +199,6 @@ async fn run_replays(fixture: &RoleFixture, operator: &Client) {
     let (owner, db) = (&fixture.db, &operator.db);
     save_orders(owner, 1, 3).await;
     let replay = tokio::spawn(Replay::publish(db.clone(), Selection::of("order"), Recorder::new()).run());
-    owner.until("SELECT count(*) FROM outbox_cleanup_leases WHERE task LIKE 'replay:%'", 1).await;
     let relay = fast_relay(&owner.conn, Recorder::new()).start().await.unwrap();
     assert_eq!(within(replay).await.unwrap().unwrap().sent, 78);
     relay.stop().await.unwrap();
