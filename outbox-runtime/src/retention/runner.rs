@@ -3,10 +3,9 @@
 use std::{error::Error, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     archive::SharedSink,
@@ -37,10 +36,6 @@ pub(crate) struct CleanupRunner {
     config: CleanupConfig,
     /// Whether to delete events that would otherwise have to be archived.
     ignores_archive: bool,
-    /// Fencing token of this runner's latest lease.
-    last_fence: Option<i64>,
-    /// Number of polls so far, which seeds the jitter.
-    polls: u64,
     /// The `database` label of the log's metrics.
     database: Arc<str>,
 }
@@ -62,8 +57,6 @@ impl CleanupRunner {
             retention_ms,
             config,
             ignores_archive: false,
-            last_fence: None,
-            polls: 0,
             database: Arc::default(),
         })
     }
@@ -76,16 +69,7 @@ impl CleanupRunner {
         config: CleanupConfig,
     ) -> Result<Self, StoreError> {
         let task = CleanupTask::inbox(db, consumer, Uuid::now_v7().to_string(), DEFAULT_LEASE)?;
-        Ok(Self {
-            task,
-            target: Target::Inbox,
-            retention_ms,
-            config,
-            ignores_archive: false,
-            last_fence: None,
-            polls: 0,
-            database: Arc::default(),
-        })
+        Ok(Self { task, target: Target::Inbox, retention_ms, config, ignores_archive: false, database: Arc::default() })
     }
 
     /// Sets the `database` label of the metrics that periodic passes record.
@@ -160,11 +144,7 @@ impl CleanupRunner {
     /// Runs passes as they become due, until `shutdown` is cancelled or the pool is closed.
     ///
     /// Failures are logged and retried after the configured interval.
-    pub(crate) async fn run(
-        mut self,
-        shutdown: CancellationToken,
-        on_status: impl FnMut(&CleanupStatus) + Send + 'static,
-    ) {
+    pub(crate) async fn run(self, shutdown: CancellationToken, on_status: impl FnMut(&CleanupStatus) + Send + 'static) {
         let mut reporter = StatusReporter::new(on_status);
         if self.is_log() && timeout(RELAY_STARTUP_DELAY.min(self.config.interval), shutdown.cancelled()).await.is_ok() {
             return;
@@ -188,11 +168,10 @@ impl CleanupRunner {
 
     /// Runs a pass if one is due and the lease is free. Returns the delay until the next poll.
     async fn run_if_due(
-        &mut self,
+        &self,
         shutdown: &CancellationToken,
         reporter: &mut StatusReporter,
     ) -> Result<Duration, StoreError> {
-        self.polls += 1;
         let state = quiet(self.task.load_or_create()).await?;
         let retained_forever = is_retained_forever(&state);
         reporter.update(|status| status.retained_forever = retained_forever);
@@ -204,34 +183,17 @@ impl CleanupRunner {
             quiet(self.require_archive(true)).await?;
         }
         let available_in = state.due_in.max(state.lease_remaining);
-        if retained_forever || !available_in.is_zero() {
-            return Ok(self.poll_delay(&state, available_in));
+        if !available_in.is_zero() {
+            return Ok(available_in);
         }
-        let Some(lease) = quiet(self.task.claim(&state)).await? else {
-            return Ok(self.poll_delay(&state, self.config.interval));
-        };
-        self.last_fence = Some(lease.fence());
-        self.run_pass(lease, shutdown, reporter).await;
+        if !retained_forever && let Some(lease) = quiet(self.task.claim(&state)).await? {
+            self.run_pass(lease, shutdown, reporter).await;
+        }
         Ok(self.config.interval)
-    }
-
-    /// Returns the delay until the next poll, which is `minimum` plus jitter and at most about a day.
-    ///
-    /// The last lease holder polls without jitter. The others spread their polls over one interval per contender, so
-    /// the total polling rate does not grow with the number of processes.
-    fn poll_delay(&self, state: &TaskState, minimum: Duration) -> Duration {
-        if self.last_fence == Some(state.fence) && !is_retained_forever(state) {
-            return minimum + Duration::from_millis(1);
-        }
-        let spread = self.config.interval.saturating_mul(state.contenders);
-        let permille = xxh3_64_with_seed(self.task.owner().as_bytes(), self.polls) % 1_000;
-        minimum.saturating_add(spread / 1_000 * u32::try_from(permille).unwrap_or(0)).min(Duration::from_hours(24))
     }
 
     /// Runs a periodic pass, releases the lease and reports the outcome.
     async fn run_pass(&self, lease: CleanupLease<'_>, shutdown: &CancellationToken, reporter: &mut StatusReporter) {
-        let started_at = Instant::now();
-        reporter.update(|status| status.running = true);
         let mut counted = 0_u64;
         let on_batch = |progress: &Progress| {
             let deleted = progress.report.deleted - counted;
@@ -267,13 +229,9 @@ impl CleanupRunner {
         {
             self.report_failure(reporter, &error.to_string(), source);
         }
-        reporter.update(|status| {
-            status.running = false;
-            if matches!(result, Ok(Outcome::Completed)) {
-                status.passes += 1;
-                status.last_pass_duration = Some(started_at.elapsed());
-            }
-        });
+        if matches!(result, Ok(Outcome::Completed)) {
+            reporter.update(|status| status.passes += 1);
+        }
     }
 
     fn report_failure(&self, reporter: &mut StatusReporter, context: &str, error: &(dyn Error + 'static)) {

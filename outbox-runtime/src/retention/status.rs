@@ -1,6 +1,6 @@
 //! Progress reporting for cleanup.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 /// The totals of one cleanup pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,8 +17,6 @@ pub struct CleanupReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CleanupStatus {
-    /// Whether this relay is running a pass. Only one relay per outbox does so at a time.
-    pub running: bool,
     /// Number of passes that this relay has completed.
     pub passes: u64,
     /// Number of events that this relay's passes have deleted. Excludes events deleted on acknowledgement under
@@ -26,8 +24,6 @@ pub struct CleanupStatus {
     pub deleted: u64,
     /// Number of expired events that the latest pass [kept](CleanupReport::kept).
     pub kept: u64,
-    /// Duration of the last completed pass.
-    pub last_pass_duration: Option<Duration>,
     /// Whether cleanup is suspended because another live process uses
     /// [`Retention::Forever`](crate::retention::Retention::Forever).
     pub retained_forever: bool,

@@ -14,9 +14,6 @@ const INBOX_TABLE: &str = "consumer_registry";
 /// Name of the task that cleans the event log. Inbox tasks are named after their consumer.
 const LOG_TASK: &str = "cleanup";
 
-/// Consumer instances have no heartbeat, so they cannot be counted.
-const ASSUMED_CONSUMER_INSTANCES: i64 = 8;
-
 /// Returns SQL for the longest retention of any live relay or service in milliseconds, or 0 if there is none.
 pub(crate) fn longest_retention(dialect: Dialect) -> String {
     let (now, services, greatest) = (dialect.now(), service_retentions(dialect), dialect.greatest());
@@ -67,8 +64,6 @@ pub(crate) struct TaskState {
     pub(crate) due_in: Duration,
     /// Time until the lease expires, or zero if it is free.
     pub(crate) lease_remaining: Duration,
-    /// Approximate number of processes that compete for the lease.
-    pub(crate) contenders: u32,
     /// The [`longest_retention`]. Always 0 for an inbox.
     pub(crate) longest_retention_ms: i64,
     /// Whether events must be archived before they are deleted. Always `false` for an inbox.
@@ -119,36 +114,25 @@ impl CleanupTask {
     }
 
     async fn load(&self) -> Result<Option<TaskState>, StoreError> {
-        let (dialect, table, now) = (self.dialect, self.table, self.dialect.now());
+        let (dialect, table) = (self.dialect, self.table);
         let (due_in, remaining) = (dialect.millis_until("next_due"), dialect.millis_until("lease_until"));
-        let relay_columns = if table == LOG_TABLE {
-            format!(
-                ", requires_archive, (SELECT count(*) FROM outbox_relays WHERE heartbeat_until > {now}) AS live_relays,
-                   {} AS retention_ms",
-                longest_retention(dialect)
-            )
+        let log_columns = if table == LOG_TABLE {
+            format!(", requires_archive, {} AS retention_ms", longest_retention(dialect))
         } else {
             String::new()
         };
         let sql = format!(
-            "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining{relay_columns}
+            "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining{log_columns}
              FROM {table} WHERE {} = $1",
             self.key()
         );
         let statement = dialect.statement(sql, [self.name().into()]);
         let Some(row) = autocommit::query_one(&self.db, &statement).await? else { return Ok(None) };
-        let (contenders, longest_retention_ms): (i64, i64) = if table == LOG_TABLE {
-            (row.get("live_relays")?, row.get("retention_ms")?)
-        } else {
-            (ASSUMED_CONSUMER_INSTANCES, 0)
-        };
         Ok(Some(TaskState {
             fence: row.get("fence")?,
             due_in: row.get::<Option<Duration>>("due_in")?.unwrap_or_default(),
             lease_remaining: row.get::<Option<Duration>>("lease_remaining")?.unwrap_or_default(),
-            // Services without a relay cannot be counted.
-            contenders: u32::try_from(contenders.max(1)).unwrap_or(u32::MAX),
-            longest_retention_ms,
+            longest_retention_ms: if table == LOG_TABLE { row.get("retention_ms")? } else { 0 },
             requires_archive: table == LOG_TABLE && row.get("requires_archive")?,
         }))
     }
@@ -202,10 +186,6 @@ impl CleanupLease<'_> {
 
     pub(super) fn task_name(&self) -> &str {
         self.task.name()
-    }
-
-    pub(crate) fn fence(&self) -> i64 {
-        self.fence
     }
 
     /// Returns the task's name, and the values of `owner` and `fence` while this lease is held.

@@ -1,6 +1,6 @@
 //! Log cleanup: leases, batching and the selection of events to delete.
 
-use std::{collections::HashSet, env, time::Duration};
+use std::{collections::HashSet, env};
 
 use outbox_runtime::{
     admin::{Cleanup, CleanupError},
@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     fixtures,
-    relay::{fast_relay, long_lease_relay, pending, save_orders},
-    support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
+    relay::{long_lease_relay, pending, save_orders},
+    support::{TestDb, publisher::Recorder},
 };
 
 #[databases(sqlite, postgres, mariadb)]
@@ -193,44 +193,6 @@ async fn randomized_cleanup_deletes_only_expired_published_events(db: TestDb) {
         )
         .await;
     assert_eq!(orphans, 0);
-}
-
-/// Relays share the work instead of each doing all of it.
-#[stage(extended)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires PostgreSQL"]
-async fn cleanup_statements_do_not_scale_with_relay_count() {
-    let db = TestDb::new(Kind::Postgres).await;
-    fixtures::create_tables(&db).await;
-    let (tap, pool) = Wiretap::on(&db).await;
-    let config = CleanupConfig::default().interval(Duration::from_millis(400));
-    let is_cleanup = |sql: &&String| sql.contains("outbox_cleanup_leases") || sql.contains("AS deletable");
-    let passes = |statements: &[String]| statements.iter().filter(|sql| sql.contains("SET owner = NULL")).count();
-    let measure = async |relays: usize| {
-        let mut running = Vec::new();
-        for _ in 0..relays {
-            let relay =
-                fast_relay(&pool, Recorder::new()).lease(Duration::from_secs(15)).retention(Retention::For(HOUR));
-            // Poll rarely, so that reads do not monopolize the only connection.
-            let relay = relay.poll(Duration::from_millis(500), Duration::from_secs(2)).cleanup_config(config);
-            running.push(relay.start().await.unwrap());
-        }
-        tap.take();
-        // Exclude the lease check that each relay makes at startup.
-        tap.wait_until(|statements| passes(statements) >= 4).await;
-        tap.take();
-        let statements = tap.wait_until(|statements| passes(statements) >= 12).await;
-        for relay in running {
-            relay.stop().await.unwrap();
-        }
-        (statements.iter().filter(is_cleanup).count(), passes(&statements))
-    };
-    let (one, passes_of_one) = measure(1).await;
-    let (twenty, passes_of_twenty) = measure(20).await;
-    assert!(
-        twenty * passes_of_one <= 2 * one * passes_of_twenty,
-        "{one} in {passes_of_one} passes, {twenty} in {passes_of_twenty}"
-    );
 }
 
 #[databases(sqlite, postgres, mariadb)]
