@@ -4,12 +4,10 @@ use std::collections::HashSet;
 
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
+use super::error::TestError;
 use crate::{
     consumer::{ConsumerBuilder, ConsumerError, Halt},
-    db::StoreError,
-    event::BoxError,
     store::outbox::{completion::complete_without_lease, pending::first_ready},
     timers::fire_due,
 };
@@ -38,13 +36,13 @@ use crate::{
 ///
 /// # Errors
 ///
-/// Stops with [`DeliverError::Event`] at the first event that a consumer does not apply. That event stays pending, and
+/// Stops with [`TestError::Event`] at the first event that a consumer does not apply. That event stays pending, and
 /// the next call tries again. Consumers that have already applied it ignore the duplicate.
 #[doc(alias("drain", "flush"))]
 pub async fn deliver_pending(
     db: &DatabaseConnection,
     consumers: impl IntoIterator<Item = impl Into<ConsumerBuilder>>,
-) -> Result<usize, DeliverError> {
+) -> Result<usize, TestError> {
     let consumers = consumers.into_iter().map(|consumer| consumer.into().into_direct());
     let consumers = consumers.collect::<Result<Vec<_>, _>>()?;
     let mut names = HashSet::new();
@@ -63,37 +61,11 @@ pub async fn deliver_pending(
         for consumer in &consumers {
             if let Err(source) = Box::pin(consumer.apply(event.clone())).await {
                 let consumer = consumer.name().to_owned();
-                return Err(DeliverError::Event { consumer, event_type: event.event_type, event_id, source });
+                return Err(TestError::Event { consumer, event_type: event.event_type, event_id, source });
             }
         }
         Box::pin(complete_without_lease(db, event_id)).await?;
         delivered += 1;
     }
     Ok(delivered)
-}
-
-/// An error returned by [`deliver_pending`].
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum DeliverError {
-    /// A handler or effect failed, or the event could not be decoded or is parked.
-    #[error("consumer `{consumer}` did not apply event `{event_type}` ({event_id})")]
-    #[non_exhaustive]
-    Event {
-        /// The consumer's name.
-        consumer: String,
-        /// The event's type.
-        event_type: String,
-        /// The event's ID.
-        event_id: Uuid,
-        /// The handler's error, or another reason.
-        #[source]
-        source: BoxError,
-    },
-    /// A consumer could not start.
-    #[error(transparent)]
-    Consumer(#[from] ConsumerError),
-    /// The outbox could not be read or updated.
-    #[error(transparent)]
-    Store(#[from] StoreError),
 }

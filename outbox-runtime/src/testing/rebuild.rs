@@ -2,9 +2,9 @@
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement};
 
-use super::pending::{DeliverError, deliver_pending};
+use super::{error::TestError, pending::deliver_pending};
 use crate::{
-    consumer::{HandlerError, ProjectionBuilder, RebuildError},
+    consumer::{HandlerError, ProjectionBuilder},
     db::{Dialect, StoreError, Tx, autocommit},
     store::inbox::registry::{Entry, Registry},
 };
@@ -34,13 +34,13 @@ use crate::{
 ///
 /// # Errors
 ///
-/// Returns [`RebuildCheckError::Mismatch`] with the rows that differ, or another variant if a step fails.
+/// Returns [`TestError::Mismatch`] with the rows that differ, or another variant if a step fails.
 pub async fn check_rebuild<R>(
     db: &DatabaseConnection,
     mut projection: impl FnMut() -> ProjectionBuilder,
     reset: R,
     tables: &[&str],
-) -> Result<(), RebuildCheckError>
+) -> Result<(), TestError>
 where
     R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
 {
@@ -58,18 +58,17 @@ where
     projection.rebuild(reset).await?;
     let reasons = parked_reasons(db, &name).await?;
     if !reasons.is_empty() {
-        return Err(RebuildCheckError::Parked { reasons });
+        return Err(TestError::Parked { reasons });
     }
 
-    let mut differences = Vec::new();
     for (table, mut only_live) in snapshots {
         let mut only_rebuilt = sorted_rows(db, table).await?;
         only_live.retain(|row| only_rebuilt.binary_search(row).map(|index| only_rebuilt.remove(index)).is_err());
         if !only_live.is_empty() || !only_rebuilt.is_empty() {
-            differences.push(TableDifference { table: table.to_owned(), only_live, only_rebuilt });
+            return Err(TestError::Mismatch { table: table.to_owned(), only_live, only_rebuilt });
         }
     }
-    if differences.is_empty() { Ok(()) } else { Err(RebuildCheckError::Mismatch(differences)) }
+    Ok(())
 }
 
 async fn parked_reasons(db: &DatabaseConnection, name: &str) -> Result<Vec<String>, StoreError> {
@@ -118,41 +117,4 @@ async fn sorted_rows(db: &DatabaseConnection, table: &str) -> Result<Vec<String>
     }
     rows.sort_unstable();
     Ok(rows)
-}
-
-/// The rows of a table that a rebuild has changed, each formatted as `column = value, …`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TableDifference {
-    /// The table's name.
-    pub table: String,
-    /// The rows that existed only before the rebuild.
-    pub only_live: Vec<String>,
-    /// The rows that existed only after it, including additional copies of a row.
-    pub only_rebuilt: Vec<String>,
-}
-
-/// An error returned by [`check_rebuild`].
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RebuildCheckError {
-    /// These tables differ.
-    #[error("the rebuild has changed rows: {0:?}; make the handlers deterministic, and clear their rows in `reset`")]
-    Mismatch(Vec<TableDifference>),
-    /// The rebuild did not apply every event.
-    #[error("events remain parked after the rebuild: {}", .reasons.join("; "))]
-    #[non_exhaustive]
-    Parked {
-        /// The last error of each event, or else why it is parked.
-        reasons: Vec<String>,
-    },
-    /// The pending events could not be applied.
-    #[error(transparent)]
-    Deliver(#[from] DeliverError),
-    /// The rebuild failed.
-    #[error(transparent)]
-    Rebuild(#[from] RebuildError),
-    /// A table could not be read, or the inbox could not be updated.
-    #[error(transparent)]
-    Store(#[from] StoreError),
 }

@@ -4,7 +4,7 @@ use chrono::Utc;
 use outbox_runtime::{
     aggregate::SaveError,
     prelude::*,
-    testing::{DeliverError, check_rebuild, deliver_pending},
+    testing::{TestError, check_rebuild, deliver_pending},
 };
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
 use uuid::Uuid;
@@ -75,7 +75,7 @@ async fn ignoring_a_refused_append_does_not_commit_its_row(db: TestDb) {
     }
     place(&db).await;
     let result = deliver_pending(&db.conn, [Projection::builder(db.conn.clone(), "totals").on(handle)]).await;
-    assert!(matches!(result, Err(DeliverError::Event { .. })), "{result:?}");
+    assert!(matches!(result, Err(TestError::Event { .. })), "{result:?}");
     assert_eq!((db.rows("orders").await, db.rows("outbox_events").await), (1, 1));
 }
 

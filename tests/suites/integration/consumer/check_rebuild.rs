@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     prelude::*,
-    testing::{RebuildCheckError, check_rebuild},
+    testing::{TestError, check_rebuild},
 };
 use sea_orm::{ConnectionTrait as _, sea_query::Query};
 
@@ -25,7 +25,7 @@ async fn place_orders(db: &TestDb, columns: &str) {
     }
 }
 
-async fn check(db: &TestDb, reset_sql: &str, table: &str) -> Result<(), RebuildCheckError> {
+async fn check(db: &TestDb, reset_sql: &str, table: &str) -> Result<(), TestError> {
     let reset = async |tx: &Tx| {
         tx.execute_unprepared(reset_sql).await?;
         Ok(())
@@ -35,10 +35,9 @@ async fn check(db: &TestDb, reset_sql: &str, table: &str) -> Result<(), RebuildC
 }
 
 /// Returns the rows that exist only before the rebuild, and only after it.
-fn mismatch(result: Result<(), RebuildCheckError>) -> (Vec<String>, Vec<String>) {
-    let Err(RebuildCheckError::Mismatch(tables)) = &result else { panic!("{result:?}") };
-    let [table] = &tables[..] else { panic!("{tables:?}") };
-    (table.only_live.clone(), table.only_rebuilt.clone())
+fn mismatch(result: Result<(), TestError>) -> (Vec<String>, Vec<String>) {
+    let Err(TestError::Mismatch { only_live, only_rebuilt, .. }) = result else { panic!("{result:?}") };
+    (only_live, only_rebuilt)
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -46,7 +45,7 @@ async fn deterministic_projection_passes_and_a_missing_table_fails(db: TestDb) {
     place_orders(&db, "cents bigint").await;
     check(&db, "DELETE FROM totals", "totals").await.unwrap();
     assert_eq!(db.rows("totals").await, 2);
-    assert!(matches!(check(&db, "DELETE FROM totals", "typo").await, Err(RebuildCheckError::Store(_))));
+    assert!(matches!(check(&db, "DELETE FROM totals", "typo").await, Err(TestError::Store(_))));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -75,7 +74,7 @@ async fn incomplete_reset_reports_only_the_repeated_row(db: TestDb) {
 async fn parked_event_fails_the_check_although_the_rows_are_equal(db: TestDb) {
     place_orders(&db, "cents bigint PRIMARY KEY").await;
     let error = check(&db, "DELETE FROM totals WHERE cents = 100", "totals").await.unwrap_err();
-    assert!(matches!(&error, RebuildCheckError::Parked { reasons, .. } if reasons.len() == 1), "{error:?}");
+    assert!(matches!(&error, TestError::Parked { reasons, .. } if reasons.len() == 1), "{error:?}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

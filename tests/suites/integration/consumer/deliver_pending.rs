@@ -6,7 +6,7 @@ use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     consumer::UnknownTypes,
     prelude::*,
-    testing::{DeliverError, advance_clock, deliver_pending},
+    testing::{TestError, advance_clock, deliver_pending},
 };
 use sea_orm::Set;
 
@@ -81,7 +81,7 @@ async fn failure_is_returned_and_the_event_stays_pending(db: TestDb) {
     // The second consumer inserts the same account.
     let twin = Consumer::builder(db.conn.clone(), "twin").on(open_account);
     let error = deliver_pending(&db.conn, [accounts(&db), twin]).await.unwrap_err();
-    let DeliverError::Event { consumer, event_type, source, .. } = &error else { panic!("{error:?}") };
+    let TestError::Event { consumer, event_type, source, .. } = &error else { panic!("{error:?}") };
     assert_eq!((consumer.as_str(), event_type.as_str()), ("twin", "tally.opened"));
     assert!(source.to_string().contains("failed to save aggregate `account`"), "{source}");
     assert_eq!((db.rows("outbox_pending").await, db.rows("consumer_parked").await), (2, 0));
@@ -97,7 +97,7 @@ async fn event_that_would_be_parked_is_reported_by_every_call() {
     let mut tally = Tally::open(1, 5);
     tally.save(&db.conn).await.unwrap();
     let strict = payments(&db).unknown_types(UnknownTypes::Park);
-    assert!(matches!(deliver_pending(&db.conn, [strict]).await, Err(DeliverError::Event { .. })));
+    assert!(matches!(deliver_pending(&db.conn, [strict]).await, Err(TestError::Event { .. })));
 
     // `accounts` misses the first event.
     assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 1);
@@ -117,7 +117,7 @@ async fn repeated_consumer_name_is_rejected() {
     Tally::open(1, 5).save(&db.conn).await.unwrap();
     let namesake = Consumer::builder(db.conn.clone(), "payments").on(open_account);
     let result = deliver_pending(&db.conn, [payments(&db), namesake]).await;
-    assert!(matches!(result, Err(DeliverError::Consumer(_))), "{result:?}");
+    assert!(matches!(result, Err(TestError::Consumer(_))), "{result:?}");
     assert_eq!(db.rows("outbox_pending").await, 1);
 }
 
@@ -142,7 +142,7 @@ async fn refused_payload_rolls_back_children_and_timers(db: TestDb) {
             .on(async move |_: Opened, _: Delivery, tx: &Tx| Box::pin(fill_cart(tx, sku)).await)
     };
     let error = deliver_pending(&db.conn, [carts("\0")]).await.unwrap_err();
-    let DeliverError::Event { source, .. } = &error else { panic!("{error:?}") };
+    let TestError::Event { source, .. } = &error else { panic!("{error:?}") };
     assert!(source.to_string().contains("invalid payload"), "{source}");
     assert_eq!((db.rows("cart_lines").await, db.rows("outbox_pending").await), (0, 1));
     assert_eq!(db.rows("outbox_timers").await, 0);
