@@ -20,7 +20,7 @@
 //! | `metrics` | Counters, histograms and gauges through the `metrics` facade |
 //! | `catalogue` | Descriptions of the linked event types, for `outbox-dashboard` |
 //! | `schema-lock` | Event schema compatibility checks (`schema`) |
-//! | `testing` | Test utilities and fault injection (`testing`). Includes `schema-lock` |
+//! | `testing` | Test utilities (`testing`). Includes `schema-lock` |
 
 #![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(feature, values("_database", "_schemas")))))]
 

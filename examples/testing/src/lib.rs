@@ -94,11 +94,9 @@ pub async fn loan_count(db: &DatabaseConnection, reader: &str) -> Result<i64, Db
     db.query_one_raw(statement).await?.map_or(Ok(0), |row| row.try_get("", "books"))
 }
 
-/// Starts a relay with a short lease, so that crash tests recover quickly.
+/// Starts a relay that tries each event three times.
 pub async fn start_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> Result<Relay, BoxError> {
     let relay = Relay::builder(db.clone(), publisher)
-        .lease(Duration::from_millis(1_500))
-        .publish_timeout(Duration::from_secs(1))
         .retries(RetryPolicy::default().max_attempts(3).backoff(Duration::from_mins(1), Duration::from_mins(10)));
     Ok(relay.start().await?)
 }

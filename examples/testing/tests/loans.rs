@@ -1,4 +1,4 @@
-//! Demonstrates `assert_emitted!`, `deliver_pending`, `RecordingPublisher`, `advance_clock` and `crash_test`.
+//! Demonstrates `assert_emitted!`, `deliver_pending`, `RecordingPublisher` and `advance_clock`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use chrono::TimeDelta;
 use outbox_runtime::{
     Consumer, assert_emitted,
-    testing::{LocalBus, RecordingPublisher, advance_clock, crash_test, deliver_pending, fault::FaultPoint},
+    testing::{RecordingPublisher, advance_clock, deliver_pending},
     transport::PublishError,
 };
-use sea_orm::{ConnectOptions, Database, DatabaseConnection, EntityTrait as _};
+use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 use tempfile::TempDir;
-use testing::{Begun, Ended, Entity, Loan, REMINDER_DELAY, loan_count, migrate, start_relay, update_loan_count};
+use testing::{Begun, Ended, Loan, REMINDER_DELAY, loan_count, migrate, start_relay, update_loan_count};
 
 async fn open(url: &str) -> DatabaseConnection {
     let db = Database::connect(ConnectOptions::new(url)).await.unwrap();
@@ -65,37 +65,4 @@ async fn rejected_event_is_retried() {
     advance_clock(&db, Duration::from_mins(10)).await.unwrap();
     publisher.wait_for(1).await;
     relay.stop().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn loan_is_counted_once_after_crash() {
-    let points = [
-        FaultPoint::BeforeCommit,
-        FaultPoint::AfterCommit,
-        FaultPoint::AfterAcknowledgement,
-        FaultPoint::AfterInbox,
-        FaultPoint::AfterApply,
-    ];
-    let dir = tempfile::tempdir().unwrap();
-    let runs = std::cell::Cell::new(0);
-    let setup = async || {
-        runs.set(runs.get() + 1);
-        format!("sqlite://{}/{}.db?mode=rwc", dir.path().display(), runs.get())
-    };
-    let program = async |url: String| {
-        let db = open(&url).await;
-        let bus = LocalBus::new(["desk"]).unwrap();
-        let consumer = Consumer::builder(db.clone(), "desk").on(update_loan_count);
-        let consumer = consumer.start(bus.source("desk").unwrap()).await.unwrap();
-        let mut status = consumer.status();
-        let relay = start_relay(&db, bus).await.unwrap();
-        if Entity::find_by_id(1).one(&db).await.unwrap().is_none() {
-            Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
-        }
-        // After a restart, the event arrives as a duplicate if it was applied before the crash.
-        status.wait_for(|status| status.applied + status.duplicates > 0).await.unwrap();
-        relay.stop().await.unwrap();
-    };
-    let check = async |url: String| assert_eq!(loan_count(&open(&url).await, "Ada").await.unwrap(), 1);
-    crash_test("loan_is_counted_once_after_crash", &points, setup, program, check).await.unwrap();
 }

@@ -14,8 +14,6 @@ pub use mutation::enable_mutation;
 pub(crate) use mutation::is_mutated;
 pub use point::FaultPoint;
 #[cfg(feature = "testing")]
-pub use point::ParseFaultPointError;
-#[cfg(feature = "testing")]
 pub(crate) use registry::reach;
 #[cfg(feature = "testing")]
 pub use registry::{Fault, FaultGuard, arm};

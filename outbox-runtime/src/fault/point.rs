@@ -1,12 +1,9 @@
 //! The points at which faults can be injected.
 
-#[cfg(feature = "testing")]
-use std::str::FromStr;
-
 /// A point just before or after a durable state change, where a test can inject a fault.
 ///
 /// `Display` and `FromStr` use the name in snake case, such as `before_commit`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display, strum::EnumString, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum FaultPoint {
@@ -55,48 +52,5 @@ pub enum FaultPoint {
 #[cfg(feature = "testing")]
 impl FaultPoint {
     /// Every fault point.
-    pub const ALL: [Self; 20] = [
-        Self::BeforeCommit,
-        Self::AfterCommit,
-        Self::BeforeClaim,
-        Self::AfterClaim,
-        Self::BeforePublish,
-        Self::AfterAcknowledgement,
-        Self::AfterCompletion,
-        Self::DuringHold,
-        Self::AfterHold,
-        Self::DuringRelease,
-        Self::DuringHandover,
-        Self::DuringCleanup,
-        Self::DuringReplay,
-        Self::DuringMigration,
-        Self::AfterInbox,
-        Self::AfterApply,
-        Self::AfterSubscription,
-        Self::DuringCatchUp,
-        Self::DuringMove,
-        Self::BeforeCursor,
-    ];
-}
-
-/// The error returned when a string is not the name of a [`FaultPoint`].
-#[cfg(feature = "testing")]
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "unknown fault point `{0}`; expected one of {points}",
-    points = FaultPoint::ALL.map(|point| point.to_string()).join(", ")
-)]
-pub struct ParseFaultPointError(String);
-
-#[cfg(feature = "testing")]
-#[doc(hidden)]
-impl FromStr for FaultPoint {
-    type Err = ParseFaultPointError;
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        Self::ALL
-            .into_iter()
-            .find(|point| point.to_string() == name)
-            .ok_or_else(|| ParseFaultPointError(name.to_owned()))
-    }
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 }

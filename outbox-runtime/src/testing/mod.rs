@@ -11,12 +11,10 @@
 //! | Relays and consumers that are connected in memory | [`LocalBus`] |
 //! | Retries, timers and retention | [`advance_clock`] |
 //! | The transitions of a saga | [`SagaTest`] |
-//! | Crash recovery | [`crash_test`], or [`fault`] for individual faults |
 //! | A broker adapter | [`conformance`] |
 
 mod clock;
 pub mod conformance;
-mod crash;
 mod delivery;
 mod emitted;
 mod error;
@@ -29,7 +27,6 @@ mod roots;
 mod saga;
 
 pub use clock::advance_clock;
-pub use crash::{CrashError, crash_test};
 pub use delivery::DeliveryBuilder;
 pub use emitted::Emitted;
 pub use error::TestError;
@@ -41,13 +38,12 @@ pub use recording::RecordingPublisher;
 pub use roots::{loaded, preview};
 pub use saga::SagaTest;
 
+#[doc(hidden)]
 pub mod fault {
-    //! Injects crashes, errors and delays at named points in the library.
+    //! Injects crashes, errors and delays at named points, for the library's own tests. Not part of the stable API.
     //!
     //! Faults are process-wide, so they affect other tests running in the same process. Use `cargo nextest`, which runs
     //! each test in its own process.
 
-    #[doc(hidden)]
-    pub use crate::fault::ParseFaultPointError;
     pub use crate::fault::{Fault, FaultGuard, FaultPoint, arm};
 }

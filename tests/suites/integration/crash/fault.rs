@@ -28,7 +28,7 @@ pub enum Scenario {
 
 impl Scenario {
     pub fn all() -> Vec<Self> {
-        let points = FaultPoint::ALL.into_iter().map(Self::Point);
+        let points = FaultPoint::ALL.iter().copied().map(Self::Point);
         let others = [Self::Kills, Self::Frozen, Self::Database, Self::Broker, Self::Network, Self::Clocks];
         points.chain(others).chain([Self::Rebuild]).collect()
     }
