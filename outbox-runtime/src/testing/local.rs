@@ -2,10 +2,7 @@
 
 use std::{
     fmt,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Weak},
 };
 
 use futures_util::future::try_join_all;
@@ -24,7 +21,7 @@ const CHANNEL_CAPACITY: usize = 64;
 #[non_exhaustive]
 pub enum LocalBusError {
     /// No consumer was declared, so every event would be acknowledged and lost.
-    #[error("local bus has no consumers; add one to its service, or pass a name to `LocalBus::new`")]
+    #[error("local bus has no consumers; pass a name to `LocalBus::new`")]
     NoConsumers,
     /// The same consumer name was declared more than once.
     #[error("duplicate consumer `{0}`; names passed to `LocalBus::new` must be unique")]
@@ -37,13 +34,10 @@ pub enum LocalBusError {
     AlreadyRunning(String),
 }
 
-/// An in-memory transport for tests, with a fixed set of consumers. Clones share the same bus.
+/// An in-memory broker for the library's own tests, with a fixed set of consumers. Clones share the same bus.
 ///
-/// In production, use [`DatabaseBus`](crate::transport::DatabaseBus). The list of consumers exists only in memory, so
+/// Applications use [`DatabaseBus`](crate::transport::DatabaseBus). The list of consumers exists only in memory, so
 /// a consumer never receives the events that a process without it has published.
-///
-/// As the [`Transport`] of a service, `LocalBus::default()` delivers to that service's consumers. If any consumer is
-/// started separately, declare all of them with [`new`](Self::new), so that no event is published before it runs.
 ///
 /// The bus stores nothing. A publish succeeds once every consumer has committed or parked the event, and returns
 /// [`PublishError::Unavailable`] while any consumer has no [`LocalSource`]. Each consumer has its own inbox, so a
@@ -62,16 +56,9 @@ pub enum LocalBusError {
 /// # Ok::<(), LocalBusError>(())
 /// ```
 #[derive(Clone)]
-#[doc(alias = "in-memory transport")]
 pub struct LocalBus {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
-    /// The declared consumers. Slots are never removed, so their indexes are stable.
-    slots: watch::Sender<Vec<Slot>>,
-    /// Whether a service can still declare consumers. Cleared by the first publish, which they would miss.
-    is_open: AtomicBool,
+    /// The declared consumers, in a fixed order.
+    slots: Arc<watch::Sender<Vec<Slot>>>,
 }
 
 #[derive(Clone)]
@@ -105,7 +92,7 @@ impl LocalBus {
         if slots.is_empty() {
             return Err(LocalBusError::NoConsumers);
         }
-        Ok(Self { shared: Arc::new(Shared { slots: watch::Sender::new(slots), is_open: AtomicBool::new(false) }) })
+        Ok(Self { slots: Arc::new(watch::Sender::new(slots)) })
     }
 
     /// Creates the source for a consumer. The consumer counts as running until the source is dropped.
@@ -115,9 +102,9 @@ impl LocalBus {
     /// if the consumer already has a source.
     pub fn source(&self, consumer: &str) -> Result<LocalSource, LocalBusError> {
         let unknown = || LocalBusError::UnknownConsumer(consumer.to_owned());
-        let index = self.shared.slots.borrow().iter().position(|slot| *slot.name == *consumer).ok_or_else(unknown)?;
+        let index = self.slots.borrow().iter().position(|slot| *slot.name == *consumer).ok_or_else(unknown)?;
         let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
-        let is_attached = self.shared.slots.send_if_modified(|slots| match slots.get_mut(index) {
+        let is_attached = self.slots.send_if_modified(|slots| match slots.get_mut(index) {
             Some(slot) if slot.sender.is_none() => {
                 slot.sender = Some(sender);
                 true
@@ -127,20 +114,13 @@ impl LocalBus {
         if !is_attached {
             return Err(LocalBusError::AlreadyRunning(consumer.to_owned()));
         }
-        Ok(LocalSource { name: consumer.to_owned(), index, receiver, bus: Arc::downgrade(&self.shared) })
+        Ok(LocalSource { name: consumer.to_owned(), index, receiver, slots: Arc::downgrade(&self.slots) })
     }
 
     /// Waits until every declared consumer has a source.
     pub async fn ready(&self) {
         // Cannot fail, because `self` keeps the watch sender alive.
-        let _ = self.shared.slots.subscribe().wait_for(|slots| slots.iter().all(|slot| slot.sender.is_some())).await;
-    }
-}
-
-impl Default for LocalBus {
-    /// Creates a bus for the consumers of the service that uses it as its [`Transport`].
-    fn default() -> Self {
-        Self { shared: Arc::new(Shared { slots: watch::Sender::new(Vec::new()), is_open: AtomicBool::new(true) }) }
+        let _ = self.slots.subscribe().wait_for(|slots| slots.iter().all(|slot| slot.sender.is_some())).await;
     }
 }
 
@@ -153,12 +133,6 @@ impl Transport for LocalBus {
     }
 
     fn source(&self, consumer: &str) -> Result<LocalSource, BoxError> {
-        // The flag is read under the lock, so a concurrent publish either closes the bus first or finds the new slot.
-        self.shared.slots.send_modify(|slots| {
-            if self.shared.is_open.load(Ordering::SeqCst) && !slots.iter().any(|slot| *slot.name == *consumer) {
-                slots.push(Slot { name: consumer.into(), sender: None });
-            }
-        });
         Ok(Self::source(self, consumer)?)
     }
 }
@@ -174,11 +148,7 @@ impl Publisher for LocalBus {
     }
 
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        self.shared.is_open.store(false, Ordering::SeqCst);
-        let slots = self.shared.slots.borrow().clone();
-        if slots.is_empty() {
-            return Err(PublishError::unavailable(LocalBusError::NoConsumers));
-        }
+        let slots = self.slots.borrow().clone();
         let attached: Result<Vec<_>, PublishError> = slots
             .into_iter()
             .map(|Slot { name, sender }| match sender {
@@ -202,7 +172,7 @@ impl Publisher for LocalBus {
 
 impl fmt::Debug for LocalBus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<_> = self.shared.slots.borrow().iter().map(|slot| Arc::clone(&slot.name)).collect();
+        let names: Vec<_> = self.slots.borrow().iter().map(|slot| Arc::clone(&slot.name)).collect();
         f.debug_struct("LocalBus").field("consumers", &names).finish_non_exhaustive()
     }
 }
@@ -214,7 +184,7 @@ pub struct LocalSource {
     name: String,
     index: usize,
     receiver: mpsc::Receiver<Message>,
-    bus: Weak<Shared>,
+    slots: Weak<watch::Sender<Vec<Slot>>>,
 }
 
 impl Source for LocalSource {
@@ -236,8 +206,8 @@ impl Source for LocalSource {
 
 impl Drop for LocalSource {
     fn drop(&mut self) {
-        if let Some(bus) = self.bus.upgrade() {
-            bus.slots.send_modify(|slots| {
+        if let Some(slots) = self.slots.upgrade() {
+            slots.send_modify(|slots| {
                 if let Some(slot) = slots.get_mut(self.index) {
                     slot.sender = None;
                 }

@@ -8,7 +8,6 @@
 //! | The effect of a request on consumers | [`deliver_pending`] |
 //! | That a rebuild reproduces a projection's tables | [`check_rebuild`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
-//! | Relays and consumers that are connected in memory | [`LocalBus`] |
 //! | Retries, timers and retention | [`advance_clock`] |
 //! | The transitions of a saga | [`SagaTest`] |
 //! | A broker adapter | [`conformance`] |
@@ -30,6 +29,7 @@ pub use clock::advance_clock;
 pub use delivery::DeliveryBuilder;
 pub use emitted::Emitted;
 pub use error::TestError;
+#[doc(hidden)]
 pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use mock::MockOutbox;
 pub use pending::deliver_pending;

@@ -106,7 +106,7 @@ async fn publish(db: &TestDb, count: usize) -> Vec<Envelope> {
 
 /// Starts a service that only fires timers.
 async fn start_timers(db: &TestDb) -> Service {
-    let service = Service::builder(db.conn.clone(), LocalBus::default()).without_relay();
+    let service = Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap()).without_relay();
     service.add_timers(db.conn.clone()).start().await.unwrap()
 }
 

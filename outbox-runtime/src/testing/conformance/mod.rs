@@ -7,26 +7,25 @@
 //! use outbox_runtime::{
 //!     BoxError,
 //!     testing::conformance::{Broker, Case, check},
-//!     testing::{LocalBus, LocalSource},
+//!     transport::Transport,
 //! };
 //!
-//! struct InProcess(LocalBus);
+//! struct Fixture<T>(T);
 //!
-//! impl Broker for InProcess {
-//!     type Publisher = LocalBus;
-//!     type Source = LocalSource;
-//!     async fn publisher(&self) -> Result<LocalBus, BoxError> {
-//!         Ok(self.0.clone())
+//! impl<T: Transport + Sync> Broker for Fixture<T> {
+//!     type Publisher = T::Publisher;
+//!     type Source = T::Source;
+//!     async fn publisher(&self) -> Result<T::Publisher, BoxError> {
+//!         self.0.publisher()
 //!     }
-//!     async fn source(&self, _group: &str) -> Result<LocalSource, BoxError> {
-//!         Ok(self.0.source("tests")?)
+//!     async fn source(&self, group: &str) -> Result<T::Source, BoxError> {
+//!         self.0.source(group)
 //!     }
 //! }
 //!
-//! # tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
-//! check(&InProcess(LocalBus::new(["tests"])?), Case::Text).await
-//! # })?;
-//! # Ok::<(), BoxError>(())
+//! async fn transport_keeps_order(transport: impl Transport + Sync) -> Result<(), BoxError> {
+//!     check(&Fixture(transport), Case::Order).await
+//! }
 //! ```
 
 mod broker;

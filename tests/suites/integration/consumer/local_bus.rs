@@ -20,17 +20,6 @@ fn bus_validates_consumer_names() {
     assert_eq!(LocalBus::new(["a", "b", "a"]).err(), Some(LocalBusError::DuplicateConsumer("a".into())));
     let bus = LocalBus::new(["a"]).expect("bus");
     assert_eq!(bus.source("b").err(), Some(LocalBusError::UnknownConsumer("b".into())));
-}
-
-#[tokio::test]
-async fn transport_refuses_a_consumer_that_could_have_missed_events() {
-    assert!(Transport::source(&LocalBus::new(["a"]).expect("bus"), "b").is_err());
-    assert!(matches!(LocalBus::default().publish(&event("x", 1)).await, Err(PublishError::Unavailable { .. })));
-
-    let bus = LocalBus::default();
-    drop(Transport::source(&bus, "a").expect("source"));
-    assert!(matches!(bus.publish(&event("x", 1)).await, Err(PublishError::Unavailable { .. })));
-    assert!(Transport::source(&bus, "a").is_ok());
     assert!(Transport::source(&bus, "b").is_err());
 }
 

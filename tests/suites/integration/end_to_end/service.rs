@@ -100,7 +100,7 @@ async fn ended_consumer_is_named_and_the_others_continue() {
         let db = TestDb::new(Kind::Sqlite).await;
         db.create_table(order::Entity).await;
         let trigger = CancellationToken::new();
-        let builder = Service::builder(db.conn.clone(), LocalBus::default())
+        let builder = Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap())
             .consumer("billing", |consumer| consumer.on(accept))
             .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), EndingSource(trigger.clone(), end));
         let service = within(builder.start()).await.unwrap();
@@ -278,7 +278,7 @@ async fn relay_runs_until_a_signal_or_its_failure() {
 async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
     db.create_table(order::Entity).await;
     Order::place(1).save(&db.conn).await.unwrap();
-    let builder = Service::builder(db.conn.clone(), LocalBus::default())
+    let builder = Service::builder(db.conn.clone(), LocalBus::new(["billing", "audit"]).unwrap())
         .relay(|relay| relay.relay_id("configured"))
         .consumer("billing", |consumer| consumer.on(accept))
         .consumer("audit", |consumer| consumer.on(accept));

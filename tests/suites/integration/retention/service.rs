@@ -110,7 +110,7 @@ async fn service_archives_with_either_transport(db: TestDb) {
         let _ = open(&db, i64::from(has_relay) + 1, 2).await;
         published_long_ago(&db).await;
         let started = if has_relay {
-            let builder = Service::builder(db.conn.clone(), LocalBus::default());
+            let builder = Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
             builder.retention(retention).cleanup_config(fast_cleanup()).archive(sink.clone()).start().await
         } else {
             service(&db, retention).archive(sink.clone()).start().await
