@@ -390,7 +390,7 @@ impl Cart {
     /// and is clamped to between 1 and 1,000.
     ///
     /// # Errors
-    /// See `HistoryError`. An event that cannot be decoded is an error in its own entry.
+    /// See `LoadError`. An event that cannot be decoded is an error in its own entry.
     pub async fn history<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
@@ -400,7 +400,7 @@ impl Cart {
         limit: ::core::primitive::u32,
     ) -> ::core::result::Result<
         ::outbox_runtime::aggregate::History<CartEvent>,
-        ::outbox_runtime::aggregate::HistoryError,
+        ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::history::<
             Self,

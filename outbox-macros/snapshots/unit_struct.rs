@@ -333,7 +333,7 @@ impl CartLine {
     /// and is clamped to between 1 and 1,000.
     ///
     /// # Errors
-    /// See `HistoryError`. An event that cannot be decoded is an error in its own entry.
+    /// See `LoadError`. An event that cannot be decoded is an error in its own entry.
     pub async fn history<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
@@ -343,7 +343,7 @@ impl CartLine {
         limit: ::core::primitive::u32,
     ) -> ::core::result::Result<
         ::outbox_runtime::aggregate::History<CartLineEvent>,
-        ::outbox_runtime::aggregate::HistoryError,
+        ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::history::<
             Self,

@@ -387,7 +387,7 @@ impl Account {
     /// and is clamped to between 1 and 1,000.
     ///
     /// # Errors
-    /// See `HistoryError`. An event that cannot be decoded is an error in its own entry.
+    /// See `LoadError`. An event that cannot be decoded is an error in its own entry.
     pub async fn history<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
@@ -397,7 +397,7 @@ impl Account {
         limit: ::core::primitive::u32,
     ) -> ::core::result::Result<
         ::outbox_runtime::aggregate::History<AccountEvent>,
-        ::outbox_runtime::aggregate::HistoryError,
+        ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::history::<
             Self,

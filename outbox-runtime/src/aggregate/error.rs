@@ -316,7 +316,7 @@ fn hint(error: &DbErr) -> &'static str {
     }
 }
 
-/// An error returned by a root's `load`, `find`, `find_one` or `find_all`.
+/// An error returned by a root's `load`, `find`, `find_one`, `find_all` or `history`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
@@ -357,7 +357,30 @@ pub enum LoadError {
         /// The cause.
         problem: &'static str,
     },
-    /// The query failed, or the database was unreachable.
+    /// `history` was called for an aggregate in a shared sequence, whose events are not indexed by aggregate.
+    #[error("cannot read the history of aggregate `{aggregate}`, which is in a shared sequence; use a projection")]
+    #[non_exhaustive]
+    SharedSequence {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
+    /// `history` was called without a tenant for an aggregate that is declared with `tenant`.
+    #[error("cannot read the history of aggregate `{aggregate}` without a tenant; wrap the call in `with_tenant`")]
+    #[non_exhaustive]
+    TenantRequired {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
+    /// The key that was passed to `history` cannot be encoded, or a header of the scope, such as the tenant, is invalid.
+    #[error("cannot read the history of aggregate `{aggregate}`: {problem}")]
+    #[non_exhaustive]
+    Key {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The cause.
+        problem: String,
+    },
+    /// A query failed, the database was unreachable, or a row of the log is corrupt.
     #[error("failed to load aggregate `{aggregate}`{}", setup_hint(.source))]
     #[non_exhaustive]
     Db {
@@ -375,9 +398,7 @@ impl From<LoadError> for DbErr {
         match error {
             LoadError::Db { source, .. } => source,
             LoadError::NotFound { .. } => Self::RecordNotFound(error.to_string()),
-            LoadError::SavepointOpen { .. } | LoadError::OutsideTransaction { .. } | LoadError::Children { .. } => {
-                wrap_in_db_err("LoadError", error)
-            }
+            error => wrap_in_db_err("LoadError", error),
         }
     }
 }

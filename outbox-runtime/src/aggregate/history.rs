@@ -1,10 +1,14 @@
 //! Reads the stored events of one aggregate.
 
-use sea_orm::{DbErr, sea_query::ValueTuple};
+use sea_orm::sea_query::ValueTuple;
 
-use super::{append::Append, connection::OutboxConnection, error::SaveError, key};
+use super::{
+    append::Append,
+    connection::OutboxConnection,
+    error::{LoadError, SaveError},
+    key,
+};
 use crate::{
-    db::{setup_hint, wrap_in_db_err},
     event::{DecodeError, EventContext, EventSet, is_shared_sequence},
     store::outbox::history::read_sequence,
     telemetry::propagation,
@@ -38,71 +42,24 @@ pub struct HistoryEntry<E> {
     pub event: Result<E, DecodeError>,
 }
 
-/// An error returned when an aggregate's [`History`] cannot be read.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum HistoryError {
-    /// The aggregate is in a shared sequence, whose events are not indexed by aggregate.
-    #[error("cannot read the history of aggregate `{aggregate}`, which is in a shared sequence; use a projection")]
-    #[non_exhaustive]
-    SharedSequence {
-        /// The aggregate type.
-        aggregate: &'static str,
-    },
-    /// The aggregate is declared with `tenant`, and no tenant is set.
-    #[error("cannot read the history of aggregate `{aggregate}` without a tenant; wrap the call in `with_tenant`")]
-    #[non_exhaustive]
-    TenantRequired {
-        /// The aggregate type.
-        aggregate: &'static str,
-    },
-    /// The key cannot be encoded, or the current tenant or another header of the scope is invalid.
-    #[error("cannot read the history of aggregate `{aggregate}`: {problem}")]
-    #[non_exhaustive]
-    Key {
-        /// The aggregate type.
-        aggregate: &'static str,
-        /// The reason.
-        problem: String,
-    },
-    /// A query failed, or a row of the log is corrupt.
-    #[error("failed to read the history of aggregate `{aggregate}`{}", setup_hint(.source))]
-    #[non_exhaustive]
-    Db {
-        /// The aggregate type.
-        aggregate: &'static str,
-        /// The database error.
-        source: DbErr,
-    },
-}
-
-impl From<HistoryError> for DbErr {
-    fn from(error: HistoryError) -> Self {
-        match error {
-            HistoryError::Db { source, .. } => source,
-            error => wrap_in_db_err("HistoryError", error),
-        }
-    }
-}
-
 /// Decodes the newest `limit` stored events whose sequence numbers are below `before`.
 ///
 /// # Errors
 ///
-/// Returns a [`HistoryError`] if the log cannot be read. An event that does not decode is reported in its entry.
+/// Returns a [`LoadError`] if the log cannot be read. An event that does not decode is reported in its entry.
 pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
     db: &C,
     id: A::Key,
     before: Option<i64>,
     limit: u32,
-) -> Result<History<E>, HistoryError> {
+) -> Result<History<E>, LoadError> {
     let aggregate = A::__NAME;
     if is_shared_sequence(A::__SEQUENCE_NAME) {
-        return Err(HistoryError::SharedSequence { aggregate });
+        return Err(LoadError::SharedSequence { aggregate });
     }
     let id = sequence_id(aggregate, id.into())?;
     let read = read_sequence(db, A::__SEQUENCE_NAME, &id, before, limit.clamp(1, MAX_LIMIT));
-    let page = read.await.map_err(|source| HistoryError::Db { aggregate, source })?;
+    let page = read.await.map_err(|source| LoadError::Db { aggregate, source })?;
     let mut entries = Vec::new();
     for stored in page.events.into_iter().filter(|stored| !stored.event_type.starts_with("outbox.")) {
         let sequence = stored.context.aggregate_sequence;
@@ -116,13 +73,13 @@ pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
 }
 
 /// Returns the ID of the aggregate's sequence for the current tenant.
-fn sequence_id(aggregate: &'static str, id: ValueTuple) -> Result<String, HistoryError> {
-    let invalid = |problem| HistoryError::Key { aggregate, problem };
+fn sequence_id(aggregate: &'static str, id: ValueTuple) -> Result<String, LoadError> {
+    let invalid = |problem| LoadError::Key { aggregate, problem };
     // Ignoring an invalid tenant would return the events of another aggregate.
     let scope = propagation::headers();
     scope.validate(&scope).map_err(|error| invalid(error.to_string()))?;
     if propagation::is_tenant_missing(aggregate) {
-        return Err(HistoryError::TenantRequired { aggregate });
+        return Err(LoadError::TenantRequired { aggregate });
     }
     match key::encode(aggregate, id) {
         Ok(id) => Ok(propagation::tenant_sequence_id(&id)),

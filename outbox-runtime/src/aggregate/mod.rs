@@ -34,7 +34,7 @@ pub use draft::Draft;
 pub use erase::Erasure;
 pub(crate) use erase::{EraseRequest, erase_aggregate};
 pub use error::{LoadError, SaveError, find_cause};
-pub use history::{History, HistoryEntry, HistoryError};
+pub use history::{History, HistoryEntry};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
 pub use modify::{MethodResult, ModifyError};
 pub use pending::{Emit, PendingEvent, PendingTimer};

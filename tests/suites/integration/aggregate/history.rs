@@ -1,7 +1,7 @@
 //! Reading an aggregate's events from the log.
 
 use outbox_runtime::{
-    aggregate::{History, HistoryError, NotCancelSafe, find_cause, with_tenant},
+    aggregate::{History, LoadError, NotCancelSafe, find_cause, with_tenant},
     event::DecodeError,
     prelude::*,
 };
@@ -138,16 +138,16 @@ async fn tenant_reads_only_its_own_events(db: TestDb) {
         assert!(matches!(&page.entries[0].event, Ok(ChitEvent::Paid(paid)) if paid.total == total), "{page:?}");
     }
     let invalid = with_tenant("\0", Chit::history(&tx, 1, None, 10)).await;
-    assert!(matches!(invalid, Err(HistoryError::Key { .. })), "{invalid:?}");
+    assert!(matches!(invalid, Err(LoadError::Key { .. })), "{invalid:?}");
     tx.rollback().await.unwrap();
 }
 
 #[databases(sqlite)]
 async fn shared_sequence_missing_tenant_and_invalid_key_are_refused(db: TestDb) {
     let error = DbErr::from(Wallet::history(&db.conn, 1, None, 10).await.unwrap_err());
-    assert!(matches!(find_cause::<HistoryError>(&error), Some(HistoryError::SharedSequence { .. })), "{error:?}");
+    assert!(matches!(find_cause::<LoadError>(&error), Some(LoadError::SharedSequence { .. })), "{error:?}");
     let error = Guest::history(&db.conn, "ada", None, 10).await.unwrap_err();
-    assert!(matches!(error, HistoryError::TenantRequired { aggregate: "guest", .. }), "{error:?}");
+    assert!(matches!(error, LoadError::TenantRequired { aggregate: "guest", .. }), "{error:?}");
     let error = with_tenant("acme", Guest::history(&db.conn, "\0", None, 10)).await.unwrap_err();
-    assert!(matches!(error, HistoryError::Key { .. }), "{error:?}");
+    assert!(matches!(error, LoadError::Key { .. }), "{error:?}");
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     MigrateOptions, Tx,
     admin::{self, Publication},
-    aggregate::{Append as _, HistoryError, IdempotencyKey, SaveError, TxPolicy, save_all},
+    aggregate::{Append as _, IdempotencyKey, LoadError, SaveError, TxPolicy, save_all},
     notify::Notifier,
     transact, transact_once,
 };
@@ -136,7 +136,7 @@ async fn history_needs_its_own_privileges() {
     on_both_databases(false, async |fixture| {
         let id = Order::place(1).save(&fixture.db.conn).await.unwrap().id;
         let denied = Order::history(&fixture.login_as(&["outbox_writer"]).await.db, id, None, 10).await;
-        assert!(matches!(denied, Err(HistoryError::Db { .. })), "{denied:?}");
+        assert!(matches!(denied, Err(LoadError::Db { .. })), "{denied:?}");
         for statement in grants::statements("\n## Reading history\n", true) {
             fixture.db.run(&fixture.prefix_roles(&statement)).await;
         }
