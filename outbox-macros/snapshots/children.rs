@@ -185,7 +185,7 @@ impl Cart {
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::Saved<()>,
         ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::delete(self, db).await

@@ -131,7 +131,7 @@ impl CartLine {
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::Saved<()>,
         ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::delete(self, db).await
@@ -490,7 +490,7 @@ impl Trolley {
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::Saved<()>,
         ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::delete(self, db).await
@@ -766,7 +766,7 @@ impl Purse {
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::Saved<()>,
         ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::delete(self, db).await

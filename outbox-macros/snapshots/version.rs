@@ -180,7 +180,7 @@ impl Account {
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::Saved<()>,
         ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::delete(self, db).await
@@ -558,7 +558,7 @@ impl Lock {
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::Saved<()>,
         ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::delete(self, db).await

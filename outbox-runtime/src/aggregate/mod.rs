@@ -41,7 +41,7 @@ pub use pending::{Emit, PendingEvent, PendingTimer};
 pub use root::Aggregate;
 #[cfg(feature = "testing")]
 pub(crate) use root::adopt;
-pub use save::{Deleted, Save, Saved, StoredEvent, save_all};
+pub use save::{Save, Saved, StoredEvent, save_all};
 pub use transact::{FromTxError, TxPolicy, transact};
 
 pub use crate::{store::outbox::timers::Timer, telemetry::propagation::with_tenant};

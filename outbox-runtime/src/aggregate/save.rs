@@ -39,7 +39,7 @@ pub struct StoredEvent {
     pub aggregate_sequence: i64,
 }
 
-/// The result of a save. Dereferences to the saved model.
+/// The result of a save or delete. Dereferences to the saved model.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -54,14 +54,14 @@ pub struct StoredEvent {
 #[non_exhaustive]
 pub struct Saved<M> {
     /// The row as returned by the database, including generated keys and defaults. For a draft and for `modify`, this
-    /// is the root.
+    /// is the root. For `delete`, it is `()`.
     pub model: M,
     /// The encoded primary key, which is stored with each event.
     pub aggregate_id: String,
     /// The stored events, in the order they were emitted.
     pub events: Vec<StoredEvent>,
     /// The names passed to `cancel_timer` whose timers were still waiting. Any other has already fired, or was never
-    /// saved.
+    /// saved. Always empty for `delete`, which first cancels all timers.
     pub cancelled_timers: Vec<String>,
 }
 
@@ -77,16 +77,6 @@ impl<M> Deref for Saved<M> {
     fn deref(&self) -> &M {
         &self.model
     }
-}
-
-/// The result of a delete.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Deleted {
-    /// The encoded primary key, which is stored with each event.
-    pub aggregate_id: String,
-    /// The stored events, in the order they were emitted.
-    pub events: Vec<StoredEvent>,
 }
 
 /// A root or a [`Draft`](crate::aggregate::Draft).
@@ -186,7 +176,7 @@ pub async fn save_all<S: Save, C: OutboxConnection>(
 
 /// Implements the generated `delete` method.
 #[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
-pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Deleted, SaveError> {
+pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<()>, SaveError> {
     let change = prepare::<A, A, C>(root, db)?;
     let (model, state) = root.__parts();
     let aggregate_id = key::encode(A::NAME, model.get_primary_key_value())?;
@@ -204,8 +194,8 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
             .map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
         change.delete(tx).await?;
         let events = append_events(A::NAME, tx, new_events).await?;
-        change_timers(A::NAME, tx, timers).await?;
-        Ok(Deleted { aggregate_id: id.to_owned(), events })
+        let cancelled_timers = change_timers(A::NAME, tx, timers).await?;
+        Ok(Saved { model: (), aggregate_id: id.to_owned(), events, cancelled_timers })
     };
     let events = EventIds::of(std::iter::once(state.pending()));
     let span = span::save(A::NAME, state.pending().len());

@@ -89,7 +89,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             #vis async fn delete<__C: #krate::aggregate::OutboxConnection>(
                 &mut self,
                 db: &__C,
-            ) -> ::core::result::Result<#krate::aggregate::Deleted, #krate::aggregate::SaveError> {
+            ) -> ::core::result::Result<#krate::aggregate::Saved<()>, #krate::aggregate::SaveError> {
                 #krate::__private::delete(self, db).await
             }
 
