@@ -44,15 +44,19 @@ pub(crate) struct ApiError(StatusCode, BoxError);
 
 impl From<DbErr> for ApiError {
     fn from(error: DbErr) -> Self {
-        let status = match find_cause::<IdempotencyError>(&error) {
-            Some(IdempotencyError::Key { .. }) => StatusCode::BAD_REQUEST,
-            Some(IdempotencyError::Reused { .. }) => StatusCode::UNPROCESSABLE_ENTITY,
+        let Some(cause) = find_cause::<IdempotencyError>(&error) else {
             // The client should retry with the same key.
-            Some(IdempotencyError::Store(_)) | None => StatusCode::SERVICE_UNAVAILABLE,
-            // A retry would fail in the same way.
-            Some(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            return Self(StatusCode::SERVICE_UNAVAILABLE, error.into());
         };
-        Self(status, error.into())
+        let status = match cause {
+            IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
+            IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
+            IdempotencyError::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
+            // A retry would fail in the same way.
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        // The message of `error` would start with SeaORM's "Error converting".
+        Self(status, cause.to_string().into())
     }
 }
 

@@ -51,6 +51,7 @@ async fn send_retries(db: &DatabaseConnection) -> Result<(), BoxError> {
     let missing_key = send(&url, "", "soup").await?;
     assert_eq!(first, retry, "a retry should return the original response");
     assert_eq!([first.0, reused_key.0, missing_key.0], [201, 422, 400]);
+    assert!(reused_key.1.starts_with("idempotency key") && missing_key.1.starts_with("invalid idempotency key"));
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! What a process may do on a copy of a database, according to `OUTBOX_COPY`.
+//! Restricts a process that runs on a copy of a database, according to `OUTBOX_COPY`.
 //!
 //! The variable and the database's mark must agree. Either alone could silently omit the effects of production.
 
