@@ -89,10 +89,8 @@ impl Saga {
         starts.flat_map(|found| found.formerly.iter().copied().chain([found.event_type])).map(str::to_owned).collect()
     }
 
-    /// Returns the current and former names of the steps.
     pub(crate) fn step_names(&self) -> Vec<String> {
-        let steps = self.0.steps.iter();
-        steps.flat_map(|step| step.formerly.iter().copied().chain([step.name])).map(str::to_owned).collect()
+        self.0.steps.iter().map(|step| step.name.to_owned()).collect()
     }
 
     pub(crate) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
@@ -164,6 +162,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     ///
     /// The timeout uses the database clock, is checked once per second and is capped at ten years. After a timeout the
     /// outcome is unknown, so this step is compensated along with the earlier ones.
+    ///
+    /// Instances store `name`, so do not change it while any of them is unfinished.
     pub fn step<C: DomainEvent>(
         mut self,
         name: &'static str,
@@ -171,7 +171,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
         let action = action(timeout, command);
-        self.definition.steps.push(Step { name, formerly: Vec::new(), action, undo: None, is_disabled: false });
+        self.definition.steps.push(Step { name, action, undo: None, is_disabled: false });
         self
     }
 
@@ -221,16 +221,6 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self
     }
 
-    /// Declares a success reply to the step's compensation, and updates the state like [`done_with`](Self::done_with).
-    pub fn compensation_done_with<E: Payload>(
-        mut self,
-        key: impl Fn(&E) -> K + Send + Sync + 'static,
-        update: impl Fn(&mut S, &E) + Send + Sync + 'static,
-    ) -> Self {
-        self.add_reply(Phase::Compensating, true, key, Some(state_update(update)));
-        self
-    }
-
     /// Declares `E` as a failure reply to the step's compensation. The instance is then stuck.
     pub fn compensation_failed_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
         self.add_reply(Phase::Compensating, false, key, None);
@@ -249,14 +239,6 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
             reply.is_matched_by_key = true;
         } else {
             self.fail(None, format!("declare `{}` as a reply before calling `match_by_key`", E::TYPE));
-        }
-        self
-    }
-
-    /// Declares a former name of the current step. Keep it until the instances that started with it have finished.
-    pub fn formerly(mut self, name: &'static str) -> Self {
-        if let Some(step) = self.current_step() {
-            step.formerly.push(name);
         }
         self
     }
@@ -326,7 +308,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         }
         let (mut names, mut is_past_irreversible) = (HashSet::new(), false);
         for step in &definition.steps {
-            let problem = if names.insert(step.name) && step.formerly.iter().all(|name| names.insert(*name)) {
+            let problem = if names.insert(step.name) {
                 step_problem(&definition, step, is_past_irreversible)
             } else {
                 Some("another step has the same name")

@@ -79,18 +79,10 @@ pub(super) enum Undo {
 
 pub(super) struct Step {
     pub(super) name: &'static str,
-    pub(super) formerly: Vec<&'static str>,
     pub(super) action: Action,
     /// Always set after validation.
     pub(super) undo: Option<Undo>,
     pub(super) is_disabled: bool,
-}
-
-impl Step {
-    /// Returns whether `name` is the step's current or a former name.
-    pub(super) fn has_name(&self, name: &str) -> bool {
-        self.name == name || self.formerly.contains(&name)
-    }
 }
 
 pub(crate) struct Reply {

@@ -307,7 +307,7 @@ impl<'a> Machine<'a> {
     }
 
     fn step_named(self, name: &str) -> Result<&'a Step, TransitionError> {
-        let found = self.definition.steps.iter().find(|step| step.has_name(name));
+        let found = self.definition.steps.iter().find(|step| step.name == name);
         found.ok_or_else(|| TransitionError::UnknownStep(name.to_owned()))
     }
 }

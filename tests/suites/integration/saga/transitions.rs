@@ -253,33 +253,3 @@ fn reply_caused_by_an_earlier_step_is_not_accepted() {
     assert_eq!(sent(&mut test), [Charge::TYPE]);
     assert_eq!(test.progress(ORDER).unwrap().history().len(), 2 + 16);
 }
-
-/// Follows "Renaming a step" in the guide.
-#[test]
-fn renamed_step_runs_and_is_compensated_under_both_names() {
-    let hold = |builder: SagaBuilder<Checkout, i32>| {
-        builder
-            .step("hold", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
-            .done_on(|event: &StockReserved| event.order)
-            .compensate(HOUR, |state| ReleaseStock { order: state.order })
-            .compensation_done_on(|event: &StockReleased| event.order)
-    };
-    let renamed = charge_after(|builder| hold(builder).formerly("reserve"));
-    let mut test = SagaTest::new(charge_after(reserve));
-    test.deliver(&placed(1)).unwrap();
-    test.redeploy(renamed.clone());
-    test.deliver(&placed(2)).unwrap();
-    // During the deployment, an old replica leaves the new instance to a new one.
-    test.redeploy(charge_after(reserve));
-    assert!(test.deliver(&StockReserved { order: 2 }).unwrap_err().to_string().contains("step `hold`"));
-    test.take_sent();
-    // The former name is removed once the first instance has finished.
-    for (order, saga) in [(1, renamed), (2, charge_after(hold))] {
-        test.redeploy(saga);
-        test.deliver(&StockReserved { order }).unwrap();
-        test.deliver(&Declined { order }).unwrap();
-        test.deliver(&StockReleased { order }).unwrap();
-        assert_eq!(sent(&mut test), [Charge::TYPE, ReleaseStock::TYPE]);
-        assert_eq!(test.progress(order).unwrap().phase(), Phase::Compensated);
-    }
-}
