@@ -136,7 +136,8 @@ fn print_outcomes(instances: &[SagaInstance]) {
     for (outcome, (count, first)) in outcomes {
         println!("\n{count} {outcome}. History of order {}:", first.key);
         for entry in first.progress.history() {
-            println!("  {}  {:<12}  {:<7}  {}", entry.at.format("%T%.3f"), entry.phase, entry.step, entry.change);
+            let (time, change) = (entry.at.format("%T%.3f"), entry.description());
+            println!("  {time}  {:<12}  {:<7}  {change}", entry.phase, entry.step);
         }
     }
 }

@@ -132,9 +132,10 @@ fn show(instance: &SagaInstance, display: &DisplayArgs) -> Result<Output, CliErr
             let _ = writeln!(text, "{label:<11}{}", escape(&value));
         }
     }
-    let rows = progress.history().iter().map(|entry| {
-        vec![format_time(entry.at), entry.phase.to_string(), entry.step.clone(), entry.change.to_string()]
-    });
+    let rows = progress
+        .history()
+        .iter()
+        .map(|entry| vec![format_time(entry.at), entry.phase.to_string(), entry.step.clone(), entry.description()]);
     let _ = write!(text, "\n{}", table(&["TIME", "PHASE", "STEP", "CHANGE"], rows));
     let details = [
         ("stuck_reason", json!(stuck_reason)),

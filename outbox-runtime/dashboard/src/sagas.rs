@@ -165,7 +165,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
         h2 { "History" @if progress.state().is_none() { (visibility.link(&context, &saga_url(name, key))) } }
         (table(&["Time", "Phase", "Step", "Change"], &html! {
             @for entry in progress.history() {
-                tr { td { (time(entry.at)) } td { (entry.phase) } td { (entry.step) } td { (text(&entry.change.to_string())) } }
+                tr { td { (time(entry.at)) } td { (entry.phase) } td { (entry.step) } td { (text(&entry.description())) } }
             }
         }))
         @if let Some(state) = progress.state() {

@@ -25,4 +25,4 @@ mod progress;
 pub use builder::{DefinitionError, Saga, SagaBuilder};
 pub(crate) use definition::{Message, Reply, StartFn, TransitionError, Trigger};
 pub(crate) use machine::{Machine, Reaction, Transition};
-pub use progress::{Cause, HistoryChange, HistoryEntry, Phase, Progress, Repair};
+pub use progress::{Cause, HistoryEntry, Phase, Progress, Repair};

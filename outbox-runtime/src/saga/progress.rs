@@ -95,15 +95,20 @@ pub struct HistoryEntry {
     pub phase: Phase,
     /// The step at which the change occurred.
     pub step: String,
-    /// The change.
-    pub change: HistoryChange,
+    pub(super) change: HistoryChange,
+}
+
+impl HistoryEntry {
+    /// Describes the change for an operator, for example `timed out`. Contains no payload data.
+    pub fn description(&self) -> String {
+        self.change.to_string()
+    }
 }
 
 /// A change to a saga instance. Contains no payload data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum HistoryChange {
+pub(super) enum HistoryChange {
     /// The event with this ID started the instance.
     Started(Uuid),
     /// The event with this ID reported success.
@@ -113,7 +118,6 @@ pub enum HistoryChange {
     /// The outside event with this ID arrived before its step, and was kept.
     Kept(Uuid),
     /// A reply was ignored. Late and unrelated replies are recorded only up to 16 such entries.
-    #[non_exhaustive]
     Ignored {
         /// The ID of the reply.
         event_id: Uuid,
@@ -125,7 +129,6 @@ pub enum HistoryChange {
     /// The instance became stuck for this reason.
     Stuck(String),
     /// An operator requested a repair.
-    #[non_exhaustive]
     RepairRequested {
         /// The repair.
         repair: Repair,

@@ -7,7 +7,7 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use outbox_runtime::{
     Payload as _,
     admin::{self, AdminError, Sampler, repair::Audit, sagas, unstable::Severity},
-    saga::{HistoryChange, Repair},
+    saga::Repair,
     testing::advance_clock,
 };
 use serde_json::json;
@@ -93,7 +93,7 @@ async fn repair_of_a_changed_instance_is_refused_or_discarded(db: TestDb) {
     shop.send(Refunded { order: 1 }).await;
     let progress = find(&db.conn, 1).await.progress;
     assert_eq!((progress.step(), progress.requested_repair()), ("reserve", None));
-    assert!(progress.history().iter().any(|entry| entry.change == HistoryChange::RepairDiscarded(Repair::Resolve)));
+    assert!(progress.history().iter().any(|entry| entry.description() == "resolve discarded"));
 }
 
 #[databases(sqlite, postgres, mariadb)]

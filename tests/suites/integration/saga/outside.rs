@@ -7,7 +7,7 @@ use outbox_runtime::{
         repair::{self, RepairFilter, Target},
         sagas,
     },
-    saga::{HistoryChange, Phase, Repair, Saga},
+    saga::{Phase, Repair, Saga},
     testing::{SagaTest, advance_clock},
 };
 
@@ -71,11 +71,8 @@ async fn history_records_an_early_event_whose_step_never_runs(db: TestDb) {
     shop.send(OutOfStock { order: 1 }).await;
     let progress = find(&db.conn, 1).await.progress;
     assert_eq!(progress.phase(), Phase::Compensated);
-    let ignored = progress.history().iter().find_map(|entry| match &entry.change {
-        HistoryChange::Ignored { event_id, reason, .. } => Some((*event_id, reason.as_str())),
-        _ => None,
-    });
-    assert_eq!(ignored, Some((payment.context.event_id, "step_not_reached")));
+    let ignored = format!("ignored event {}: step_not_reached", payment.context.event_id);
+    assert!(progress.history().iter().any(|entry| entry.description() == ignored));
 }
 
 #[tokio::test]

@@ -30,7 +30,7 @@ async fn unrelated_event_with_the_key_is_not_the_reply(db: TestDb) {
         shop.broker.settle(event).await;
         let after = find(&db.conn, 1).await;
         assert_eq!((after.progress.step(), after.deadline), ("charge", before.deadline));
-        let entry = after.progress.history().last().unwrap().change.to_string();
+        let entry = after.progress.history().last().unwrap().description();
         assert_eq!(entry, format!("ignored event {}: unrelated_reply", event.context.event_id));
     }
     shop.send(charged(1)).await;

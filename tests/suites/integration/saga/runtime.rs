@@ -20,7 +20,7 @@ use outbox_runtime::{
     in_reply_to,
     prelude::*,
     replay::{Replay, Selection},
-    saga::{HistoryChange, Repair, Saga},
+    saga::{Repair, Saga},
     testing::{LocalBus, advance_clock, deliver_pending},
     transport::StartFrom,
 };
@@ -69,7 +69,7 @@ async fn either_the_reply_or_the_timeout_wins(db: TestDb) {
         let (sent, progress) = (sent(&db, order).await, find(&db.conn, order).await.progress);
         let expected = if progress.cause().is_some() { ReleaseStock::TYPE } else { Charge::TYPE };
         assert_eq!(sent, [ReserveStock::TYPE, expected], "order {order}");
-        let changes = progress.history().iter().filter(|entry| !matches!(entry.change, HistoryChange::Ignored { .. }));
+        let changes = progress.history().iter().filter(|entry| !entry.description().starts_with("ignored"));
         assert_eq!(changes.count(), 2, "order {order}");
         outcomes.insert(expected);
     }

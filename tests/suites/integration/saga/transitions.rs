@@ -3,7 +3,7 @@
 use checkout::{events::*, shop::Checkout};
 use outbox_runtime::{
     Payload as _,
-    saga::{Cause, HistoryChange, Phase, Repair, Saga, SagaBuilder},
+    saga::{Cause, Phase, Repair, Saga, SagaBuilder},
     testing::SagaTest,
 };
 
@@ -85,7 +85,7 @@ fn timed_out_step_is_compensated_and_its_late_reply_is_ignored() {
     assert_eq!((after.phase(), after.step(), after.state()), (before.phase(), before.step(), before.state()));
     let (ignored, earlier) = after.history().split_last().unwrap();
     assert_eq!((earlier, after.commands()), (before.history(), before.commands()));
-    assert!(ignored.change.to_string().ends_with("late_reply"), "{ignored:?}");
+    assert!(ignored.description().ends_with("late_reply"), "{ignored:?}");
     assert!(sent(&mut test).is_empty());
 }
 
@@ -163,7 +163,7 @@ fn running_saga_can_be_aborted_but_not_retried_or_resolved() {
     assert_eq!(sent(&mut test), [Refund::TYPE]);
     let progress = test.progress(ORDER).unwrap();
     assert_eq!(progress.cause(), Some(&Cause::Aborted("charge".into())));
-    assert_eq!(progress.history().last().unwrap().change, HistoryChange::RepairApplied(Repair::Abort));
+    assert_eq!(progress.history().last().unwrap().description(), "abort applied");
 }
 
 /// Returns a saga that charges the card, after the steps that `prefix` adds.
