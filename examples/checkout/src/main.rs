@@ -4,7 +4,6 @@
 //! cargo run -p checkout                          # the first 300 purchases
 //! cargo run -p checkout -- --purchases 6919      # all of them
 //! cargo run -p checkout -- --keep                # keep the database, to try `outbox saga`
-//! cargo run -p checkout -- --diagram             # print the saga as a Mermaid diagram
 //! ```
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
@@ -45,9 +44,6 @@ struct Args {
     /// Keep the database and print its location.
     #[arg(long)]
     keep: bool,
-    /// Print the saga as a Mermaid diagram and exit.
-    #[arg(long)]
-    diagram: bool,
 }
 
 #[tokio::main]
@@ -55,10 +51,6 @@ async fn main() -> Result<()> {
     let args = Args::parse();
     tracing_subscriber::fmt().with_writer(io::stderr).with_max_level(LevelFilter::WARN).init();
     let saga = shop::checkout(TIMEOUT).build()?;
-    if args.diagram {
-        print!("{}", saga.to_mermaid());
-        return Ok(());
-    }
     let purchases: Vec<Purchase> = input::purchases()?.into_iter().take(args.purchases).collect();
     let directory = tempfile::Builder::new().prefix("checkout").disable_cleanup(args.keep).tempdir()?;
     let db = open(&directory.path().join("shop.db")).await?;

@@ -61,13 +61,6 @@ impl Saga {
         self.0.name
     }
 
-    /// Returns the enabled steps as a [Mermaid](https://mermaid.js.org/syntax/stateDiagram.html) state diagram.
-    ///
-    /// Repairs and late replies, which leave the `stuck` state, are not shown.
-    pub fn to_mermaid(&self) -> String {
-        self.0.to_mermaid()
-    }
-
     pub(crate) fn retention(&self) -> Option<Duration> {
         self.0.retention
     }
@@ -409,7 +402,7 @@ fn saga_problem(definition: &Definition) -> Option<&'static str> {
 }
 
 fn step_problem(definition: &Definition, step: &Step, is_past_irreversible: bool) -> Option<&'static str> {
-    let has_success_reply = |phase| !definition.replies(step.name, phase, true).is_empty();
+    let has_success_reply = |phase| definition.has_success_reply(step.name, phase);
     let is_read = |action: &Action| definition.subscriptions.iter().any(|read| read.event_type == action.event_type);
     Some(match &step.undo {
         _ if is_read(&step.action) || matches!(&step.undo, Some(Undo::Compensate(action)) if is_read(action)) => {

@@ -1,6 +1,6 @@
 //! A validated saga whose event and state types are erased.
 
-use std::{fmt::Write as _, time::Duration};
+use std::time::Duration;
 
 use serde_json::Value;
 use uuid::Uuid;
@@ -138,48 +138,10 @@ impl Definition {
         subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
     }
 
-    /// Returns the event types of the matching replies.
-    pub(super) fn replies(&self, step: &str, phase: Phase, is_success: bool) -> Vec<&'static str> {
-        let is_match = |subscription: &&Subscription| {
+    pub(super) fn has_success_reply(&self, step: &str, phase: Phase) -> bool {
+        self.subscriptions.iter().any(|subscription| {
             matches!(&subscription.trigger, Trigger::Reply(reply)
-                if (reply.step, reply.phase, reply.is_success) == (step, phase, is_success))
-        };
-        self.subscriptions.iter().filter(is_match).map(|subscription| subscription.event_type).collect()
-    }
-
-    pub(super) fn to_mermaid(&self) -> String {
-        let mut text = String::from("stateDiagram-v2\n");
-        let mut edges = Vec::new();
-        let is_start = |subscription: &&Subscription| matches!(subscription.trigger, Trigger::Start(_));
-        let starts = self.subscriptions.iter().filter(is_start).map(|subscription| subscription.event_type);
-        let (mut previous, mut advances_on) = ("[*]".to_owned(), starts.collect::<Vec<_>>());
-        // The state that follows a failure of the next step.
-        let mut fallback = "compensated".to_owned();
-        for (number, step) in (1..).zip(self.enabled_steps()) {
-            let (name, state) = (step.name, format!("step{number}"));
-            let _ = writeln!(text, "    state \"{name} ({})\" as {state}", step.action.event_type);
-            edges.push((previous, state.clone(), advances_on));
-            edges.push((state.clone(), fallback.clone(), self.replies(name, Phase::Running, false)));
-            match &step.undo {
-                Some(Undo::Compensate(action)) => {
-                    let undo = format!("undo{number}");
-                    let _ = writeln!(text, "    state \"compensate {name} ({})\" as {undo}", action.event_type);
-                    edges.push((undo.clone(), fallback, self.replies(name, Phase::Compensating, true)));
-                    let mut failures = self.replies(name, Phase::Compensating, false);
-                    failures.push("timeout");
-                    edges.push((undo.clone(), "stuck".to_owned(), failures));
-                    fallback = undo;
-                }
-                Some(Undo::Irreversible) => "stuck".clone_into(&mut fallback),
-                Some(Undo::ReadOnly) | None => {}
-            }
-            edges.push((state.clone(), fallback.clone(), vec!["timeout"]));
-            (previous, advances_on) = (state, self.replies(name, Phase::Running, true));
-        }
-        edges.push((previous, "completed".to_owned(), advances_on));
-        for (from, to, labels) in edges.iter().filter(|(_, _, labels)| !labels.is_empty()) {
-            let _ = writeln!(text, "    {from} --> {to}: {}", labels.join(", "));
-        }
-        text
+                if reply.is_success && (reply.step, reply.phase) == (step, phase))
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! Validation and export of definitions.
+//! Validation of definitions.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use checkout::{events::*, shop::Checkout};
 use expect_test::expect;
 use outbox_runtime::saga::{Saga, SagaBuilder};
 
-use super::fixture::{HOUR, saga};
+use super::fixture::HOUR;
 
 type Builder = SagaBuilder<Checkout, i32>;
 
@@ -76,31 +76,4 @@ fn invalid_definition_names_the_step() {
         invalid saga `test` at step `charge`: call `compensate` before declaring its replies
         invalid saga `test`: declare `card.charge_succeeded` as a reply before calling `match_by_key`
     "]].assert_eq(&mistakes.map(|builder| format!("{}\n", builder.build().unwrap_err())).concat());
-}
-
-#[test]
-fn diagram_shows_every_transition() {
-    expect![[r#"
-        stateDiagram-v2
-            state "reserve (stock.reserve)" as step1
-            state "compensate reserve (stock.release)" as undo1
-            state "charge (card.charge)" as step2
-            state "compensate charge (card.refund)" as undo2
-            state "ship (parcel.ship)" as step3
-            [*] --> step1: purchase.placed
-            step1 --> compensated: stock.exhausted
-            undo1 --> compensated: stock.released
-            undo1 --> stuck: timeout
-            step1 --> undo1: timeout
-            step1 --> step2: stock.reserved
-            step2 --> undo1: card.declined
-            undo2 --> undo1: card.refunded
-            undo2 --> stuck: card.refund_failed, timeout
-            step2 --> undo2: timeout
-            step2 --> step3: card.charge_succeeded
-            step3 --> undo2: parcel.undeliverable
-            step3 --> stuck: timeout
-            step3 --> completed: parcel.sent
-    "#]]
-    .assert_eq(&saga().to_mermaid());
 }
