@@ -840,7 +840,6 @@ pub(super) enum SagaCommand {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum SagaPhase {
-    Pending,
     Running,
     Compensating,
     Completed,

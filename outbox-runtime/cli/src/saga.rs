@@ -47,7 +47,6 @@ pub(super) async fn run(db: &DatabaseConnection, command: &SagaCommand) -> Resul
 
 fn to_phase(phase: SagaPhase) -> Phase {
     match phase {
-        SagaPhase::Pending => Phase::Pending,
         SagaPhase::Running => Phase::Running,
         SagaPhase::Compensating => Phase::Compensating,
         SagaPhase::Completed => Phase::Completed,

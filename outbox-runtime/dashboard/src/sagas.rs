@@ -23,8 +23,8 @@ use super::{
 };
 
 const STUCK: &str = "stuck";
-const PHASES: [Phase; 6] =
-    [Phase::Pending, Phase::Running, Phase::Compensating, Phase::Completed, Phase::Compensated, Phase::Abandoned];
+const PHASES: [Phase; 5] =
+    [Phase::Running, Phase::Compensating, Phase::Completed, Phase::Compensated, Phase::Abandoned];
 /// Each repair with its title, its effect and the confirmation that it requires.
 const REPAIRS: [(Repair, &str, &str, Option<&str>); 4] = [
     (Repair::Retry, "Retry", "Sends the current command or compensation again.", None),

@@ -2,7 +2,6 @@
 //!
 //! [`Append::erase`](crate::aggregate::Append::erase) describes what an erasure does.
 
-use chrono::Utc;
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -15,7 +14,6 @@ use crate::{
     aggregate::{EraseRequest, Erasure, SaveError, erase_aggregate},
     db::{StoreError, Tx, read_committed},
     event::{AggregateDescriptor, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
-    saga::Phase,
     store::{
         inbox::{erasure::progress, registry, sagas::Sagas},
         migrations::Schema,
@@ -76,8 +74,8 @@ pub struct ConsumerErasure {
 /// aggregate, call this inside [`with_tenant`](crate::aggregate::with_tenant). An ID that the outbox has never seen is
 /// not an error; check [`Erasure::is_known`].
 ///
-/// With a saga's name and key, this erases the instance's commands, and drops its early events and the reasons in its
-/// history. A finished instance remains, so that a duplicate cannot start it again.
+/// With a saga's name and key, this erases the instance's commands, and the reasons in its history. A
+/// finished instance remains, so that a duplicate cannot start it again.
 ///
 /// # Errors
 /// Returns [`AdminError::InvalidAudit`], [`AdminError::UnknownAggregate`], [`AdminError::SagaRunning`],
@@ -100,12 +98,11 @@ pub async fn erase(
     let tx = Box::pin(Tx::open(db, read_committed(db))).await.map_err(StoreError::from)?;
     let work = Box::pin(async {
         // Deliveries also lock the instance before its sequence. The empty key is that of the registration.
-        let is_known = match &saga {
-            Some(store) if !id.is_empty() => erase_instance(&tx, store, id, is_partial).await?,
-            _ => false,
-        };
+        if let Some(store) = saga.as_ref().filter(|_| !id.is_empty()) {
+            erase_instance(&tx, store, id, is_partial).await?;
+        }
         let aggregate_id = Ok(id.to_owned());
-        let request = EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial, is_known };
+        let request = EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial };
         erase_aggregate(&tx, request).await.map_err(|error| AdminError::Erase(Box::new(error)))
     });
     let result: Result<Erasure, AdminError> = work.await;
@@ -194,21 +191,21 @@ async fn resolve(
     Err(AdminError::UnknownAggregate(name.to_owned()))
 }
 
-/// Locks and clears a saga instance. Returns whether the current tenant has one with this key.
-async fn erase_instance(tx: &Tx, store: &Sagas, key: &str, is_partial: bool) -> Result<bool, AdminError> {
+/// Locks and clears a saga instance.
+async fn erase_instance(tx: &Tx, store: &Sagas, key: &str, is_partial: bool) -> Result<(), AdminError> {
     let instance = store.lock(tx, key).await?;
     store.erase_reasons(tx, key).await.map_err(StoreError::from)?;
-    let Some(mut instance) = instance else { return Ok(false) };
+    let Some(mut instance) = instance else { return Ok(()) };
     if instance.headers.get(TENANT_HEADER) != propagation::headers().headers().get(TENANT_HEADER) {
         // Another tenant can reuse the key of a deleted instance, whose commands must remain erasable.
         let error = AdminError::SagaTenant { name: instance.name, key: instance.key };
-        return if is_partial { Ok(false) } else { Err(error) };
+        return if is_partial { Ok(()) } else { Err(error) };
     }
-    if matches!(instance.progress.phase(), Phase::Running | Phase::Compensating) {
+    if !instance.progress.phase().is_finished() {
         return Err(AdminError::SagaRunning { name: instance.name, key: instance.key });
     }
-    instance.progress.erase(Utc::now());
+    instance.progress.erase();
     erase_headers(&mut instance.headers);
     store.update_record(tx, key, &instance.progress, &instance.headers).await.map_err(StoreError::from)?;
-    Ok(true)
+    Ok(())
 }

@@ -192,7 +192,6 @@ pub trait Append: Sized {
             aggregate_id: key::encode(Self::__NAME, Into::<ValueTuple>::into(id)),
             audit: ["application".to_owned(), "erased".to_owned()],
             is_partial: false,
-            is_known: false,
         };
         Box::pin(erase_aggregate(tx, request))
     }

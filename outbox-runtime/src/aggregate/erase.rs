@@ -31,12 +31,10 @@ pub(crate) struct EraseRequest {
     pub(crate) audit: [String; 2],
     /// Whether an aggregate that is declared with `tenant` may keep events outside the current scope.
     pub(crate) is_partial: bool,
-    /// Whether the ID is known even without events, as that of a pending saga instance is.
-    pub(crate) is_known: bool,
 }
 
 pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: EraseRequest) -> Result<Erasure, SaveError> {
-    let EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial, is_known } = request;
+    let EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial } = request;
     let marker = aggregate_id.and_then(|id| {
         prepare_rootless(tx, aggregate, sequence_name, &id)?;
         let marker = new_marker(aggregate, sequence_name, id)?;
@@ -49,7 +47,7 @@ pub(crate) async fn erase_aggregate<C: OutboxTransaction>(tx: &C, request: Erase
     let work = async move |tx: ConnectionRef<'_>| -> Result<Erasure, SaveFailure> {
         // The caller may already have deleted the row, so an invalid key must fail the transaction.
         let marker = marker?;
-        erase_on(tx, marker, audit, is_partial, is_known).await
+        erase_on(tx, marker, audit, is_partial).await
     };
     let (erasure, _) = save_transaction::run(aggregate, tx, ids, work).await?;
     Ok(erasure)
@@ -86,7 +84,6 @@ fn erase_on(
     mut marker: NewEvent,
     [actor, reason]: [String; 2],
     is_partial: bool,
-    is_known: bool,
 ) -> BoxFuture<'_, Result<Erasure, SaveFailure>> {
     Box::pin(async move {
         let (aggregate, event_id) = (marker.aggregate_type, marker.event_id);
@@ -103,7 +100,7 @@ fn erase_on(
         if erasure.has_fixed_snapshot().await.map_err(failed)? {
             return Err(SaveError::ErasureIsolation { aggregate }.into());
         }
-        let mut result = Erasure { is_known, sequence_name: marker.sequence_name.to_owned(), ..Erasure::default() };
+        let mut result = Erasure { sequence_name: marker.sequence_name.to_owned(), ..Erasure::default() };
         let (names, mut last_without_tenant) = (names_of(aggregate, marker.sequence_name), 0_i64);
         // Consumers find their copies by the name in a marker, so each name needs one.
         for name in names.clone() {

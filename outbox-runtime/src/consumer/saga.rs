@@ -30,12 +30,12 @@ use crate::{
     db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
         CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters,
-        MAX_AGGREGATE_ID, TENANT_HEADER, reply_to, with_tenant_prefix,
+        MAX_AGGREGATE_ID, TENANT_HEADER, with_tenant_prefix,
     },
     notify::signal,
-    saga::{Machine, Message, Progress, Reaction, Reply, Saga, StartFn, Transition, TransitionError, Trigger},
+    saga::{Machine, Message, Reaction, Reply, Saga, StartFn, Transition, TransitionError, Trigger},
     store::{
-        inbox::sagas::{ParkedFilter, Registration, SagaInstance, Sagas},
+        inbox::sagas::{Registration, SagaInstance, Sagas},
         outbox::append::{NewEvent, append},
         quarantine::redacted_error,
     },
@@ -50,9 +50,6 @@ const BATCH: u16 = 256;
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// The limit of that wait for a consumer that is never idle, once it has read as many events as it was behind.
 const MAX_CATCH_UP: Duration = Duration::from_secs(30);
-/// The number of parked events that a deadline examines. If there are more, the reply may be among them.
-const MAX_PARKED: usize = 100;
-
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 
 /// One saga within one consumer instance.
@@ -168,22 +165,19 @@ impl SagaRunner {
     }
 
     async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Ignored>, Failure> {
-        let (key, Transition { progress, messages, timeout }) =
-            self.compute(|machine| machine.start(start, event, None))?;
+        let (key, Transition { progress, message, timeout }) = self.compute(|machine| machine.start(start, event))?;
         let headers = start_headers(event, &key)?;
-        let sequence = if self.store.insert(tx, &key, &progress, &headers, timeout).await.map_err(failed)? {
-            self.send(tx, &key, messages, &headers).await.map_err(failed)?
-        } else {
+        if !self.store.insert(tx, &key, &progress, &headers, timeout).await.map_err(failed)? {
             let existing = self.store.lock(tx, &key).await.map_err(failed)?;
-            if existing.as_ref().is_some_and(|instance| is_foreign(event, &instance.progress, &instance.headers)) {
-                return Err(self.other_tenant());
+            if existing.is_some_and(|instance| is_foreign(event, &instance.headers)) {
+                let saga = self.saga.name();
+                return Err(Failure::from_handler(permanent(format!(
+                    "saga `{saga}` has an instance of another tenant with this key; include the tenant in the key"
+                ))));
             }
-            let Some(pending) = existing.filter(|instance| !instance.progress.has_started()) else {
-                return Ok(Some("already_started"));
-            };
-            let (_, transition) = self.compute(|machine| machine.start(start, event, Some(pending.progress)))?;
-            self.commit(tx, &key, transition, &headers).await.map_err(failed)?
-        };
+            return Ok(Some("already_started"));
+        }
+        let sequence = self.send(tx, &key, message, headers).await.map_err(failed)?;
         // The sequence of the commands outlives an instance, so it records whether the key has been used.
         if sequence.is_some_and(|sequence| sequence > 1)
             && self.outlasts_retention(tx, event).await.map_err(failed)?
@@ -201,43 +195,21 @@ impl SagaRunner {
     async fn reply(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Ignored>, Failure> {
         // Parking a reply without an instance would block its aggregate forever.
         let Some(key) = self.compute(|_| reply.key(event))? else { return Ok(Some("unknown_key")) };
-        let mut instance = self.store.lock(tx, &key).await.map_err(failed)?;
-        if instance.is_none() && reply.is_matched_by_key {
-            // The event may have overtaken the start event.
-            self.store.insert(tx, &key, &Progress::pending(), &Headers::new(), None).await.map_err(failed)?;
-            instance = self.store.lock(tx, &key).await.map_err(failed)?;
-        }
-        let Some(SagaInstance { progress, mut headers, .. }) = instance else { return Ok(Some("unknown_key")) };
-        if reply.is_matched_by_key {
-            if is_foreign(event, &progress, &headers) {
-                return Err(self.other_tenant());
-            }
-            // An early event reserves the key for its tenant, so that another tenant's start event cannot apply it.
-            if let Some(tenant) = event.context.headers.get(TENANT_HEADER).filter(|_| !progress.has_started()) {
-                headers.insert(TENANT_HEADER.to_owned(), tenant.clone());
-            }
-        }
-        let reaction = self.compute(|machine| machine.reply(progress, reply, event))?;
-        let (ignored, progress) = match reaction {
+        let instance = self.store.lock(tx, &key).await.map_err(failed)?;
+        let Some(SagaInstance { progress, headers, .. }) = instance else { return Ok(Some("unknown_key")) };
+        match self.compute(|machine| machine.reply(progress, reply, event))? {
             Reaction::Changed(transition) => {
                 let headers = continue_headers(headers, propagation::headers().headers());
-                self.commit(tx, &key, transition, &headers).await.map_err(failed)?;
-                return Ok(None);
+                self.commit(tx, &key, transition, headers).await.map_err(failed)?;
+                Ok(None)
             }
-            Reaction::Kept(progress) => (None, Some(progress)),
-            Reaction::Ignored(reason, progress) => (Some(reason), progress),
-        };
-        if let Some(progress) = progress {
-            self.store.update_record(tx, &key, &progress, &headers).await.map_err(failed)?;
+            Reaction::Ignored(reason, progress) => {
+                if let Some(progress) = progress {
+                    self.store.update_record(tx, &key, &progress, &headers).await.map_err(failed)?;
+                }
+                Ok(Some(reason))
+            }
         }
-        Ok(ignored)
-    }
-
-    fn other_tenant(&self) -> Failure {
-        let saga = self.saga.name();
-        Failure::from_handler(permanent(format!(
-            "saga `{saga}` has an instance of another tenant with this key; include the tenant in the key"
-        )))
     }
 
     /// Runs application closures with the consumer's upcasters, and converts errors and panics.
@@ -252,39 +224,24 @@ impl SagaRunner {
         }
     }
 
-    /// Stores a transition, and returns the sequence of its first message.
-    async fn commit(
-        &self,
-        tx: &Tx,
-        key: &str,
-        transition: Transition,
-        headers: &Headers,
-    ) -> Result<Option<i64>, DbErr> {
-        let Transition { progress, messages, timeout } = transition;
-        self.store.update(tx, key, &progress, headers, timeout).await?;
+    /// Stores a transition and sends its message.
+    async fn commit(&self, tx: &Tx, key: &str, transition: Transition, headers: Headers) -> Result<(), DbErr> {
+        let Transition { progress, message, timeout } = transition;
+        self.store.update(tx, key, &progress, &headers, timeout).await?;
         if let Some(reason) = progress.stuck_reason() {
             let (consumer, saga) = (&*self.consumer, self.saga.name());
             tracing::error!(consumer, saga, key, reason, "saga is stuck; inspect it with `outbox saga show NAME KEY`");
         }
-        if progress.phase().is_finished() {
-            let saga = self.saga.name();
-            for event_id in progress.dropped_events() {
-                tracing::warn!(saga, key, %event_id, "saga finished without applying an early event");
-            }
-        }
-        self.send(tx, key, messages, headers).await
+        self.send(tx, key, message, headers).await.map(drop)
     }
 
-    /// Appends messages to the instance's sequence, which keeps a compensation behind its command (INV-5). Returns the
-    /// sequence of the first.
-    async fn send(&self, tx: &Tx, key: &str, messages: Vec<Message>, headers: &Headers) -> Result<Option<i64>, DbErr> {
-        if messages.is_empty() {
-            return Ok(None);
-        }
-        let events: Vec<_> = messages.into_iter().map(|message| self.event(key, message, headers.clone())).collect();
-        let sequences = append(tx, &events).await?;
+    /// Appends a message to the instance's sequence, which keeps a compensation behind its command (INV-5). Returns its
+    /// sequence number.
+    async fn send(&self, tx: &Tx, key: &str, message: Option<Message>, headers: Headers) -> Result<Option<i64>, DbErr> {
+        let Some(message) = message else { return Ok(None) };
+        let sequence = append(tx, &[self.event(key, message, headers)]).await?.pop();
         tx.on_commit(signal::committed);
-        Ok(sequences.first().copied())
+        Ok(sequence)
     }
 
     fn event(&self, key: &str, message: Message, mut headers: Headers) -> NewEvent {
@@ -395,8 +352,9 @@ impl SagaRunner {
         let Some(SagaInstance { progress, headers, .. }) = self.store.try_lock_due(tx, key).await? else {
             return Ok(Deadline::NotDue);
         };
+        let awaited = Machine::new(&self.saga, Utc::now()).awaited_types(&progress);
         if progress.requested_repair().is_none()
-            && let Some(event_id) = self.parked_reply(tx, key, &progress, &headers).await?
+            && let Some(event_id) = self.store.parked_reply(tx, &awaited, progress.commands()).await?
         {
             let reason = format!("event {event_id} is parked and may be the reply; see `outbox quarantine list`");
             return Ok(Deadline::Failed(reason));
@@ -405,33 +363,8 @@ impl SagaRunner {
             Ok(transition) => transition,
             Err(failure) => return Ok(Deadline::Failed(failure.describe())),
         };
-        self.commit(tx, key, transition, &headers).await?;
+        self.commit(tx, key, transition, headers).await?;
         Ok(Deadline::Handled)
-    }
-
-    /// Returns the ID of a parked event that may be the reply that the instance is waiting for.
-    async fn parked_reply(
-        &self,
-        tx: &Tx,
-        key: &str,
-        progress: &Progress,
-        headers: &Headers,
-    ) -> Result<Option<Uuid>, StoreError> {
-        let filters =
-            [(false, ParkedFilter::ReplyTo(progress.commands())), (true, ParkedFilter::Consumer(&self.consumer))];
-        for (by_key, filter) in filters {
-            let types = Machine::new(&self.saga, Utc::now()).awaited_types(progress, by_key);
-            let parked = self.store.parked(tx, &types, filter, MAX_PARKED + 1).await?;
-            let may_await = |event: &Envelope| {
-                !is_foreign(event, progress, headers)
-                    && self.compute(|machine| Ok(machine.may_await(key, progress, event))).unwrap_or(true)
-            };
-            let found = parked.iter().find(|(_, event)| event.as_ref().is_none_or(may_await));
-            if let Some((event_id, _)) = found.or(parked.get(MAX_PARKED)) {
-                return Ok(Some(*event_id));
-            }
-        }
-        Ok(None)
     }
 }
 
@@ -453,11 +386,10 @@ fn is_temporary(db: &DatabaseConnection, error: &StoreError) -> bool {
         || error.database_error().is_some_and(|error| db::is_outage(error) || db::is_transient(backend, error))
 }
 
-/// Returns whether `event` has another tenant than the instance, and does not answer one of its commands.
-fn is_foreign(event: &Envelope, progress: &Progress, instance_headers: &Headers) -> bool {
-    let headers = &event.context.headers;
-    instance_headers.get(TENANT_HEADER).zip(headers.get(TENANT_HEADER)).is_some_and(|(owner, tenant)| owner != tenant)
-        && reply_to(headers).is_none_or(|command| !progress.commands().contains(&command))
+/// Returns whether `event` has another tenant than the instance.
+fn is_foreign(event: &Envelope, instance_headers: &Headers) -> bool {
+    let tenants = instance_headers.get(TENANT_HEADER).zip(event.context.headers.get(TENANT_HEADER));
+    tenants.is_some_and(|(owner, tenant)| owner != tenant)
 }
 
 /// Returns the headers of a new instance. Its commands keep the tenant, because their handlers must select it.

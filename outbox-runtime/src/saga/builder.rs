@@ -170,8 +170,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     /// Declares `E` as a success reply to the step. `key` returns the key of the instance that the event belongs to.
     ///
-    /// Like all replies, the event counts only if it results from the command that the instance has sent. See
-    /// [`in_reply_to`](crate::in_reply_to) and [`match_by_key`](Self::match_by_key).
+    /// Like all replies, the event counts only if it results from the command that the instance has sent. To
+    /// reply from a webhook, use [`in_reply_to`](crate::in_reply_to).
     pub fn done_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
         self.add_reply(Phase::Running, true, key, None);
         self
@@ -217,22 +217,6 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// Declares `E` as a failure reply to the step's compensation. The instance is then stuck.
     pub fn compensation_failed_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
         self.add_reply(Phase::Compensating, false, key, None);
-        self
-    }
-
-    /// Accepts the reply `E`, which must already be declared, from any producer and by its key alone. Use this for an
-    /// outside event that no command causes, such as a payment notification.
-    ///
-    /// An event that arrives before its step, or before the start event, is kept until then. After an early success
-    /// the step's command is still sent, and after an early failure it is not. An instance keeps up to 16 events, and
-    /// the consumer quarantines further ones.
-    pub fn match_by_key<E: Payload>(mut self) -> Self {
-        let found = self.definition.subscriptions.iter_mut().find(|found| found.event_type == E::TYPE);
-        if let Some(Subscription { trigger: Trigger::Reply(reply), .. }) = found {
-            reply.is_matched_by_key = true;
-        } else {
-            self.fail(None, format!("declare `{}` as a reply before calling `match_by_key`", E::TYPE));
-        }
         self
     }
 
@@ -332,7 +316,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
             self.fail(Some(name), "call `compensate` before declaring its replies".into());
         }
         let key = Box::new(move |event: &Envelope| encode_key(&key(&load_event(event)?)));
-        let reply = Reply { step: name, phase, is_success, is_matched_by_key: false, key, update };
+        let reply = Reply { step: name, phase, is_success, key, update };
         self.subscribe::<E>(Trigger::Reply(reply));
     }
 

@@ -8,9 +8,6 @@ use uuid::Uuid;
 use super::progress::{CORRUPT, Cause, Phase, StoredState};
 use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, PayloadError, has_type};
 
-/// The number of early outside events that an instance keeps.
-pub(super) const MAX_EARLY_EVENTS: usize = 16;
-
 /// Why a transition cannot be computed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TransitionError {
@@ -28,10 +25,6 @@ pub(crate) enum TransitionError {
     MissingState,
     #[error("{CORRUPT}")]
     Corrupt,
-    #[error("cannot decode an event that the saga has kept")]
-    Kept(#[source] DecodeError),
-    #[error("the saga instance already keeps {MAX_EARLY_EVENTS} early events; retry this one when it reaches the step")]
-    TooManyEarlyEvents,
 }
 
 impl TransitionError {
@@ -39,9 +32,7 @@ impl TransitionError {
     pub(crate) fn needs_upgrade(&self) -> bool {
         matches!(
             self,
-            Self::UnknownStep(_)
-                | Self::State(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. })
-                | Self::Kept(DecodeError::NewerVersion { .. })
+            Self::UnknownStep(_) | Self::State(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. })
         )
     }
 }
@@ -90,8 +81,6 @@ pub(crate) struct Reply {
     /// `Running` for a reply to the step, and `Compensating` for a reply to its compensation.
     pub(super) phase: Phase,
     pub(super) is_success: bool,
-    /// Whether the event is accepted even if no command of the instance has caused it.
-    pub(crate) is_matched_by_key: bool,
     pub(super) key: KeyFn,
     pub(super) update: Option<UpdateFn>,
 }

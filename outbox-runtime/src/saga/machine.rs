@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 
 use super::{
     builder::Saga,
-    definition::{Action, Definition, MAX_EARLY_EVENTS, Message, Reply, StartFn, Step, TransitionError, Trigger, Undo},
+    definition::{Action, Definition, Message, Reply, StartFn, Step, TransitionError, Trigger, Undo},
     progress::{Cause, HistoryChange, Phase, PlannedStep, Progress, Repair, StepKind, StoredState},
 };
 use crate::event::{Envelope, reply_to};
@@ -18,7 +18,8 @@ const MAX_IGNORED_ENTRIES: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Transition {
     pub(crate) progress: Progress,
-    pub(crate) messages: Vec<Message>,
+    /// The command or final event to send.
+    pub(crate) message: Option<Message>,
     /// The time until the next deadline. A finished or stuck instance has none.
     pub(crate) timeout: Option<Duration>,
 }
@@ -27,8 +28,6 @@ pub(crate) struct Transition {
 #[derive(Debug)]
 pub(crate) enum Reaction {
     Changed(Transition),
-    /// The event is kept for a later step. The deadline stays as it is.
-    Kept(Progress),
     /// The event is ignored for this reason. There is a new `Progress` if its history records that.
     Ignored(&'static str, Option<Progress>),
 }
@@ -47,13 +46,8 @@ impl<'a> Machine<'a> {
         Self { definition: &saga.0, now }
     }
 
-    /// Returns the key and the first transition of a new instance, which takes over the events of a `pending` one.
-    pub(crate) fn start(
-        self,
-        start: &StartFn,
-        event: &Envelope,
-        pending: Option<Progress>,
-    ) -> Result<(String, Transition), TransitionError> {
+    /// Returns the key and the first transition of a new instance.
+    pub(crate) fn start(self, start: &StartFn, event: &Envelope) -> Result<(String, Transition), TransitionError> {
         let (key, state) = start(event)?;
         let plan = self.definition.enabled_steps().map(|step| {
             let kind = match step.undo {
@@ -64,18 +58,14 @@ impl<'a> Machine<'a> {
             PlannedStep { name: step.name.to_owned(), kind }
         });
         let mut progress = Progress::new(plan.collect(), Some(state));
-        if let Some(pending) = pending {
-            check_intact(&pending)?;
-            (progress.early, progress.history) = (pending.early, pending.history);
-        }
         progress.record(self.now, HistoryChange::Started(event.context.event_id));
-        Ok((key, self.apply_early(self.send(progress)?)?))
+        Ok((key, self.send(progress)?))
     }
 
-    /// Applies, keeps or ignores a reply that has the instance's key.
+    /// Applies or ignores a reply that has the instance's key.
     pub(crate) fn reply(
         self,
-        mut progress: Progress,
+        progress: Progress,
         reply: &Reply,
         event: &Envelope,
     ) -> Result<Reaction, TransitionError> {
@@ -83,88 +73,31 @@ impl<'a> Machine<'a> {
             return Ok(self.ignore(progress, event, "late_reply"));
         }
         check_intact(&progress)?;
-        if progress.phase != Phase::Pending {
-            // In another deployment, the event may be the reply to a step that this one does not know.
-            self.step(&progress)?;
+        // In another deployment, the event may be the reply to a step that this one does not know.
+        self.step(&progress)?;
+        if !is_current(&progress, reply) {
+            return Ok(self.ignore(progress, event, "late_reply"));
         }
-        let is_current = self.is_current(&progress, reply);
-        if is_current && (reply.is_matched_by_key || answers(&progress, reply, event)) {
-            return Ok(Reaction::Changed(self.apply_early(self.apply(progress, reply, event)?)?));
+        let Some(command) = reply_to(&event.context.headers).filter(|id| progress.commands.contains(id)) else {
+            return Ok(self.ignore(progress, event, "unrelated_reply"));
+        };
+        // The success of any attempt counts. A failure counts only for the last one, because a later one may succeed.
+        if !reply.is_success && progress.commands.last() != Some(&command) {
+            return Ok(self.ignore(progress, event, "late_reply"));
         }
-        if !reply.is_matched_by_key || !self.is_ahead(&progress, reply)? {
-            let is_own = reply_to(&event.context.headers).is_some_and(|id| progress.commands.contains(&id));
-            let reason = if progress.phase == Phase::Pending || (is_current && !is_own) {
-                "unrelated_reply"
-            } else {
-                "late_reply"
-            };
-            return Ok(self.ignore(progress, event, reason));
-        }
-        if progress.early.len() >= MAX_EARLY_EVENTS {
-            return Err(TransitionError::TooManyEarlyEvents);
-        }
-        progress.early.push(event.clone());
-        progress.record(self.now, HistoryChange::Kept(event.context.event_id));
-        Ok(if progress.phase == Phase::Pending {
-            // A transition restarts the retention period.
-            Reaction::Changed(Transition { progress, messages: Vec::new(), timeout: None })
-        } else {
-            Reaction::Kept(progress)
-        })
+        self.apply(progress, reply, event).map(Reaction::Changed)
     }
 
-    /// Returns the current and former event types of the replies that the instance is waiting for: either those that
-    /// are matched by key, or the others.
-    pub(crate) fn awaited_types(self, progress: &Progress, by_key: bool) -> Vec<&'static str> {
+    /// Returns the current and former event types of the replies that the instance is waiting for.
+    pub(crate) fn awaited_types(self, progress: &Progress) -> Vec<&'static str> {
         let mut types = Vec::new();
         for subscription in &self.definition.subscriptions {
-            if let Trigger::Reply(reply) = &subscription.trigger
-                && reply.is_matched_by_key == by_key
-                && self.is_current(progress, reply)
-            {
+            if matches!(&subscription.trigger, Trigger::Reply(reply) if is_current(progress, reply)) {
                 types.push(subscription.event_type);
                 types.extend_from_slice(subscription.formerly);
             }
         }
         types
-    }
-
-    /// Returns whether the instance may be waiting for `event`. An outside event whose key is unreadable may belong to
-    /// any instance.
-    pub(crate) fn may_await(self, key: &str, progress: &Progress, event: &Envelope) -> bool {
-        self.current_reply(progress, event).is_some_and(|reply| {
-            answers(progress, reply, event)
-                || (reply.is_matched_by_key && reply.key(event).ok().is_none_or(|found| found.as_deref() == Some(key)))
-        })
-    }
-
-    /// Returns whether `reply` belongs to the command that the instance is waiting for.
-    fn is_current(self, progress: &Progress, reply: &Reply) -> bool {
-        progress.phase == reply.phase && self.step(progress).is_ok_and(|step| step.name == reply.step)
-    }
-
-    fn current_reply(self, progress: &Progress, event: &Envelope) -> Option<&'a Reply> {
-        match self.definition.trigger(event)? {
-            Trigger::Reply(reply) if self.is_current(progress, reply) => Some(reply),
-            _ => None,
-        }
-    }
-
-    /// Returns whether the instance may still send the command that `reply` belongs to.
-    fn is_ahead(self, progress: &Progress, reply: &Reply) -> Result<bool, TransitionError> {
-        let (skip, take) = match (progress.phase, reply.phase) {
-            (Phase::Pending, _) => return Ok(true),
-            (Phase::Running, Phase::Running) => (progress.position + 1, usize::MAX),
-            (Phase::Running, _) => (0, usize::MAX),
-            (_, Phase::Compensating) => (0, progress.position),
-            _ => return Ok(false),
-        };
-        for planned in progress.plan.iter().skip(skip).take(take) {
-            if self.step_named(&planned.name)?.name == reply.step {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     fn ignore(self, mut progress: Progress, event: &Envelope, reason: &'static str) -> Reaction {
@@ -175,29 +108,6 @@ impl<'a> Machine<'a> {
         let event_id = event.context.event_id;
         progress.record(self.now, HistoryChange::Ignored { event_id, reason: reason.to_owned() });
         Reaction::Ignored(reason, Some(progress))
-    }
-
-    /// Extends a transition with the kept events that the instance is now waiting for.
-    fn apply_early(self, mut transition: Transition) -> Outcome {
-        loop {
-            let progress = &transition.progress;
-            let find = |(index, event): (usize, &Envelope)| Some((index, self.current_reply(progress, event)?));
-            let Some((index, reply)) = progress.early.iter().enumerate().find_map(find) else { return Ok(transition) };
-            let Transition { mut progress, mut messages, timeout } = transition;
-            let event = progress.early.remove(index);
-            // A failed step is not compensated, so the command that this transition was about to send must not run.
-            if !reply.is_success && timeout.is_some() {
-                messages.pop();
-                progress.commands.pop();
-            }
-            let next = self.apply(progress, reply, &event).map_err(|error| match error {
-                // The event that is being handled is not at fault.
-                TransitionError::Event(error) => TransitionError::Kept(error),
-                error => error,
-            })?;
-            messages.extend(next.messages);
-            transition = Transition { progress: next.progress, messages, timeout: next.timeout };
-        }
     }
 
     /// Applies a reply that the instance is waiting for.
@@ -228,14 +138,13 @@ impl<'a> Machine<'a> {
         let repair = progress.requested.take();
         progress.stuck_reason = None;
         progress.record(self.now, repair.map_or(HistoryChange::TimedOut, HistoryChange::RepairApplied));
-        let transition = match repair {
+        match repair {
             None => self.fail(progress, Cause::TimedOut(step), count),
             Some(Repair::Abort) => self.fail(progress, Cause::Aborted(step), count),
             Some(Repair::Retry) => self.resend(progress),
             Some(Repair::Resolve) => self.advance(progress),
             Some(Repair::Abandon) => Ok(self.finish(progress, Phase::Abandoned, None)),
-        };
-        self.apply_early(transition?)
+        }
     }
 
     /// Continues after the current command has succeeded.
@@ -263,7 +172,7 @@ impl<'a> Machine<'a> {
             return self.compensate(progress, count);
         };
         progress.mark_stuck(reason, self.now);
-        Ok(Transition { progress, messages: Vec::new(), timeout: None })
+        Ok(Transition { progress, message: None, timeout: None })
     }
 
     /// Compensates the last of the first `count` steps that has an effect, or finishes if there is none.
@@ -294,31 +203,24 @@ impl<'a> Machine<'a> {
         };
         let message = Message { is_command: true, ..(action.command)(state(&progress)?)? };
         progress.commands.push(message.id);
-        Ok(Transition { progress, messages: vec![message], timeout: Some(action.timeout) })
+        Ok(Transition { progress, message: Some(message), timeout: Some(action.timeout) })
     }
 
     fn finish(self, mut progress: Progress, phase: Phase, message: Option<Message>) -> Transition {
         progress.finish(phase, self.now);
-        Transition { progress, messages: message.into_iter().collect(), timeout: None }
+        Transition { progress, message, timeout: None }
     }
 
     fn step(self, progress: &Progress) -> Result<&'a Step, TransitionError> {
-        self.step_named(progress.step())
-    }
-
-    fn step_named(self, name: &str) -> Result<&'a Step, TransitionError> {
+        let name = progress.step();
         let found = self.definition.steps.iter().find(|step| step.name == name);
         found.ok_or_else(|| TransitionError::UnknownStep(name.to_owned()))
     }
 }
 
-/// Returns whether `event` results from the instance's current command.
-///
-/// The success of any attempt counts. A failure counts only for the last attempt, because a later one may succeed.
-fn answers(progress: &Progress, reply: &Reply, event: &Envelope) -> bool {
-    reply_to(&event.context.headers).is_some_and(|id| {
-        if reply.is_success { progress.commands.contains(&id) } else { progress.commands.last() == Some(&id) }
-    })
+/// Returns whether `reply` belongs to the command that the instance is waiting for.
+fn is_current(progress: &Progress, reply: &Reply) -> bool {
+    progress.phase == reply.phase && progress.step() == reply.step
 }
 
 fn check_intact(progress: &Progress) -> Result<(), TransitionError> {

@@ -12,18 +12,12 @@ use crate::event::{ERASED_TEXT, Envelope};
 pub(super) const CORRUPT: &str =
     "the instance's `record` cannot be decoded; end it with `outbox saga abandon NAME KEY --reason TEXT`";
 
-/// The reason for ignoring an early event that an instance still has when it finishes.
-const STEP_NOT_REACHED: &str = "step_not_reached";
-
 /// The direction or outcome of a saga instance. A stuck instance keeps its phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Phase {
-    /// The instance has not started. It holds [outside events](super::SagaBuilder::match_by_key) that arrived before
-    /// its start event.
-    Pending,
     /// The instance is waiting for the reply to a step.
     Running,
     /// The instance is waiting for the reply to a compensation.
@@ -81,7 +75,7 @@ pub enum Repair {
     /// irreversible step.
     Abort,
     /// Ends an unfinished instance immediately, without a compensation or a final event. This needs no consumer, and
-    /// works even if the stored record is corrupt. A pending instance loses its events, but can still start.
+    /// works even if the stored record is corrupt.
     Abandon,
 }
 
@@ -115,13 +109,11 @@ pub(super) enum HistoryChange {
     Succeeded(Uuid),
     /// The event with this ID reported failure.
     Failed(Uuid),
-    /// The outside event with this ID arrived before its step, and was kept.
-    Kept(Uuid),
-    /// A reply was ignored. Late and unrelated replies are recorded only up to 16 such entries.
+    /// A reply was ignored. An instance records up to 16 of these.
     Ignored {
         /// The ID of the reply.
         event_id: Uuid,
-        /// `late_reply`, `unrelated_reply`, or `step_not_reached` or `erased` for a kept event that was never applied.
+        /// `late_reply` or `unrelated_reply`.
         reason: String,
     },
     /// No reply arrived in time.
@@ -151,7 +143,6 @@ impl fmt::Display for HistoryChange {
             Self::Started(event_id) => write!(f, "started by event {event_id}"),
             Self::Succeeded(event_id) => write!(f, "succeeded with event {event_id}"),
             Self::Failed(event_id) => write!(f, "failed with event {event_id}"),
-            Self::Kept(event_id) => write!(f, "kept early event {event_id}"),
             Self::Ignored { event_id, reason } => write!(f, "ignored event {event_id}: {reason}"),
             Self::TimedOut => f.write_str("timed out"),
             Self::Stuck(reason) => write!(f, "stuck: {reason}"),
@@ -209,8 +200,6 @@ pub struct Progress {
     pub(super) state: Option<StoredState>,
     /// The IDs of the current command and its retries, oldest first.
     pub(super) commands: Vec<Uuid>,
-    /// Outside events that arrived before their step, oldest first.
-    pub(super) early: Vec<Envelope>,
     pub(super) cause: Option<Cause>,
     pub(super) requested: Option<Repair>,
     pub(super) history: Vec<HistoryEntry>,
@@ -230,11 +219,6 @@ impl Progress {
         Self { phase, stuck_reason, is_corrupt: true, ..Self::new(plan, None) }
     }
 
-    /// Creates an instance that has not started.
-    pub(crate) fn pending() -> Self {
-        Self { phase: Phase::Pending, ..Self::new(Vec::new(), None) }
-    }
-
     /// Creates an instance at its first step.
     pub(super) fn new(plan: Vec<PlannedStep>, state: Option<StoredState>) -> Self {
         Self {
@@ -243,18 +227,12 @@ impl Progress {
             position: 0,
             state,
             commands: Vec::new(),
-            early: Vec::new(),
             cause: None,
             requested: None,
             history: Vec::new(),
             stuck_reason: None,
             is_corrupt: false,
         }
-    }
-
-    /// Returns `false` for an instance that is pending, or was abandoned while it was pending.
-    pub(crate) fn has_started(&self) -> bool {
-        self.phase != Phase::Pending && !self.plan.is_empty()
     }
 
     /// Returns the phase.
@@ -310,8 +288,6 @@ impl Progress {
             None
         } else if self.is_corrupt {
             Some(CORRUPT.to_owned())
-        } else if self.phase == Phase::Pending {
-            Some("it has not started".to_owned())
         } else if repair != Repair::Abort {
             self.stuck_reason.is_none().then(|| "it is not stuck".to_owned())
         } else if self.phase == Phase::Compensating {
@@ -336,31 +312,16 @@ impl Progress {
     pub(super) fn finish(&mut self, phase: Phase, at: DateTime<Utc>) {
         (self.phase, self.state, self.requested, self.stuck_reason) = (phase, None, None, None);
         self.commands.clear();
-        for event in std::mem::take(&mut self.early) {
-            let event_id = event.context.event_id;
-            self.record(at, HistoryChange::Ignored { event_id, reason: STEP_NOT_REACHED.to_owned() });
-        }
         self.record(at, HistoryChange::Finished);
     }
 
-    /// Drops the early events and free text of a pending or finished instance. Neither has a state.
-    pub(crate) fn erase(&mut self, at: DateTime<Utc>) {
-        for event in std::mem::take(&mut self.early) {
-            self.record(at, HistoryChange::Ignored { event_id: event.context.event_id, reason: "erased".to_owned() });
-        }
+    /// Clears the free text of a finished instance, which has no state.
+    pub(crate) fn erase(&mut self) {
         for entry in &mut self.history {
             if let HistoryChange::Stuck(reason) | HistoryChange::RepairRequested { reason, .. } = &mut entry.change {
                 ERASED_TEXT.clone_into(reason);
             }
         }
-    }
-
-    /// Returns the IDs of the early events that the instance dropped when it finished.
-    pub(crate) fn dropped_events(&self) -> impl Iterator<Item = Uuid> {
-        self.history.iter().filter_map(|entry| match &entry.change {
-            HistoryChange::Ignored { event_id, reason } if reason == STEP_NOT_REACHED => Some(*event_id),
-            _ => None,
-        })
     }
 
     /// Makes the instance wait for a late reply or a repair.

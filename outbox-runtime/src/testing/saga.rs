@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::{
     db::dialect::millis,
     event::{BoxError, CAUSATION_HEADER, DomainEvent, Envelope, EventSet, Payload, to_payload},
-    saga::{Machine, Phase, Progress, Reaction, Repair, Saga, Transition, Trigger},
+    saga::{Machine, Progress, Reaction, Repair, Saga, Transition, Trigger},
 };
 
 /// Tests a [`Saga`] without a database, a broker or real time. It computes the same transitions as a consumer.
@@ -37,8 +37,7 @@ impl SagaTest {
     /// this ignores a repeated start and an unexpected reply.
     ///
     /// # Errors
-    /// Returns an error if the saga does not read `E`, if a key, state or command is invalid, or if the instance cannot
-    /// keep another early event.
+    /// Returns an error if the saga does not read `E`, or if a key, state or command is invalid.
     pub fn deliver<E: DomainEvent>(&mut self, event: &E) -> Result<(), BoxError> {
         self.handle(event, |progress| progress.commands().last().copied())
     }
@@ -64,22 +63,20 @@ impl SagaTest {
         match saga.trigger(&event) {
             None => return Err(format!("saga `{}` does not read `{}`", saga.name(), E::TYPE).into()),
             Some(Trigger::Start(start)) => {
-                let (key, _) = machine.start(start, &event, None)?;
-                let existing = self.progress(&key).cloned();
-                if existing.as_ref().is_none_or(|progress| progress.phase() == Phase::Pending) {
-                    self.apply(key, machine.start(start, &event, existing)?.1);
+                let (key, transition) = machine.start(start, &event)?;
+                if !self.instances.contains_key(&key) {
+                    self.apply(key, transition);
                 }
             }
             Some(Trigger::Reply(reply)) => {
                 let Some(key) = reply.key(&event)? else { return Ok(()) };
-                let pending = reply.is_matched_by_key.then(Progress::pending);
-                let Some(progress) = self.progress(&key).cloned().or(pending) else { return Ok(()) };
+                let Some(progress) = self.progress(&key).cloned() else { return Ok(()) };
                 if let Some(id) = command(&progress) {
                     event.context.headers.insert(CAUSATION_HEADER.to_owned(), id.to_string());
                 }
                 match machine.reply(progress, reply, &event)? {
                     Reaction::Changed(transition) => self.apply(key, transition),
-                    Reaction::Kept(progress) | Reaction::Ignored(_, Some(progress)) => {
+                    Reaction::Ignored(_, Some(progress)) => {
                         self.instances.entry(key).and_modify(|instance| instance.0 = progress);
                     }
                     Reaction::Ignored(_, None) => {}
@@ -119,7 +116,7 @@ impl SagaTest {
         }
         progress.request(repair, "test", "test", self.now);
         let transition = if progress.phase().is_finished() {
-            Transition { progress, messages: Vec::new(), timeout: None }
+            Transition { progress, message: None, timeout: None }
         } else {
             Machine::new(&self.saga, self.now).deadline(progress)?
         };
@@ -154,8 +151,8 @@ impl SagaTest {
         self.saga = saga;
     }
 
-    fn apply(&mut self, key: String, Transition { progress, messages, timeout }: Transition) {
-        for message in messages {
+    fn apply(&mut self, key: String, Transition { progress, message, timeout }: Transition) {
+        if let Some(message) = message {
             let mut event = Envelope::new(message.event_type, message.version, message.payload);
             self.saga.name().clone_into(&mut event.context.aggregate_type);
             event.context.aggregate_id.clone_from(&key);

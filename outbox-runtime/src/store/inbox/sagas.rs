@@ -10,10 +10,10 @@ use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, T
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{envelope, scope::ConsumerScope};
+use super::scope::ConsumerScope;
 use crate::{
-    db::{Column, Decode as _, Dialect, FromRow, Row as _, StoreError, autocommit, dialect::millis},
-    event::{ERASED_TEXT, Envelope, Headers},
+    db::{Column, Decode as _, Dialect, FromRow, Params, Row as _, StoreError, autocommit, dialect::millis},
+    event::{ERASED_TEXT, Headers},
     saga::{Phase, Progress},
 };
 
@@ -111,15 +111,6 @@ pub struct SagaProblems {
     pub overdue: u64,
 }
 
-/// Narrows a search for parked replies.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum ParkedFilter<'a> {
-    /// Events that result from one of these commands.
-    ReplyTo(&'a [Uuid]),
-    /// Events that this consumer has parked.
-    Consumer(&'a str),
-}
-
 /// The instances of one saga.
 #[derive(Debug)]
 pub(crate) struct Sagas {
@@ -195,13 +186,9 @@ impl Sagas {
         let (now, deadline) = (dialect.now(), dialect.after("$6"));
         let stuck_since =
             if progress.stuck_reason().is_some() { &format!("COALESCE(stuck_since, {now})") } else { "NULL" };
-        // Retention also applies to an instance that never starts.
-        let expires = progress.phase().is_finished() || progress.phase() == Phase::Pending;
-        let finished_at = if expires { now } else { "NULL" };
-        // `started_at` comes first, because MySQL's assignments see the results of earlier ones.
+        let finished_at = if progress.phase().is_finished() { now } else { "NULL" };
         let sql = format!(
-            "UPDATE consumer_sagas SET started_at = CASE WHEN phase = 'pending' THEN {now} ELSE started_at END,
-               phase = $3, step = $4, record = $5, deadline = {deadline},
+            "UPDATE consumer_sagas SET phase = $3, step = $4, record = $5, deadline = {deadline},
                stuck_reason = $7, stuck_since = {stuck_since}, finished_at = {finished_at}, revision = revision + 1
              WHERE saga_name = $1 AND saga_key = $2"
         );
@@ -299,39 +286,25 @@ impl Sagas {
         autocommit::execute(db, &statement).await.map(drop)
     }
 
-    /// Returns up to `limit` parked events of the given types, with their envelopes unless those are corrupt.
-    pub(crate) async fn parked(
+    /// Returns the ID of a parked event that has one of `event_types` and results from one of `commands`.
+    pub(crate) async fn parked_reply(
         &self,
         tx: &impl ConnectionTrait,
         event_types: &[&str],
-        filter: ParkedFilter<'_>,
-        limit: usize,
-    ) -> Result<Vec<(Uuid, Option<Envelope>)>, StoreError> {
-        let (column, allowed): (_, Vec<String>) = match filter {
-            ParkedFilter::ReplyTo(commands) => ("reply_to", commands.iter().map(Uuid::to_string).collect()),
-            // Like `NAME_FILTER`, this avoids the primary key.
-            ParkedFilter::Consumer(name) => ("substr(consumer_name, 1)", vec![name.to_owned()]),
-        };
-        if event_types.is_empty() || allowed.is_empty() {
-            return Ok(Vec::new());
+        commands: &[Uuid],
+    ) -> Result<Option<Uuid>, DbErr> {
+        if event_types.is_empty() || commands.is_empty() {
+            return Ok(None);
         }
-        let list = |first: usize, count: usize| {
-            (first..first + count).map(|number| format!("${number}")).collect::<Vec<_>>().join(", ")
-        };
+        let mut params = Params::default();
+        let types: Vec<_> = event_types.iter().map(|name| params.bind(*name)).collect();
+        let commands: Vec<_> = commands.iter().map(|id| params.bind(id.to_string())).collect();
         let sql = format!(
-            "SELECT event_id, envelope FROM consumer_parked
-             WHERE event_type IN ({}) AND {column} IN ({}) LIMIT {limit}",
-            list(1, event_types.len()),
-            list(1 + event_types.len(), allowed.len())
+            "SELECT event_id FROM consumer_parked WHERE event_type IN ({}) AND reply_to IN ({}) LIMIT 1",
+            types.join(", "),
+            commands.join(", ")
         );
-        let mut values: Vec<Value> = event_types.iter().map(|name| Value::from(*name)).collect();
-        values.extend(allowed.into_iter().map(Value::from));
-        let dialect = self.scope.dialect();
-        let mut events = Vec::new();
-        for row in tx.query_all_raw(dialect.statement(sql, values)).await? {
-            events.push((row.get("event_id")?, envelope::from_row(&row).ok()));
-        }
-        Ok(events)
+        tx.query_one_raw(self.scope.dialect().statement(sql, params.0)).await?.decode()
     }
 
     /// Returns whether an operator has retried this event of `consumer` individually.

@@ -185,7 +185,7 @@ CREATE TABLE consumer_sagas (
   saga_name varchar(64) NOT NULL,
   saga_key varchar(255) NOT NULL,
   phase varchar(16) NOT NULL CHECK (phase IN
-    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
+    ('running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
   step varchar(64) NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record longtext NOT NULL,

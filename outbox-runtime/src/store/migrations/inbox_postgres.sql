@@ -175,7 +175,7 @@ CREATE TABLE consumer_sagas (
   saga_name text COLLATE "C" NOT NULL,
   saga_key text COLLATE "C" NOT NULL,
   phase text NOT NULL CHECK (phase IN
-    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
+    ('running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
   step text NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record text NOT NULL,

@@ -447,7 +447,7 @@ CREATE TABLE consumer_sagas (
   saga_name TEXT NOT NULL,
   saga_key TEXT NOT NULL,
   phase TEXT NOT NULL CHECK (phase IN
-    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
+    ('running', 'compensating', 'completed', 'compensated', 'abandoned', 'registration')),
   step TEXT NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record TEXT NOT NULL,

@@ -126,16 +126,17 @@ async fn saga_is_erased_unless_it_is_running(db: TestDb) {
         .starts_on(|event: Enrolled| (event.id, event))
         .step("send", HOUR, |state| SendLetter { address: state.address.clone() })
         .done_on(|event: &Thanked| event.id)
-        .match_by_key::<Thanked>()
         .irreversible();
     let mut shop = Orchestrator::start(&db.conn, saga.build().unwrap()).await;
     let thanked = |id| envelope(&Thanked { id, note: "s3cr3t".into() });
     shop.broker.settle(&envelope(&enrolled("s3cr3t"))).await;
-    shop.broker.settle(&thanked(2)).await;
+    shop.broker.settle(&envelope(&Enrolled { id: 2, ..enrolled("s3cr3t") })).await;
+    let second = sagas::find(&db.conn, "letters", "2").await.unwrap().unwrap();
+    sagas::repair(&db.conn, &second, Repair::Abandon, AUDIT).await.unwrap();
     let refused = outbox(&db, &erase_command(&["letters", "1"])).await;
     assert!(refused.stderr.contains("it is running"), "{refused:?}");
 
-    // A list continues with the pending instance.
+    // A list continues with the finished instance.
     let file = export(&[["letters", "1"], ["letters", "2"]]);
     let listed = outbox(&db, &erase_command(&["--from", file.path().to_str().unwrap()])).await;
     assert!(listed.code == ExitCode::FAILURE && listed.stdout.contains("running: letters 1"), "{listed:?}");
@@ -151,8 +152,8 @@ async fn saga_is_erased_unless_it_is_running(db: TestDb) {
     shop.broker.settle(&thanked(1)).await;
     shop.stop().await;
     assert_eq!(leaks(&db).await, [""; 0]);
-    let sent = db.texts("SELECT event_type FROM outbox_events ORDER BY aggregate_sequence").await;
-    assert_eq!(sent, ["donor.send_letter", "outbox.erased"]);
+    let sent = db.texts("SELECT event_type FROM outbox_events ORDER BY aggregate_id, aggregate_sequence").await;
+    assert_eq!(sent, ["donor.send_letter", "outbox.erased"].repeat(2));
 }
 
 #[databases(sqlite, postgres, mariadb)]

@@ -1,6 +1,5 @@
 //! The procedures of the guide's chapter on shards and tenants.
 
-use checkout::events::Charged;
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, MigrateOptions, Projection, Tx,
     admin::{
@@ -30,7 +29,7 @@ use crate::{
         tally::{self, Raised, Tally, TallyEvent},
     },
     relay::long_lease_relay,
-    saga::fixture::{Orchestrator, builder, charged, envelope, find, placed, saga},
+    saga::fixture::{Orchestrator, envelope, placed, saga},
     support::{
         Kind, TestDb,
         publisher::{Failing, Recorder},
@@ -355,26 +354,6 @@ async fn saga_belongs_to_the_tenant_of_its_start_event(db: TestDb) {
     assert_eq!(db.texts("SELECT sequence_id FROM outbox_events").await, ["acme/1"]);
     // The repeated start is ignored, but that of the other tenant is kept.
     assert_eq!(db.rows("consumer_parked").await, 1);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn saga_applies_no_event_of_another_tenant_by_key(db: TestDb) {
-    let mut shop = Orchestrator::start(&db.conn, builder().match_by_key::<Charged>().build().unwrap()).await;
-    // The second order's reply precedes its start event.
-    let events = [
-        ("acme", envelope(&placed(1))),
-        ("zeta", envelope(&charged(1))),
-        ("acme", envelope(&charged(1))),
-        ("zeta", envelope(&charged(2))),
-        ("acme", envelope(&placed(2))),
-    ];
-    for ((tenant, mut event), parked) in events.into_iter().zip([0, 1, 1, 1, 2]) {
-        event.context.headers.insert(TENANT_HEADER.into(), tenant.into());
-        shop.broker.settle(&event).await;
-        assert_eq!(db.rows("consumer_parked").await, parked);
-    }
-    shop.stop().await;
-    assert_eq!(find(&db.conn, 2).await.headers[TENANT_HEADER], "zeta");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

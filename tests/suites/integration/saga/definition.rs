@@ -50,7 +50,6 @@ fn invalid_definition_names_the_step() {
         shipped().failed_on(|event: &Ship| event.order),
         refunded(charged(started("test")), HOUR).failed_on(|event: &Declined| event.order),
         charged(started("test")).compensation_failed_on(|event: &RefundFailed| event.order),
-        shipped().match_by_key::<Charged>(),
     ];
     expect![[r"
         invalid saga `a/b`: the name must have 1 to 64 ASCII letters, digits, `.`, `_` or `-`
@@ -74,6 +73,5 @@ fn invalid_definition_names_the_step() {
         invalid saga `test` at step `ship`: a command is also a start event or a reply; use a separate event type
         invalid saga `test` at step `charge`: a reply to the step follows `compensate`; move it up, or use `compensation_done_on` or `compensation_failed_on`
         invalid saga `test` at step `charge`: call `compensate` before declaring its replies
-        invalid saga `test`: declare `card.charge_succeeded` as a reply before calling `match_by_key`
     "]].assert_eq(&mistakes.map(|builder| format!("{}\n", builder.build().unwrap_err())).concat());
 }

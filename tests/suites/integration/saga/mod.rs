@@ -3,7 +3,6 @@
 mod definition;
 pub mod fixture;
 mod operations;
-mod outside;
 mod replies;
 mod runtime;
 mod transitions;
