@@ -1,4 +1,4 @@
-//! Reports on past erasures of personal data.
+//! Erasures of personal data and their reports, for `outbox-cli`. These items can change in any release.
 //!
 //! [`Append::erase`](crate::aggregate::Append::erase) describes what an erasure does.
 
@@ -6,16 +6,17 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use super::{error::AdminError, migrations::installed_schemas, repair::Audit};
-pub use crate::store::{
-    inbox::erasure::{ErasureState, Omission},
-    outbox::erasure::ErasedAggregate,
-};
+pub use crate::store::{inbox::erasure::ErasureState, outbox::erasure::ErasedAggregate};
 use crate::{
     aggregate::{EraseRequest, Erasure, SaveError, erase_aggregate},
     db::{StoreError, Tx, read_committed},
     event::{AggregateDescriptor, Erased, MAX_AGGREGATE_ID, Payload as _, TENANT_HEADER, erase_headers},
     store::{
-        inbox::{erasure::progress, registry, sagas::Sagas},
+        inbox::{
+            erasure::{Omission, progress},
+            registry,
+            sagas::Sagas,
+        },
         migrations::Schema,
         outbox::{
             append::intern,
@@ -30,7 +31,6 @@ use crate::{
 
 /// The options of [`erase`]. Both are off by default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct EraseOptions {
     /// Erases only the events of the current [tenant](crate::aggregate::with_tenant), or those without one, even if
     /// the ID has others. Use it for events from before the aggregate was declared with `tenant`, and to repeat the
@@ -80,7 +80,6 @@ pub struct ConsumerErasure {
 /// # Errors
 /// Returns [`AdminError::InvalidAudit`], [`AdminError::UnknownAggregate`], [`AdminError::SagaRunning`],
 /// [`AdminError::SagaTenant`], [`AdminError::Erase`] or [`AdminError::Store`].
-#[doc(hidden)]
 pub async fn erase(
     db: &DatabaseConnection,
     aggregate_type: &str,

@@ -1,16 +1,11 @@
 //! Inspection and repair of [saga](crate::saga) instances, in the database of the consumer that runs them.
 //!
 //! ```
-//! use outbox_runtime::{admin::{AdminError, repair::Audit, sagas::{self, SagaFilter}}, saga::Repair};
+//! use outbox_runtime::{admin::{AdminError, repair::Audit, sagas}, saga::Repair};
 //!
-//! async fn retry_stuck_checkouts(db: &sea_orm::DatabaseConnection) -> Result<(), AdminError> {
-//!     let mut filter = SagaFilter::default();
-//!     filter.name = Some("checkout");
-//!     filter.stuck = true;
-//!     let audit = Audit::new("ada", "the payment service is back");
-//!     for listed in sagas::list(db, &filter, 100).await? {
-//!         let Some(instance) = sagas::find(db, &listed.name, &listed.key).await? else { continue };
-//!         sagas::repair(db, &instance, Repair::Retry, audit).await?;
+//! async fn retry_checkout(db: &sea_orm::DatabaseConnection, key: &str) -> Result<(), AdminError> {
+//!     if let Some(instance) = sagas::find(db, "checkout", key).await? {
+//!         sagas::repair(db, &instance, Repair::Retry, Audit::new("ada", "the payment service is back")).await?;
 //!     }
 //!     Ok(())
 //! }
@@ -23,9 +18,9 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use uuid::Uuid;
 
 use super::{error::AdminError, repair::Audit};
+pub use crate::store::inbox::sagas::SagaInstance;
 #[doc(hidden)]
-pub use crate::store::inbox::sagas::SagaProblems;
-pub use crate::store::inbox::sagas::{SagaFilter, SagaInstance, SagaSummary};
+pub use crate::store::inbox::sagas::{SagaFilter, SagaProblems, SagaSummary};
 use crate::{
     db::{Dialect, StoreError, Tx, read_committed},
     saga::Repair,
@@ -41,6 +36,7 @@ use crate::{
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if the query fails.
+#[doc(hidden)]
 pub async fn list(
     db: &DatabaseConnection,
     filter: &SagaFilter<'_>,

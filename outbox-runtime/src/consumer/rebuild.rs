@@ -15,13 +15,13 @@ use super::{
     startup,
     types::Halt,
 };
+pub use crate::store::inbox::erasure::Omission;
 use crate::{
     db::{PROBE, StoreError, Tx, is_outage, read_committed},
     event::{BoxError, UNREADABLE_EVENT},
     fault::{Mutation, is_mutated},
     store::{
         inbox::{
-            erasure::Omission,
             instances::ConsumerState,
             parse_key,
             record::{Record, Stage},
