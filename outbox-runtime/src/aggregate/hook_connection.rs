@@ -80,7 +80,4 @@ impl ConnectionTrait for HookConnection<'_> {
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
         self.track(self.raw().await?.query_all_raw(statement)).await
     }
-    fn support_returning(&self) -> bool {
-        self.tx.support_returning()
-    }
 }

@@ -161,22 +161,10 @@ pub(super) fn same_row<M: ModelTrait>(a: &M, b: &M) -> bool {
     <M::Entity as EntityTrait>::Column::iter().all(|column| a.get(column) == b.get(column))
 }
 
-/// Returns whether the model has an auto-increment key of 0.
+/// Returns whether the model has an auto-increment key of 0. The SQL literal covers every integer type.
 pub(super) fn has_zero_key<M: ModelTrait>(model: &M) -> bool {
     <M::Entity as EntityTrait>::PrimaryKey::auto_increment()
-        && matches!(
-            model.get_primary_key_value(),
-            ValueTuple::One(
-                Value::TinyInt(Some(0))
-                    | Value::SmallInt(Some(0))
-                    | Value::Int(Some(0))
-                    | Value::BigInt(Some(0))
-                    | Value::TinyUnsigned(Some(0))
-                    | Value::SmallUnsigned(Some(0))
-                    | Value::Unsigned(Some(0))
-                    | Value::BigUnsigned(Some(0))
-            )
-        )
+        && matches!(model.get_primary_key_value(), ValueTuple::One(key) if key.to_string() == "0")
 }
 
 /// Returns a row in which the columns that differ from `loaded` are `Set`. Without `loaded`, all columns are.

@@ -376,10 +376,7 @@ pub(super) fn build_timers(
         };
         // The event's tenant selects its sequence when it fires.
         let key = with_tenant_prefix(aggregate_id, &event.headers).into_owned();
-        let NewEvent { aggregate_id, schema_version, payload, headers, .. } = event;
-        let (aggregate_type, event_type) = (aggregate.to_owned(), event.event_type.to_owned());
-        let timer =
-            NewTimer { name, due_at, aggregate_type, aggregate_id, event_type, schema_version, payload, headers };
+        let timer = NewTimer { name, due_at, event };
         changes.push((Owner::new(aggregate, sequence_name, key), TimerChange::Schedule(Box::new(timer))));
     }
     Ok(changes)

@@ -359,9 +359,6 @@ impl ConnectionTrait for TransactionGuard {
         let statement = self.prepare(statement)?;
         self.run(|tx| async move { tx.query_all_raw(statement).await }).await
     }
-    fn support_returning(&self) -> bool {
-        self.tx.support_returning()
-    }
 }
 
 /// Keeps a top-level transaction open until all savepoints and statements that share its connection are dropped.

@@ -542,9 +542,6 @@ impl ConnectionTrait for Tx {
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
         self.track(self.raw().await?.query_all_raw(statement)).await
     }
-    fn support_returning(&self) -> bool {
-        self.inner.support_returning()
-    }
 }
 
 impl sea_orm::StreamTrait for Tx {

@@ -9,12 +9,12 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{
-    append::{INSERT_SEQUENCE, OWN_ID, dialect_of},
+    append::{INSERT_SEQUENCE, NewEvent, OWN_ID, dialect_of},
     repair::audit_entry,
 };
 use crate::{
     db::{Decode as _, Dialect, FromRow, Params, Row as _, StoreError, TxError, autocommit, begin, read_committed},
-    event::{Headers, is_shared_sequence, names_of, sequence_id},
+    event::{is_shared_sequence, names_of, sequence_id},
 };
 
 const SELECT: &str = "SELECT timer_id, name, aggregate_type, aggregate_id, aggregate_key, event_type, due_at";
@@ -95,12 +95,8 @@ impl Owner {
 pub(crate) struct NewTimer {
     pub(crate) name: String,
     pub(crate) due_at: DateTime<Utc>,
-    pub(crate) aggregate_type: String,
-    pub(crate) aggregate_id: String,
-    pub(crate) event_type: String,
-    pub(crate) schema_version: u16,
-    pub(crate) payload: serde_json::Value,
-    pub(crate) headers: Headers,
+    /// Firing gives the event a new ID and time.
+    pub(crate) event: NewEvent,
 }
 
 #[derive(Clone, Debug)]
@@ -148,15 +144,15 @@ async fn upsert(
     dialect: Dialect,
     key: [Value; 2],
     sequence: [Value; 2],
-    timer: &NewTimer,
+    NewTimer { name, due_at, event }: &NewTimer,
 ) -> Result<(), DbErr> {
     let mut params = Params::default();
     let [key, sequence] = [key, sequence].map(|pair| pair.map(|value| params.bind(value)).join(", "));
-    let (name, timer_id) = (params.bind(&timer.name), params.bind(dialect.uuid(Uuid::now_v7())));
-    let due_at = params.bind(dialect.timestamp(timer.due_at));
-    let (aggregate_type, aggregate_id) = (params.bind(&timer.aggregate_type), params.bind(&timer.aggregate_id));
-    let (event_type, version) = (params.bind(&timer.event_type), params.bind(i32::from(timer.schema_version)));
-    let (payload, headers) = (params.bind(timer.payload.clone()), params.bind(json!(timer.headers)));
+    let (name, timer_id) = (params.bind(name), params.bind(dialect.uuid(Uuid::now_v7())));
+    let due_at = params.bind(dialect.timestamp(*due_at));
+    let (aggregate_type, aggregate_id) = (params.bind(event.aggregate_type), params.bind(&event.aggregate_id));
+    let (event_type, version) = (params.bind(event.event_type), params.bind(i32::from(event.schema_version)));
+    let (payload, headers) = (params.bind(event.payload.clone()), params.bind(json!(event.headers)));
     let into = format!(
         "INTO outbox_timers (owner, aggregate_key, sequence_name, sequence_id, name, timer_id, due_at, fire_at,
            aggregate_type, aggregate_id, event_type, schema_version, payload, headers)
