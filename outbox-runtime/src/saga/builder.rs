@@ -260,9 +260,9 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     /// Sets how long finished instances and their history are kept. By default they are kept forever.
     ///
-    /// This also applies to [pending](Phase::Pending) instances. A key can be used again after its instance is
-    /// deleted. If the key has been used, a start event that is older than `retention` may belong to the deleted
-    /// instance, so the consumer quarantines it until an operator retries it by its ID or skips it.
+    /// A key can be used again after its instance is deleted. If the key has been used, a start event that is older
+    /// than `retention` may belong to the deleted instance, so the consumer quarantines it until an operator retries it
+    /// by its ID or skips it.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.definition.retention = Some(retention);
         self
