@@ -43,7 +43,6 @@ mod expiry;
 mod gate;
 mod handler;
 mod heartbeat;
-mod idle;
 mod inbox;
 mod instance;
 mod key;

@@ -3,7 +3,7 @@
 //! A paused instance stays connected and stops reading. To the broker, this resembles an outage of the database, which
 //! every source survives. The poll for due retries also reads the pause, so deliveries do not check it.
 
-use std::{mem, pin::pin, sync::Arc, time::Duration};
+use std::{mem, pin::pin, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tokio::{
@@ -12,9 +12,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    idle::SharedPoll, instance::Instance, retry::UNRESPONSIVE_AFTER, status::OutageGuard, types::AggregateKey,
-};
+use super::{instance::Instance, retry::UNRESPONSIVE_AFTER, status::OutageGuard, types::AggregateKey};
 use crate::{
     db::StoreError,
     telemetry::{chain, quiet},
@@ -40,7 +38,6 @@ enum PollResult {
 
 pub(super) struct Poller<'a> {
     instance: &'a Instance,
-    shared: Arc<SharedPoll>,
     /// Causes an early poll, because a new retry may be due before the next regular one.
     retry_wakeup: &'a Notify,
     stop: CancellationToken,
@@ -48,7 +45,7 @@ pub(super) struct Poller<'a> {
 
 impl<'a> Poller<'a> {
     pub(super) fn new(instance: &'a Instance, retry_wakeup: &'a Notify, stop: CancellationToken) -> Self {
-        Self { instance, shared: SharedPoll::of(&instance.db), retry_wakeup, stop }
+        Self { instance, retry_wakeup, stop }
     }
 
     /// Waits for due aggregates, or returns an empty list once stopped, paused or resumed. Set `throttle` if the
@@ -60,13 +57,13 @@ impl<'a> Poller<'a> {
 
     async fn poll_until_due(&self, mut delay: Duration, limit: u32) -> Vec<AggregateKey> {
         let (mut outage, mut starved) = (None, None);
-        let (mut expect_due, mut is_idle) = (true, false);
+        let mut expect_due = true;
         loop {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return Vec::new(),
                 () = sleep(delay) => {}
-                () = self.retry_wakeup.notified() => is_idle = false,
+                () = self.retry_wakeup.notified() => {}
             }
             let connection = tokio::select! {
                 permit = timeout(MAX_QUOTA_WAIT, self.instance.quota.acquire()) => permit,
@@ -74,7 +71,7 @@ impl<'a> Poller<'a> {
             };
             let is_starved = connection.is_err() && self.instance.quota.is_crowded_out();
             drop(mem::replace(&mut starved, is_starved.then(|| self.instance.status.stall_guard())));
-            let mut query = pin!(quiet(self.poll(limit, mem::take(&mut expect_due), &mut is_idle)));
+            let mut query = pin!(quiet(self.query(limit, mem::take(&mut expect_due))));
             let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
                 result
             } else {
@@ -99,22 +96,6 @@ impl<'a> Poller<'a> {
                 }
             };
         }
-    }
-
-    /// Uses the pool's shared poll if `is_idle`, and otherwise this consumer's own queries. Updates `is_idle`.
-    async fn poll(&self, limit: u32, expect_due: bool, is_idle: &mut bool) -> Result<PollResult, StoreError> {
-        let Instance { name, db, status, .. } = self.instance;
-        if mem::take(is_idle)
-            && !status.is_paused()
-            && let Some(remaining) = Box::pin(self.shared.idle_for(db, name, POLL_INTERVAL)).await?
-        {
-            *is_idle = true;
-            return Ok(PollResult::Wait(remaining));
-        }
-        let result = self.query(limit, expect_due).await?;
-        // After a whole interval, every shared result is newer than this one.
-        *is_idle = matches!(result, PollResult::Wait(remaining) if remaining >= POLL_INTERVAL);
-        Ok(result)
     }
 
     /// Reports the cause of a slow or failed poll.

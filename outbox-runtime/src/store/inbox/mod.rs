@@ -32,7 +32,7 @@ use self::{
     parked::ParkedEvents, positions::Positions, processed::ProcessedEvents, registry::Registry, scope::ConsumerScope,
 };
 pub(crate) use self::{
-    parked::{ParkReason, ParkState, ParkedEntry, RetryOrder, idle_consumers},
+    parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
     positions::{FastPath, PositionLock},
     scope::{after_name, parse_key},
 };

@@ -20,20 +20,6 @@ use crate::{
     store::quarantine::error_group,
 };
 
-/// Returns the names of consumers that are not paused and have no scheduled retry. On MySQL, omits those with any
-/// parked event.
-pub(crate) async fn idle_consumers(db: &DatabaseConnection) -> Result<Vec<String>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    // MySQL has no partial index, and would read all of a consumer's blocked events.
-    let scheduled = if dialect == Dialect::MySql { "" } else { "AND p.retry_at IS NOT NULL ORDER BY p.retry_at" };
-    let sql = format!(
-        "SELECT l.consumer_name FROM consumer_registry l
-         WHERE (SELECT 1 FROM consumer_parked p WHERE p.consumer_name = l.consumer_name {scheduled} LIMIT 1) IS NULL
-           AND l.paused_at IS NULL"
-    );
-    autocommit::fetch_all(db, &dialect.statement(sql, [])).await
-}
-
 /// Why an event is parked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case", const_into_str)]

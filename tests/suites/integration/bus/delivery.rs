@@ -240,32 +240,6 @@ async fn service_runs_on_a_single_connection() {
     service.stop().await.unwrap();
 }
 
-#[stage(extended)]
-#[tokio::test]
-async fn idle_consumers_share_the_poll_for_retries() {
-    let db = TestDb::new(Kind::Sqlite).await;
-    let (pool, statements) = db.connect_recording().await;
-    let mut service = Service::builder(pool.clone(), DatabaseBus::new(pool)).without_relay();
-    for index in 0..10 {
-        service = service.consumer(&format!("consumer-{index}"), |consumer| consumer.on(record));
-    }
-    let service = service.start().await.unwrap();
-    until_instances(&db, 10).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let started = tokio::time::Instant::now();
-    statements.try_iter().for_each(drop);
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    let polls = statements.try_iter().filter(|statement| statement.sql.contains("consumer_parked")).count();
-    assert!(polls as u64 <= 2 * (started.elapsed().as_secs() + 1), "{polls} polls");
-
-    let mut status = service.status().consumer("consumer-3").unwrap();
-    admin::pause_consumer(&db.conn, "consumer-3", crate::support::RETRY).await.unwrap();
-    within(status.wait_for(|status| status.paused)).await.map(drop).unwrap();
-    admin::resume_consumer(&db.conn, "consumer-3", crate::support::RETRY).await.unwrap();
-    within(status.wait_for(|status| !status.paused)).await.map(drop).unwrap();
-    service.stop().await.unwrap();
-}
-
 #[tokio::test]
 #[ignore = "counts polls, which any save in the process causes"]
 async fn sources_share_their_moves_reads_and_polls() {
