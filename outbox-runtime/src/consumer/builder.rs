@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    config::{Config, MAX_BATCH_SIZE, MAX_CONCURRENCY, OlderVersions, OrderPolicy, UnknownTypes},
+    config::{Config, MAX_BATCH_SIZE, MAX_CONCURRENCY, OrderPolicy},
     control::{ConsumerControl, ConsumerTask},
     delivery::Delivery,
     effects::Effects,
@@ -461,8 +461,8 @@ impl<K: 'static> ConsumerBuilder<K> {
             settings,
             [
                 gap_alert_after,
-                unknown_types,
-                older_versions,
+                park_unknown_types,
+                skip_older_versions,
                 upgrade_retry_interval,
                 concurrency,
                 rate_limit,
@@ -505,16 +505,26 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Sets the policy for event types that no handler accepts. Defaults to [`UnknownTypes::Skip`].
-    pub fn unknown_types(mut self, policy: UnknownTypes) -> Self {
-        self.config.unknown_types = policy;
+    /// Sets whether to park an event whose type is in none of the event sets. It then blocks its aggregate until an
+    /// instance that handles the type is deployed. Use this if the consumer must handle every event from its source.
+    ///
+    /// Defaults to `false`, which skips the event and counts it in [`ConsumerStatus::ignored`]. A handler that is added
+    /// later receives it only through a [verification](crate::admin::verify).
+    ///
+    /// The event is always parked if another release of the consumer has handled its type, as in a rollout or after a
+    /// rollback, until the type is [dropped](Self::drop_event_type). This does not cover the types of a manual
+    /// [`EventSet`] implementation.
+    pub fn park_unknown_types(mut self, enabled: bool) -> Self {
+        self.config.parks_unknown_types = enabled;
         self
     }
 
-    /// Sets the policy for events that are older than `#[event(since = …)]` allows. Defaults to
-    /// [`OlderVersions::Quarantine`].
-    pub fn older_versions(mut self, policy: OlderVersions) -> Self {
-        self.config.older_versions = policy;
+    /// Sets whether to skip the handlers whose `#[event(since = …)]` excludes an event's version. If that leaves none,
+    /// the event is counted in [`ConsumerStatus::ignored`].
+    ///
+    /// Defaults to `false`, which quarantines the event until it is [repaired](crate::admin::repair).
+    pub fn skip_older_versions(mut self, enabled: bool) -> Self {
+        self.config.skips_older_versions = enabled;
         self
     }
 

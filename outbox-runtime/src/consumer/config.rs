@@ -43,8 +43,8 @@ pub(super) struct Config {
     pub(super) retries: RetryPolicy,
     pub(super) gap_alert_after: Duration,
     pub(super) upgrade_retry_interval: Duration,
-    pub(super) unknown_types: UnknownTypes,
-    pub(super) older_versions: OlderVersions,
+    pub(super) parks_unknown_types: bool,
+    pub(super) skips_older_versions: bool,
     pub(super) order: OrderPolicy,
     pub(super) start_from: Option<StartFrom>,
     pub(super) join_mid_stream: Option<bool>,
@@ -93,7 +93,7 @@ impl Config {
     pub(super) fn resolve_aggregates(&self) -> Option<BTreeSet<String>> {
         let emitters: Vec<_> = self.event_types.iter().map(|name| emitters(name)).collect();
         let is_unknown = emitters.is_empty() || emitters.iter().any(Vec::is_empty);
-        if self.unknown_types == UnknownTypes::Park || (is_unknown && self.aggregates.is_none()) {
+        if self.parks_unknown_types || (is_unknown && self.aggregates.is_none()) {
             return None;
         }
         let mut names = self.aggregates.clone().unwrap_or_default();
@@ -149,8 +149,8 @@ impl Default for Config {
             retries: RetryPolicy::default(),
             gap_alert_after: Duration::from_mins(1),
             upgrade_retry_interval: Duration::from_mins(1),
-            unknown_types: UnknownTypes::default(),
-            older_versions: OlderVersions::default(),
+            parks_unknown_types: false,
+            skips_older_versions: false,
             order: OrderPolicy::default(),
             start_from: None,
             join_mid_stream: None,
@@ -291,36 +291,4 @@ impl fmt::Debug for Reconciler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reconciler").finish_non_exhaustive()
     }
-}
-
-/// How a consumer treats an event that is older than a handler's `#[event(since = …)]` allows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
-pub enum OlderVersions {
-    /// Quarantines the event, which blocks its aggregate until it is [repaired](crate::admin::repair).
-    #[default]
-    Quarantine,
-    /// Calls only the handlers that can read the event, and advances the position. If there are none, counts the event
-    /// in [`ConsumerStatus::ignored`](crate::consumer::ConsumerStatus::ignored).
-    Skip,
-}
-
-/// How a consumer treats an event whose type is in none of its event sets.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
-pub enum UnknownTypes {
-    /// Skips the event and counts it in [`ConsumerStatus::ignored`](crate::consumer::ConsumerStatus::ignored). A
-    /// handler that is added later receives it only through a [verification](crate::admin::verify).
-    ///
-    /// If another release of the consumer has handled the type, as in a rollout or after a rollback, the event is parked
-    /// instead, until the type is [dropped](crate::consumer::ConsumerBuilder::drop_event_type). This does not cover the
-    /// types of a manual [`EventSet`](crate::EventSet) implementation.
-    #[default]
-    Skip,
-    /// Parks the event, which blocks its aggregate until an instance that handles the type is deployed. Use this if the
-    /// consumer must handle every event from its source. See
-    /// [`ConsumerBuilder::upgrade_retry_interval`](crate::consumer::ConsumerBuilder::upgrade_retry_interval).
-    Park,
 }

@@ -18,7 +18,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use tracing::{Instrument as _, Span};
 
 use super::{
-    config::{Config, OlderVersions},
+    config::Config,
     delivery::Delivery,
     effects::{EffectContext, Effects},
     error::{ConsumerError, HandlerError, permanent},
@@ -500,12 +500,12 @@ fn with_deliveries<E>(parts: Vec<E>, delivery: &Delivery) -> Vec<(E, Delivery)> 
 #[derive(Debug)]
 pub(super) struct Decoder {
     upcasters: LocalUpcasters,
-    older_versions: OlderVersions,
+    skips_older_versions: bool,
 }
 
 impl Decoder {
     pub(super) fn new(config: &Config) -> Self {
-        Self { upcasters: config.upcasters.clone(), older_versions: config.older_versions }
+        Self { upcasters: config.upcasters.clone(), skips_older_versions: config.skips_older_versions }
     }
 
     /// Decodes an event into its parts. There are none unless the set `E` accepts it.
@@ -513,9 +513,7 @@ impl Decoder {
         match self.upcasters.scope(|| E::decode(event)) {
             Ok(parts) => Ok((Handling::Accepted, parts)),
             Err(DecodeError::UnknownType { .. }) => Ok((Handling::UnknownType, Vec::new())),
-            Err(DecodeError::OlderVersion { .. }) if self.older_versions == OlderVersions::Skip => {
-                Ok((Handling::Skipped, Vec::new()))
-            }
+            Err(DecodeError::OlderVersion { .. }) if self.skips_older_versions => Ok((Handling::Skipped, Vec::new())),
             Err(error) => Err(Failure::Decode(error)),
         }
     }

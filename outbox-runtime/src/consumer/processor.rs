@@ -24,7 +24,6 @@ use tracing::Instrument as _;
 
 use super::{
     batching::{BatchLimits, BatchSize, time_limit},
-    config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
     erasure::{Rejection, rejection},
@@ -390,7 +389,7 @@ impl Processor {
 
     /// Returns whether processing the event only advances its position.
     pub(super) fn ignores(&self, event: &Envelope) -> bool {
-        self.instance.config.unknown_types == UnknownTypes::Skip
+        !self.instance.config.parks_unknown_types
             && !event.event_type.starts_with("outbox.")
             && !self.instance.config.event_types.contains(ANY_EVENT_TYPE)
             && !self.has_handler(event)
@@ -426,7 +425,7 @@ impl Processor {
             Ok(Handling::Skipped) => return Ok(Outcome::Ignored { info, more_due, continuity }),
             // The library's own events never need a handler.
             Ok(Handling::UnknownType)
-                if self.instance.config.unknown_types == UnknownTypes::Skip
+                if !self.instance.config.parks_unknown_types
                     || event.event_type == SKIPPED_EVENT
                     || is_erasure(event) =>
             {

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    config::{Config, OlderVersions},
+    config::Config,
     error::{ConsumerError, permanent},
     status::{ConsumerStatus, StatusReporter},
     types::{Failure, Handling},
@@ -58,7 +58,7 @@ pub(super) struct SagaRunner {
     consumer: String,
     store: Sagas,
     upcasters: LocalUpcasters,
-    older_versions: OlderVersions,
+    skips_older_versions: bool,
     upgrade_retry_interval: Duration,
 }
 
@@ -77,7 +77,7 @@ impl SagaRunner {
             saga,
             consumer: consumer.to_owned(),
             upcasters: config.upcasters.clone(),
-            older_versions: config.older_versions,
+            skips_older_versions: config.skips_older_versions,
             upgrade_retry_interval: config.upgrade_retry_interval,
         })
     }
@@ -145,9 +145,7 @@ impl SagaRunner {
                     metrics::count_saga_ignored(&status.database(), saga, reason);
                     Ok(Handling::Skipped)
                 }
-                Err(Failure::Decode(DecodeError::OlderVersion { .. }))
-                    if self.older_versions == OlderVersions::Skip =>
-                {
+                Err(Failure::Decode(DecodeError::OlderVersion { .. })) if self.skips_older_versions => {
                     Ok(Handling::Skipped)
                 }
                 Err(failure) => Err(failure),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::config::{OlderVersions, OrderPolicy, UnknownTypes};
+use super::config::OrderPolicy;
 use crate::{backoff::RetrySettings, retention::CleanupSettings, settings::optional_duration, transport::StartFrom};
 
 /// A consumer's options from a configuration file, for
@@ -18,7 +18,7 @@ use crate::{backoff::RetrySettings, retention::CleanupSettings, settings::option
 ///     "concurrency": 4,
 ///     "handler_timeout": "10s",
 ///     "retries": { "max_attempts": 5 },
-///     "unknown_types": "park",
+///     "park_unknown_types": true,
 /// }))?;
 /// # Ok::<(), serde_json::Error>(())
 /// ```
@@ -29,8 +29,8 @@ pub struct ConsumerSettings {
     pub(super) order: Option<OrderPolicy>,
     #[serde(deserialize_with = "optional_duration")]
     pub(super) gap_alert_after: Option<Duration>,
-    pub(super) unknown_types: Option<UnknownTypes>,
-    pub(super) older_versions: Option<OlderVersions>,
+    pub(super) park_unknown_types: Option<bool>,
+    pub(super) skip_older_versions: Option<bool>,
     #[serde(deserialize_with = "optional_duration")]
     pub(super) upgrade_retry_interval: Option<Duration>,
     pub(super) concurrency: Option<usize>,

@@ -81,7 +81,7 @@ pub struct ConsumerStatus {
     pub ignored: u64,
     /// Events that were parked, for any reason.
     pub parked: u64,
-    /// Events that were parked for their newer schema version or [unknown type](crate::consumer::UnknownTypes).
+    /// Events that were parked for their newer schema version or unknown type.
     pub parked_for_upgrade: u64,
     /// Failed attempts that counted towards an event's retry limit.
     pub failures: u64,

@@ -40,7 +40,7 @@ pub enum DecodeError {
     /// The event has an older schema version than `#[event(since = …)]` allows.
     #[error(
         "`{event_type}` version {found} is older than the oldest supported version {oldest}; lower `since`, or skip \
-         such events with `OlderVersions::Skip`"
+         such events with `skip_older_versions`"
     )]
     #[non_exhaustive]
     OlderVersion {

@@ -15,7 +15,7 @@ use outbox_runtime::{
         verify::Verify,
     },
     aggregate::{NotCancelSafe, SaveError, with_tenant},
-    consumer::{GapAction, OrderPolicy, UnknownTypes, effects::CallError, permanent},
+    consumer::{GapAction, OrderPolicy, effects::CallError, permanent},
     event::Erased,
     prelude::*,
     relay::QuarantinePolicy,
@@ -564,7 +564,7 @@ async fn marker_follows_an_original_that_a_relay_has_buffered(kind: Kind) {
 
     // This consumer has no handler for the marker.
     let strict = Consumer::builder(clinic.db.conn.clone(), "strict")
-        .unknown_types(UnknownTypes::Park)
+        .park_unknown_types(true)
         .on(async |_: Admitted, _: Delivery, _: &Tx| Ok(()));
     Box::pin(clinic.run(strict, &events, &[])).await;
     clinic.consume(&events, &[]).await;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
-    consumer::UnknownTypes,
     prelude::*,
     testing::{TestError, advance_clock, deliver_pending},
 };
@@ -96,7 +95,7 @@ async fn event_that_would_be_parked_is_reported_by_every_call() {
     fixtures::create_tables(&db).await;
     let mut tally = Tally::open(1, 5);
     tally.save(&db.conn).await.unwrap();
-    let strict = payments(&db).unknown_types(UnknownTypes::Park);
+    let strict = payments(&db).park_unknown_types(true);
     assert!(matches!(deliver_pending(&db.conn, [strict]).await, Err(TestError::Event { .. })));
 
     // `accounts` misses the first event.

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-use outbox_runtime::{Consumer, Delivery, Envelope, EventSet, Tx, consumer::UnknownTypes, event::DecodeError};
+use outbox_runtime::{Consumer, Delivery, Envelope, EventSet, Tx, event::DecodeError};
 use sea_orm::{ConnectionTrait, TransactionSession, TransactionTrait};
 
 use super::fixture::*;
@@ -158,7 +158,7 @@ async fn newer_version_is_applied_by_running_upgraded_instance(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn unknown_type_can_be_parked_until_upgrade(db: TestDb) {
     make_ledger(&db.conn).await;
-    let strict = || Consumer::builder(db.conn.clone(), "billing").unknown_types(UnknownTypes::Park);
+    let strict = || Consumer::builder(db.conn.clone(), "billing").park_unknown_types(true);
     let old = strict().on(add::<1>);
     let (status, (mut broker, source)) = (old.status(), Broker::new());
     let run = tokio::spawn(old.run(source));

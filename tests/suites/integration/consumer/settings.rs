@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Consumer, RetryPolicy,
-    consumer::{ConsumerBuilder, ConsumerSettings, OlderVersions, OrderPolicy, UnknownTypes},
+    consumer::{ConsumerBuilder, ConsumerSettings, OrderPolicy},
     retention::CleanupConfig,
     transport::StartFrom,
 };
@@ -26,8 +26,8 @@ fn every_key_has_the_effect_of_its_method() {
         .retries(RetryPolicy::default().max_attempts(2))
         .order(OrderPolicy::Reject)
         .gap_alert_after(seconds(3))
-        .unknown_types(UnknownTypes::Park)
-        .older_versions(OlderVersions::Skip)
+        .park_unknown_types(true)
+        .skip_older_versions(true)
         .upgrade_retry_interval(seconds(4))
         .concurrency(5)
         .handler_timeout(seconds(6))
@@ -46,8 +46,8 @@ fn every_key_has_the_effect_of_its_method() {
         "retries": { "max_attempts": 2 },
         "order": "reject",
         "gap_alert_after": "3s",
-        "unknown_types": "park",
-        "older_versions": "skip",
+        "park_unknown_types": true,
+        "skip_older_versions": true,
         "upgrade_retry_interval": "4s",
         "concurrency": 5,
         "handler_timeout": "6s",

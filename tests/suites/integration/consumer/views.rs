@@ -4,7 +4,6 @@ use outbox_runtime::{
     Envelope,
     admin::repair::{self, Audit, Target},
     aggregate::NotCancelSafe,
-    consumer::{OlderVersions, UnknownTypes},
     event::{COMPATIBLE_VERSION_HEADER, CloudEvents, DecodeError},
     prelude::*,
 };
@@ -150,8 +149,8 @@ async fn older_event_is_quarantined_until_replaced_by_compatible_version(db: Tes
 async fn skipped_older_event_is_counted_and_advances_position(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .unknown_types(UnknownTypes::Park)
-        .older_versions(OlderVersions::Skip)
+        .park_unknown_types(true)
+        .skip_older_versions(true)
         .effects(async |_: Recent, _: Delivery, _: Effects| Ok(()))
         .on(add_recent);
     let mut status = consumer.status();
@@ -167,7 +166,7 @@ async fn skipped_older_event_is_counted_and_advances_position(db: TestDb) {
 async fn skipped_older_event_reaches_handlers_that_read_it(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .older_versions(OlderVersions::Skip)
+        .skip_older_versions(true)
         .on(add_recent)
         .on(async |_: Envelope, delivery: Delivery, tx: &Tx| add::<1>(Added { amount: 1 }, delivery, tx).await);
     let (mut broker, source) = Broker::new();
