@@ -51,8 +51,7 @@ async fn main() -> Result<(), BoxError> {
 
     let bus = LocalBus::new(["notices"])?;
     let (day, source) = (Duration::from_hours(24), bus.source("notices")?);
-    let notices =
-        Consumer::builder(db.clone(), "notices").redelivery_window(day).inbox_retention(day).on(notice::write);
+    let notices = Consumer::builder(db.clone(), "notices").inbox_retention(day).on(notice::write);
     let notices = notices.start_from(StartFrom::Beginning).start(source).await?;
     // The consumer stops with the last handle of the bus, which must therefore outlive the relay.
     let broker = Broker { bus: bus.clone(), fault };

@@ -473,7 +473,6 @@ impl<K: 'static> ConsumerBuilder<K> {
                 lease,
                 accept_foreign_events,
                 accept_producers,
-                redelivery_window,
                 inbox_retention
             ]
         );
@@ -711,32 +710,14 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Declares how long after an event a duplicate can still arrive, through redelivery or a replay. This is the lower
-    /// bound for [`inbox_retention`](Self::inbox_retention) and has no default.
-    #[doc(alias = "deduplication window")]
-    pub fn redelivery_window(mut self, window: Duration) -> Self {
-        self.config.retention.redelivery_window = Some(window);
-        self
-    }
-
     /// Sets how long the IDs of processed events are kept, by the database clock. By default they are kept forever.
-    /// Requires a [`redelivery_window`](Self::redelivery_window) that is no longer than `retention`.
+    /// Choose a time after which no duplicate can arrive, through redelivery or a replay. It should exceed the broker's
+    /// retention.
     ///
     /// One instance at a time deletes expired rows, using one pooled connection. Positions and the rows of parked
     /// events never expire, so an ordered consumer does not apply a late duplicate again. However, it parks the
     /// duplicate as a [sequence conflict](ConsumerStatus::conflicts), which blocks the aggregate until it is repaired.
-    ///
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// # fn build(db: sea_orm::DatabaseConnection) {
-    /// let day = Duration::from_hours(24);
-    /// let consumer = outbox_runtime::Consumer::builder(db, "billing")
-    ///     .redelivery_window(7 * day) // The broker's retention.
-    ///     .inbox_retention(14 * day);
-    /// # drop(consumer);
-    /// # }
-    /// ```
+    #[doc(alias("deduplication window", "redelivery window"))]
     pub fn inbox_retention(mut self, retention: Duration) -> Self {
         self.config.retention.duration = Some(retention);
         self
@@ -919,7 +900,6 @@ impl<K: 'static> ConsumerBuilder<K> {
             let problem = "a projection cannot have `effects`, `saga`, `order`, `start_from` or `join_mid_stream`";
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
         }
-        config.retention.validate()?;
         if config.handler_timeout.is_zero() {
             return Err(ConsumerError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
         }

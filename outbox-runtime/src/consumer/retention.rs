@@ -14,8 +14,6 @@ use crate::retention::{CleanupConfig, CleanupRunner, CleanupStatus, policy::rete
 pub(super) struct InboxRetention {
     /// How long inbox rows are kept. `None` disables cleanup.
     pub(super) duration: Option<Duration>,
-    /// How long after an event a duplicate can still arrive.
-    pub(super) redelivery_window: Option<Duration>,
     pub(super) cleanup: CleanupConfig,
 }
 
@@ -24,21 +22,6 @@ impl InboxRetention {
     pub(super) fn may_have_expired(&self, occurred_at: DateTime<Utc>) -> bool {
         let age = Utc::now().signed_duration_since(occurred_at).to_std().unwrap_or_default();
         self.duration.is_some_and(|retention| age >= retention)
-    }
-
-    /// Checks that rows outlive the redelivery window. Otherwise late duplicates would not be recognized.
-    pub(super) fn validate(&self) -> Result<(), ConsumerError> {
-        match (self.duration, self.redelivery_window) {
-            (Some(duration), Some(window)) if duration < window => Err(ConsumerError::InvalidConfig(format!(
-                "`inbox_retention` ({duration:?}) must be at least `redelivery_window` ({window:?}) to detect \
-                 duplicates"
-            ))),
-            (Some(duration), None) => Err(ConsumerError::InvalidConfig(format!(
-                "`inbox_retention` ({duration:?}) requires `redelivery_window`; set it to the maximum delay of a \
-                 duplicate"
-            ))),
-            _ => Ok(()),
-        }
     }
 
     /// Returns a future that deletes expired rows until `shutdown` is cancelled, or `None` if cleanup is disabled.

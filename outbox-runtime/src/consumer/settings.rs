@@ -49,8 +49,6 @@ pub struct ConsumerSettings {
     pub(super) accept_foreign_events: Option<bool>,
     pub(super) accept_producers: Option<Vec<String>>,
     #[serde(deserialize_with = "optional_duration")]
-    pub(super) redelivery_window: Option<Duration>,
-    #[serde(deserialize_with = "optional_duration")]
     pub(super) inbox_retention: Option<Duration>,
     pub(super) cleanup_config: Option<CleanupSettings>,
 }

@@ -95,7 +95,7 @@ async fn start(db: &DatabaseConnection, retention: Option<Duration>) -> Result<S
         builder = builder.consumer(name, |consumer| {
             let consumer = consumer.on(accept).batch_size(256);
             match retention {
-                Some(age) => consumer.redelivery_window(age).inbox_retention(age).cleanup_config(cleanup),
+                Some(age) => consumer.inbox_retention(age).cleanup_config(cleanup),
                 None => consumer,
             }
         });

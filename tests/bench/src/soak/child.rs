@@ -81,8 +81,7 @@ async fn run_pipeline(db: DatabaseConnection) -> Result<()> {
         .retention(Retention::For(RETENTION))
         .start()
         .await?;
-    let consumer =
-        Consumer::builder(db, "soak").redelivery_window(RETENTION / 2).inbox_retention(RETENTION).on(record_effect);
+    let consumer = Consumer::builder(db, "soak").inbox_retention(RETENTION).on(record_effect);
     Ok(consumer.start_from(StartFrom::Beginning).run(source).await?)
 }
 

@@ -74,7 +74,7 @@ pub async fn run_parked(db: &TestDb, consumer: ConsumerBuilder) {
 async fn expire(db: &TestDb, consumer: ConsumerBuilder) {
     advance_clock(&db.conn, 2 * HOUR).await.unwrap();
     let config = CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0);
-    let consumer = consumer.inbox_retention(HOUR).redelivery_window(HOUR).cleanup_config(config);
+    let consumer = consumer.inbox_retention(HOUR).cleanup_config(config);
     run_until_empty(db, consumer, "consumer_processed").await;
 }
 

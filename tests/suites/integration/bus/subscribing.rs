@@ -90,7 +90,7 @@ async fn reconnected_source_repeats_unacknowledged_deliveries(db: TestDb) {
 async fn consumer_that_subscribes_again_ignores_history_that_it_has_passed(db: TestDb) {
     const HOUR: Duration = Duration::from_hours(1);
     let mut tally = history(&db, 2).await;
-    let expiring = |name: &str| consumer(&db.conn, name).redelivery_window(HOUR).inbox_retention(HOUR);
+    let expiring = |name: &str| consumer(&db.conn, name).inbox_retention(HOUR);
     for live in [1, 2] {
         let new = consumer(&db.conn, "new").start_from(StartFrom::Now);
         let mut consumers = Vec::new();

@@ -152,7 +152,7 @@ async fn unhandled_event_is_recorded_and_outlives_retention_once_its_type_has_a_
     }
     advance_clock(&db.conn, 2 * INTERVAL).await.unwrap();
     let cleanup = CleanupConfig::default().interval(Duration::from_millis(20));
-    let builder = billing(&db).redelivery_window(INTERVAL).inbox_retention(INTERVAL).cleanup_config(cleanup);
+    let builder = billing(&db).inbox_retention(INTERVAL).cleanup_config(cleanup);
     let (new, _broker) = start(builder.on(refund)).await;
     db.until("SELECT count(*) FROM consumer_processed", 2).await;
     new.stop().await.unwrap();

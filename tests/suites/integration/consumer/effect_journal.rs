@@ -214,8 +214,7 @@ async fn journal_rows_are_deleted_with_their_inbox_row(db: TestDb) {
     ))
     .await;
     let hour = std::time::Duration::from_hours(1);
-    let consumer =
-        Consumer::builder(db.conn.clone(), "billing").redelivery_window(hour).inbox_retention(2 * hour).on(add::<1>);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").inbox_retention(2 * hour).on(add::<1>);
     let mut status = consumer.status();
     let (_broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));

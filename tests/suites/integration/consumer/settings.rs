@@ -39,7 +39,6 @@ fn every_key_has_the_effect_of_its_method() {
         .join_mid_stream(true)
         .accept_foreign_events(true)
         .accept_producers(["shop"])
-        .redelivery_window(seconds(10))
         .inbox_retention(seconds(11))
         .cleanup_config(CleanupConfig::default().interval(seconds(12)));
     let settings = json!({
@@ -59,7 +58,6 @@ fn every_key_has_the_effect_of_its_method() {
         "join_mid_stream": true,
         "accept_foreign_events": true,
         "accept_producers": ["shop"],
-        "redelivery_window": "10s",
         "inbox_retention": "11s",
         "cleanup_config": { "interval": "12s" },
     });

@@ -133,7 +133,6 @@ impl Gate {
 pub async fn expire_inbox(db: &TestDb, retention: Duration) {
     age(db, "consumer_processed", "processed_at", 2, "1 = 1").await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .redelivery_window(retention)
         .inbox_retention(retention)
         .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0))
         .on(book);

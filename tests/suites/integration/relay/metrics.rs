@@ -94,7 +94,6 @@ async fn cleanup_deletions_and_failures_are_counted() {
     let bus = LocalBus::new(["billing"]).unwrap();
     let relay = long_lease_relay(&db.conn, bus.clone()).start().await.unwrap();
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .redelivery_window(HOUR)
         .inbox_retention(HOUR)
         .cleanup_config(fast_cleanup())
         .on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));

@@ -2,11 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{
-    Consumer,
-    consumer::{ConsumerBuilder, ConsumerError, ConsumerStatus},
-    retention::CleanupConfig,
-};
+use outbox_runtime::{Consumer, consumer::ConsumerStatus, retention::CleanupConfig};
 use uuid::Uuid;
 
 use crate::{
@@ -19,28 +15,6 @@ const HOUR: Duration = Duration::from_hours(1);
 
 fn small_batch_cleanup() -> CleanupConfig {
     CleanupConfig::default().interval(Duration::from_millis(20)).delete_batch_size(3).pause_factor(0)
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn inbox_retention_must_cover_redelivery_window(db: TestDb) {
-    let config_error = async |consumer: ConsumerBuilder| {
-        let (consumer, (_broker, source)) = (consumer.on(add::<1>), Broker::new());
-        let status = consumer.status();
-        match within(consumer.run(source)).await {
-            Err(ConsumerError::InvalidConfig(text)) => {
-                assert!(!status.borrow().health().live, "misconfigured consumer reported itself live");
-                text
-            }
-            other => panic!("{other:?}"),
-        }
-    };
-    let consumer = || Consumer::builder(db.conn.clone(), "billing");
-    let text = config_error(consumer().redelivery_window(3 * HOUR).inbox_retention(2 * HOUR)).await;
-    assert!(text.contains("7200s") && text.contains("10800s"), "{text}");
-    assert!(config_error(consumer().inbox_retention(2 * HOUR)).await.contains("redelivery_window"));
-    let (broker, source) = Broker::new();
-    drop(broker);
-    within(consumer().redelivery_window(HOUR).inbox_retention(HOUR).on(add::<1>).run(source)).await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -69,7 +43,6 @@ async fn expired_inbox_rows_are_deleted_and_positions_kept(db: TestDb) {
     .await;
     let consumer = || {
         Consumer::builder(db.conn.clone(), "billing")
-            .redelivery_window(HOUR)
             .inbox_retention(2 * HOUR)
             .cleanup_config(small_batch_cleanup())
             .on(add::<1>)
@@ -116,7 +89,6 @@ async fn one_pass_deletes_more_simultaneous_rows_than_fit_a_page(db: TestDb) {
     db.run(&format!("INSERT INTO consumer_processed (consumer_name, event_id) VALUES {}", rows.join(", "))).await;
     age(&db, "consumer_processed", "processed_at", 2, "1 = 1").await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .redelivery_window(HOUR)
         .inbox_retention(HOUR)
         .cleanup_config(small_batch_cleanup().interval(HOUR))
         .on(add::<1>);
@@ -127,12 +99,11 @@ async fn one_pass_deletes_more_simultaneous_rows_than_fit_a_page(db: TestDb) {
     assert_eq!(db.rows("consumer_processed").await, 0);
 }
 
-/// Checks the documented behaviour for a duplicate that arrives after the redelivery window.
+/// Checks the documented behaviour for a duplicate that arrives after the retention.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn duplicate_after_inbox_retention_is_parked_as_conflict(db: TestDb) {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .redelivery_window(HOUR)
         .inbox_retention(HOUR)
         .cleanup_config(small_batch_cleanup())
         .on(add::<1>);

@@ -33,7 +33,7 @@ async fn assert_quiet(db: DatabaseConnection) {
 
     let (day, cleanup) = (Duration::from_hours(24), CleanupConfig::default().interval(Duration::from_millis(100)));
     let bus = LocalBus::new(["billing"]).unwrap();
-    let consumer = Consumer::builder(db.clone(), "billing").redelivery_window(day).inbox_retention(day);
+    let consumer = Consumer::builder(db.clone(), "billing").inbox_retention(day);
     let mut consumed = consumer.status();
     tokio::spawn(consumer.cleanup_config(cleanup).on(handle).run(bus.source("billing").unwrap()));
     until(&mut consumed, |status| status.running).await;

@@ -75,7 +75,6 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
 /// Exercises the effect journal and inbox cleanup.
 async fn run_effects_and_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let consumer = Consumer::builder(db.clone(), "mail")
-        .redelivery_window(HOUR)
         .inbox_retention(HOUR)
         .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0))
         .retries(fast_retries())
