@@ -18,7 +18,7 @@ use super::{
     lifecycle,
     memory::MemoryBudget,
     processor::Processor,
-    rebuild::{self, RebuildError, Rebuilt},
+    rebuild::{self, RebuildError},
     saga::SagaRunner,
     settings::ConsumerSettings,
     status::{ConsumerStatus, StatusReporter},
@@ -30,7 +30,7 @@ use crate::{
     retention::CleanupConfig,
     saga::Saga,
     settings::apply_settings,
-    store::inbox::{Inbox, RetryOrder, record::ConsumerProgress, registry},
+    store::inbox::{Inbox, RetryOrder, erasure::Omission, record::ConsumerProgress, registry},
     telemetry::chain,
     transport::{Source, StartFrom},
 };
@@ -249,6 +249,7 @@ impl ConsumerBuilder<Projection> {
     ///
     /// Running instances stand by and stay ready. The call returns once the logs are read. The instances then retry any
     /// parked events, apply the live ones and report that the projection has [caught up](Projection::is_caught_up).
+    /// The result lists the events of erased aggregates that a handler has rejected, except those that are still parked.
     ///
     /// ```
     /// use outbox_runtime::{consumer::RebuildError, prelude::*};
@@ -259,8 +260,8 @@ impl ConsumerBuilder<Projection> {
     ///         tx.execute_unprepared("DELETE FROM totals").await?;
     ///         Ok(())
     ///     };
-    ///     let rebuilt = totals.rebuild(reset).await?;
-    ///     println!("omitted {} events of erased aggregates", rebuilt.omitted.len());
+    ///     let omitted = totals.rebuild(reset).await?;
+    ///     println!("omitted {} events of erased aggregates", omitted.len());
     ///     Ok(())
     /// }
     /// ```
@@ -272,7 +273,7 @@ impl ConsumerBuilder<Projection> {
     /// # Errors
     ///
     /// Fails before it clears anything if the logs lack events that the projection needs. See [`RebuildError`].
-    pub async fn rebuild<R>(self, reset: R) -> Result<Rebuilt, RebuildError>
+    pub async fn rebuild<R>(self, reset: R) -> Result<Vec<Omission>, RebuildError>
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
     {

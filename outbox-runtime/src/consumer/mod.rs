@@ -79,7 +79,7 @@ pub use delivery::Delivery;
 pub use error::{ConsumerError, HandlerError, permanent, safe, unavailable, unavailable_for};
 pub use handler::{BatchHandler, Handled, Handler, Next};
 pub use key::{FromAggregateId, KeyError};
-pub use rebuild::{Omission, RebuildError, Rebuilt};
+pub use rebuild::{Omission, RebuildError};
 pub use settings::ConsumerSettings;
 pub use status::ConsumerStatus;
 #[cfg(feature = "testing")]

@@ -32,14 +32,6 @@ use crate::{
     },
 };
 
-/// The result of [rebuilding](crate::consumer::ConsumerBuilder::rebuild) a projection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Rebuilt {
-    /// The events of erased aggregates that a handler has rejected. Excludes events that are still parked.
-    pub omitted: Vec<Omission>,
-}
-
 /// An error from [rebuilding](crate::consumer::ConsumerBuilder::rebuild) a projection.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -73,7 +65,7 @@ pub enum RebuildError {
     Store(#[from] StoreError),
 }
 
-pub(super) async fn run<R>(processor: Processor, reset: R) -> Result<Rebuilt, RebuildError>
+pub(super) async fn run<R>(processor: Processor, reset: R) -> Result<Vec<Omission>, RebuildError>
 where
     R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
 {
@@ -94,7 +86,7 @@ where
     let lifecycle = Lifecycle::new(&processor);
     lifecycle.with_lease(catch_up(instance, &lifecycle, &logs)).await?;
     let omitted = Box::pin(instance.store.erasures.omissions(&instance.db)).await;
-    Ok(Rebuilt { omitted: omitted.map_err(|error| RebuildError::Interrupted(error.into()))? })
+    omitted.map_err(|error| RebuildError::Interrupted(error.into()))
 }
 
 fn check(instance: &Instance) -> BoxFuture<'_, Result<Logs, RebuildError>> {

@@ -1421,8 +1421,8 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
     admit(&db, 2, &[1]).await;
     publish(&db, 2).await;
 
-    let rebuilt = within(projection().on(add_contact).rebuild(delete_contacts)).await.unwrap();
-    let omitted: Vec<_> = rebuilt.omitted.iter().map(|one| (one.event_id, one.only_effects)).collect();
+    let omitted = within(projection().on(add_contact).rebuild(delete_contacts)).await.unwrap();
+    let omitted: Vec<_> = omitted.iter().map(|one| (one.event_id, one.only_effects)).collect();
     assert_eq!(omitted, [(events[0].context.event_id, false)]);
     assert_eq!((clinic.db.rows("contacts").await, clinic.db.rows("consumer_parked").await), (1, 0));
 
@@ -1431,7 +1431,7 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
             if delivery.is_erased() { Ok(()) } else { add_contact(event, delivery, tx).await }
         },
     );
-    assert!(within(tolerant.rebuild(delete_contacts)).await.unwrap().omitted.is_empty());
+    assert!(within(tolerant.rebuild(delete_contacts)).await.unwrap().is_empty());
     assert_eq!(clinic.db.rows("contacts").await, 1);
 }
 

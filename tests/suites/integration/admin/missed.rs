@@ -182,7 +182,7 @@ async fn rebuild_clears_a_stored_loss(db: TestDb) {
     assert_eq!(verify(&db).await.verdict(), Verdict::Lost);
     assert!(admin::consumer_health(&db.conn).await.unwrap()[0].verification.is_some());
 
-    let rebuilt = within(projection().rebuild(async |_: &Tx| Ok(()))).await.unwrap();
-    assert!(rebuilt.omitted.is_empty());
+    let omitted = within(projection().rebuild(async |_: &Tx| Ok(()))).await.unwrap();
+    assert!(omitted.is_empty());
     assert_eq!(admin::consumer_health(&db.conn).await.unwrap()[0].verification, None);
 }
