@@ -358,35 +358,49 @@ impl StatusReporter {
                 producers.insert(info.producer_id.clone());
             }
         }
-        self.status.send_modify(|status| match outcome {
+        self.status.send_modify(|status| self.count(status, outcome));
+        self.log(outcome);
+    }
+
+    /// Increments the counters of an outcome in `status` and in the metrics.
+    fn count(&self, status: &mut ConsumerStatus, outcome: &Outcome) {
+        let count = |counter: &mut u64, metric| {
+            *counter += 1;
+            metrics::count_consumer(&self.database(), &self.consumer, metric);
+        };
+        if let Outcome::Applied { continuity, .. } | Outcome::Ignored { continuity, .. } = outcome
+            && *continuity == Continuity::Joined
+        {
+            count(&mut status.joined_mid_stream, metrics::CONSUMER_JOINED);
+        }
+        match outcome {
             Outcome::Applied { continuity, .. } => {
-                status.applied += 1;
+                count(&mut status.applied, metrics::CONSUMER_APPLIED);
                 status.out_of_order += u64::from(*continuity == Continuity::OutOfOrder);
-                status.joined_mid_stream += u64::from(*continuity == Continuity::Joined);
             }
-            Outcome::Ignored { continuity, .. } => {
-                status.ignored += 1;
-                status.joined_mid_stream += u64::from(*continuity == Continuity::Joined);
-            }
-            Outcome::Omitted(_) => status.omitted += 1,
-            Outcome::Duplicate { .. } => status.duplicates += 1,
+            Outcome::Ignored { .. } => count(&mut status.ignored, metrics::CONSUMER_IGNORED),
+            Outcome::Omitted(_) => count(&mut status.omitted, metrics::CONSUMER_OMITTED),
+            Outcome::Duplicate { .. } => count(&mut status.duplicates, metrics::CONSUMER_DUPLICATES),
             Outcome::Parked { reason, is_new, is_failure, .. } => {
                 status.parked += u64::from(*is_new);
-                status.parked_for_upgrade += u64::from(*reason == ParkReason::NewerVersion);
-                status.failures += u64::from(*is_failure);
-                status.quarantined += u64::from(*reason == ParkReason::Quarantined);
-                status.conflicts += u64::from(*reason == ParkReason::SequenceConflict);
+                if *is_failure {
+                    count(&mut status.failures, metrics::CONSUMER_FAILURES);
+                }
+                match reason {
+                    ParkReason::NewerVersion => count(&mut status.parked_for_upgrade, metrics::CONSUMER_NEWER_VERSION),
+                    ParkReason::Quarantined => count(&mut status.quarantined, metrics::CONSUMER_QUARANTINED),
+                    ParkReason::SequenceConflict => count(&mut status.conflicts, metrics::CONSUMER_CONFLICTS),
+                    ParkReason::Gap | ParkReason::Failing | ParkReason::Unavailable | ParkReason::BehindParked => {}
+                }
             }
             Outcome::GapQuarantined { is_new, .. } => {
                 status.parked += u64::from(*is_new);
-                status.quarantined += 1;
-                status.overdue_gaps += 1;
+                count(&mut status.quarantined, metrics::CONSUMER_QUARANTINED);
+                count(&mut status.overdue_gaps, metrics::CONSUMER_GAPS);
             }
-            Outcome::GapOverdue(_) => status.overdue_gaps += 1,
+            Outcome::GapOverdue(_) => count(&mut status.overdue_gaps, metrics::CONSUMER_GAPS),
             Outcome::Unchanged => {}
-        });
-        self.emit_metrics(outcome);
-        self.log(outcome);
+        }
     }
 
     fn log(&self, outcome: &Outcome) {
@@ -417,38 +431,6 @@ impl StatusReporter {
                 );
             }
             _ => {}
-        }
-    }
-
-    fn emit_metrics(&self, outcome: &Outcome) {
-        let count = |metric| metrics::count_consumer(&self.database(), &self.consumer, metric);
-        if let Outcome::Applied { continuity, .. } | Outcome::Ignored { continuity, .. } = outcome
-            && *continuity == Continuity::Joined
-        {
-            count(metrics::CONSUMER_JOINED);
-        }
-        match outcome {
-            Outcome::Applied { .. } => count(metrics::CONSUMER_APPLIED),
-            Outcome::Ignored { .. } => count(metrics::CONSUMER_IGNORED),
-            Outcome::Omitted(_) => count(metrics::CONSUMER_OMITTED),
-            Outcome::Duplicate { .. } => count(metrics::CONSUMER_DUPLICATES),
-            Outcome::Parked { reason, is_failure, .. } => {
-                if *is_failure {
-                    count(metrics::CONSUMER_FAILURES);
-                }
-                match reason {
-                    ParkReason::NewerVersion => count(metrics::CONSUMER_NEWER_VERSION),
-                    ParkReason::Quarantined => count(metrics::CONSUMER_QUARANTINED),
-                    ParkReason::SequenceConflict => count(metrics::CONSUMER_CONFLICTS),
-                    ParkReason::Gap | ParkReason::Failing | ParkReason::Unavailable | ParkReason::BehindParked => {}
-                }
-            }
-            Outcome::GapQuarantined { .. } => {
-                count(metrics::CONSUMER_QUARANTINED);
-                count(metrics::CONSUMER_GAPS);
-            }
-            Outcome::GapOverdue(_) => count(metrics::CONSUMER_GAPS),
-            Outcome::Unchanged => {}
         }
     }
 
