@@ -478,7 +478,7 @@ impl<K: 'static> ConsumerBuilder<K> {
             ]
         );
         let config = &mut self.config;
-        config.order = settings.order.unwrap_or_else(|| config.order.clone());
+        config.order = settings.order.unwrap_or(config.order);
         config.start_from = settings.start_from.or(config.start_from);
         config.join_mid_stream = settings.join_mid_stream.or(config.join_mid_stream);
         config.accept_partial_history = settings.accept_partial_history.unwrap_or(config.accept_partial_history);
@@ -590,9 +590,9 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// day.
     ///
     /// A handler that exceeds the limit is cancelled at its current `await`, which counts as a failed attempt. The
-    /// limit applies separately to a [reconciler](OrderPolicy::reconcile), and to the time that
-    /// [`effects`](Self::effects) closures spend outside their steps. Except on SQLite, the connection of a handler
-    /// that was cancelled or panicked is closed, because it may still hold a session lock.
+    /// limit applies separately to the time that [`effects`](Self::effects) closures spend outside their steps. Except
+    /// on SQLite, the connection of a handler that was cancelled or panicked is closed, because it may still hold a
+    /// session lock.
     ///
     /// The transaction cannot roll back until its running statement ends. On PostgreSQL, the consumer therefore sets
     /// `statement_timeout` to twice this limit and at least 3 seconds, unless the connection already has one. Other
@@ -799,7 +799,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     ///
     /// It runs once for each attempt of an event that a handler accepts, in the event's transaction and within the
     /// [`handler_timeout`](Self::handler_timeout). Its errors count as handler errors. It does not wrap decoding,
-    /// [`effects`](Self::effects) closures, sagas or reconcilers, and does not resume after a panic or timeout.
+    /// [`effects`](Self::effects) closures or sagas, and does not resume after a panic or timeout.
     ///
     /// ```
     /// use std::time::Instant;

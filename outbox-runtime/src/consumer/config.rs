@@ -1,15 +1,14 @@
 //! Consumer settings and policies.
 
-use std::{collections::BTreeSet, fmt, pin::Pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
-use super::{error::HandlerError, retention::InboxRetention};
+use super::retention::InboxRetention;
 use crate::{
     backoff::RetryPolicy,
-    db::Tx,
     event::{ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, FOREIGN_PRODUCER, LocalUpcasters, emitters},
     saga::Saga,
     store::inbox::record::Record,
@@ -179,7 +178,7 @@ impl Default for Config {
 /// Sequences start at 1, so any other first event follows a gap, unless
 /// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream) is set. All policies except
 /// `Ignore` park an unknown event at or below the position as a sequence conflict.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum OrderPolicy {
@@ -190,9 +189,6 @@ pub enum OrderPolicy {
     /// Quarantines an event that follows a gap, which blocks later events of its aggregate. Missing events are still
     /// applied if they arrive, but the quarantined event needs a [repair](crate::admin::repair).
     Reject,
-    /// Lets a callback decide. See [`OrderPolicy::reconcile`].
-    #[serde(skip)]
-    Reconcile(Reconciler),
     /// Applies events as they arrive, with **no ordering guarantee**. A failed event does not block later ones. Use
     /// this only for commutative handlers, such as counters.
     ///
@@ -200,95 +196,4 @@ pub enum OrderPolicy {
     /// [`inbox_retention`](crate::consumer::ConsumerBuilder::inbox_retention) **is applied again**. Batching is
     /// disabled. After a switch to another policy, parked events that were overtaken become sequence conflicts.
     Ignore,
-}
-
-impl OrderPolicy {
-    /// Creates a policy that calls `callback` for each event that follows a gap.
-    ///
-    /// The callback runs in the event's transaction, with the aggregate locked. It can compensate for the missing
-    /// events, for example by writing state fetched from the producer. Its writes commit only if the event is applied.
-    /// An error counts as a failed attempt of the event.
-    ///
-    /// The callback may run more than once for a gap: on each attempt, and both before and after the event's
-    /// [`effects`](crate::consumer::ConsumerBuilder::effects).
-    ///
-    /// ```
-    /// use outbox_runtime::{
-    ///     Consumer,
-    ///     consumer::{ConsumerBuilder, GapAction, OrderPolicy},
-    /// };
-    /// use sea_orm::{ConnectionTrait as _, sea_query::{Expr, ExprTrait as _, Query}};
-    ///
-    /// fn build(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
-    ///     Consumer::builder(db, "stock").order(OrderPolicy::reconcile(|gap, tx| {
-    ///         Box::pin(async move {
-    ///             let Some(count) = fetch_count(&gap.aggregate_id).await? else { return Ok(GapAction::Wait) };
-    ///             let by_id = Expr::col("id").eq(gap.aggregate_id.as_str());
-    ///             tx.execute(Query::update().table("stock").value("count", count).and_where(by_id)).await?;
-    ///             Ok(GapAction::Apply)
-    ///         })
-    ///     }))
-    /// }
-    /// # async fn fetch_count(_: &str) -> Result<Option<i64>, std::io::Error> { Ok(None) }
-    /// ```
-    pub fn reconcile(callback: impl for<'t> Fn(Gap, &'t Tx) -> ReconcileFuture<'t> + Send + Sync + 'static) -> Self {
-        Self::Reconcile(Reconciler(Arc::new(callback)))
-    }
-}
-
-/// The missing events of an aggregate: those between `last_applied` and `found`, both exclusive.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Gap {
-    /// The ID of the outbox that stored the events.
-    pub producer_id: String,
-    /// The aggregate's `name`.
-    pub aggregate_type: String,
-    /// The aggregate's encoded primary key.
-    pub aggregate_id: String,
-    /// The sequence of the last applied event, or 0 if there is none.
-    pub last_applied: i64,
-    /// The sequence of the event that follows the gap.
-    pub found: i64,
-}
-
-/// How to proceed with an event that follows a [`Gap`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum GapAction {
-    /// Applies the event in the same transaction. Missing events that arrive later are sequence conflicts.
-    Apply,
-    /// Parks the event, like [`OrderPolicy::Ordered`]. The callback runs again before the gap is reported as overdue.
-    Wait,
-    /// Quarantines the event, like [`OrderPolicy::Reject`].
-    Quarantine,
-}
-
-/// The future returned by the callback of [`OrderPolicy::reconcile`].
-pub type ReconcileFuture<'t> = Pin<Box<dyn Future<Output = Result<GapAction, HandlerError>> + Send + 't>>;
-
-type ReconcileFn = dyn for<'t> Fn(Gap, &'t Tx) -> ReconcileFuture<'t> + Send + Sync;
-
-/// The callback passed to [`OrderPolicy::reconcile`]. Compares equal only to its clones.
-#[derive(Clone)]
-pub struct Reconciler(Arc<ReconcileFn>);
-
-impl Reconciler {
-    pub(super) fn call<'t>(&self, gap: Gap, tx: &'t Tx) -> ReconcileFuture<'t> {
-        (self.0)(gap, tx)
-    }
-}
-
-impl PartialEq for Reconciler {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
-impl Eq for Reconciler {}
-
-impl fmt::Debug for Reconciler {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reconciler").finish_non_exhaustive()
-    }
 }

@@ -71,7 +71,7 @@ pub type HandlerError = anyhow::Error;
 
 /// Marks an error or message as permanent, so that the consumer quarantines the event instead of retrying it.
 ///
-/// This works in handlers, reconcilers, effects closures and their calls. The result stays permanent if you add context
+/// This works in handlers, effects closures and their calls. The result stays permanent if you add context
 /// to it, make it the source of another error, or use it as context, as in `.context(permanent(…))`.
 ///
 /// ```

@@ -4,28 +4,26 @@
 //! to apply, for [`InboxTx::record`]. The only shortcuts are PostgreSQL's fast path and batches, for events that are
 //! next in sequence.
 
-use std::{collections::BTreeMap, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::future::{BoxFuture, FutureExt as _};
-use sea_orm::{DbErr, SqlErr, TransactionSession as _};
-use tokio::time::timeout;
+use futures_util::future::BoxFuture;
+use sea_orm::{DbErr, SqlErr};
 use uuid::Uuid;
 
 use super::{
-    config::{Gap, GapAction, OrderPolicy},
+    config::OrderPolicy,
     erasure::{Rejection, classify},
     instance::{Instance, Turn},
     memory::Reservation,
     ordering::{self, Arrival, DeliveryDecision, RetryDecision, Standing},
     retry::{park_state_after, park_state_after_waiting},
-    timeout::{timed_out, with_pool_hint},
     types::{
         AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Outcome, PriorAttempt,
         WorkItem, key_of,
     },
 };
 use crate::{
-    db::{StoreError, Tx, default_options, is_outage, without_deadlines},
+    db::{StoreError, Tx, default_options},
     event::{Envelope, SKIPPED_EVENT, is_erasure},
     fault::{Mutation, is_mutated},
     store::inbox::{FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock, batch::EventRange},
@@ -69,13 +67,6 @@ impl ReadyEvent {
             instance.turn_for(self.event.context.ordering_key().name).joins_mid_stream,
         )
     }
-
-    /// With ordering, only a reconciler can admit an event that is out of order and not late.
-    fn is_reconciled(&self, instance: &Instance) -> bool {
-        instance.config.is_ordered()
-            && self.via != ReadyVia::Late
-            && self.continuity(instance) == Continuity::OutOfOrder
-    }
 }
 
 /// How an event became ready, which determines the statements needed to record it.
@@ -94,8 +85,6 @@ enum ReadyVia {
 /// A parked event that is ready for another attempt.
 pub(super) struct ParkedRetry {
     pub(super) ready: ReadyEvent,
-    /// Whether the transaction contains a reconciler's writes, which must not commit unless the event is applied.
-    pub(super) is_reconciled: bool,
     info: AttemptInfo,
     previous_reason: Option<ParkReason>,
     age: Duration,
@@ -342,16 +331,16 @@ impl<'a> InboxTx<'a> {
             DeliveryDecision::MayHaveExpired => ParkReason::Quarantined,
             DeliveryDecision::Conflict => ParkReason::SequenceConflict,
             DeliveryDecision::Blocked => ParkReason::BehindParked,
-            DeliveryDecision::Gap => match self.resolve_gap(AttemptInfo::new(&copy, 1), position, failed).await? {
-                GapAction::Wait => ParkReason::Gap,
-                GapAction::Apply => return self.first_attempt(ready, failed).await,
-                GapAction::Quarantine => {
-                    return Ok(Plan::Commit(match self.park(event, gap_quarantine(position, sequence, 0)).await? {
-                        Outcome::Parked { info, is_new, error, .. } => Outcome::GapQuarantined { info, is_new, error },
-                        duplicate => duplicate,
-                    }));
-                }
-            },
+            DeliveryDecision::Gap if self.may_pass_gap(&event.context.producer_id, position, sequence) => {
+                return self.first_attempt(ready, failed).await;
+            }
+            DeliveryDecision::Gap if self.instance.config.order == OrderPolicy::Reject => {
+                return Ok(Plan::Commit(match self.park(event, gap_quarantine(position, sequence, 0)).await? {
+                    Outcome::Parked { info, is_new, error, .. } => Outcome::GapQuarantined { info, is_new, error },
+                    duplicate => duplicate,
+                }));
+            }
+            DeliveryDecision::Gap => ParkReason::Gap,
         };
         // This retry exists to report the gap. Applying the missing event unblocks this one immediately.
         let retry_after = (reason == ParkReason::Gap).then_some(self.instance.config.gap_alert_after);
@@ -519,22 +508,15 @@ impl<'a> InboxTx<'a> {
             RetryDecision::NotDue => Outcome::Unchanged,
             RetryDecision::Conflict => self.keep_parked(&head, ParkReason::SequenceConflict).await?,
             RetryDecision::Gap => {
-                let info = AttemptInfo::parked(&head, head.attempts.saturating_add(1));
-                if let Some(failed) = failed
-                    && (failed.info.event_id, failed.info.attempt) != (info.event_id, info.attempt)
-                {
-                    // Another instance or a repair has made the failure obsolete.
-                    return Ok(Plan::Commit(Outcome::Unchanged));
-                }
-                match self.resolve_gap(info, position, failed).await? {
-                    GapAction::Apply => return self.next_attempt(head, position, failed).await,
-                    GapAction::Wait => self.keep_parked(&head, ParkReason::Gap).await?,
-                    GapAction::Quarantine => {
-                        let state = gap_quarantine(position, head.sequence, head.attempts);
-                        store.parked.update(tx, head.event_id, &state).await?;
-                        let info = AttemptInfo::parked(&head, head.attempts);
-                        Outcome::GapQuarantined { info, is_new: false, error: state.error }
-                    }
+                let info = AttemptInfo::parked(&head, head.attempts);
+                if self.may_pass_gap(&info.producer_id, position, head.sequence) {
+                    return self.next_attempt(head, position, failed).await;
+                } else if self.instance.config.order == OrderPolicy::Reject {
+                    let state = gap_quarantine(position, head.sequence, head.attempts);
+                    store.parked.update(tx, head.event_id, &state).await?;
+                    Outcome::GapQuarantined { info, is_new: false, error: state.error }
+                } else {
+                    self.keep_parked(&head, ParkReason::Gap).await?
                 }
             }
         };
@@ -560,10 +542,8 @@ impl<'a> InboxTx<'a> {
         let via = if entry.is_late { ReadyVia::Late } else { ReadyVia::Parked };
         let size = envelope.memory_size();
         let ready = ReadyEvent { event: Arc::new(envelope), attempt, position, via };
-        let is_reconciled = ready.is_reconciled(self.instance);
         let retry = ParkedRetry {
             ready,
-            is_reconciled,
             info,
             previous_reason: entry.reason,
             age: entry.age,
@@ -601,71 +581,11 @@ impl<'a> InboxTx<'a> {
         Ok(Outcome::Parked { info, reason, is_new: false, is_failure: false, error: state.error })
     }
 
-    /// Applies the order policy to an event that follows a gap.
-    async fn resolve_gap(
-        self,
-        info: AttemptInfo,
-        position: i64,
-        failed: Option<&FailedAttempt>,
-    ) -> Result<GapAction, AttemptError> {
-        if ordering::continuity(position, info.sequence, self.turn.joins_mid_stream) == Continuity::Joined {
-            return Ok(GapAction::Apply);
-        }
-        if !self.instance.config.accepts_producer(&info.producer_id) {
-            // The attempt quarantines the event for its producer, which is more useful than a gap.
-            return Ok(GapAction::Apply);
-        }
-        let reconciler = match &self.instance.config.order {
-            OrderPolicy::Ordered | OrderPolicy::Ignore => return Ok(GapAction::Wait),
-            OrderPolicy::Reject => return Ok(GapAction::Quarantine),
-            OrderPolicy::Reconcile(reconciler) => reconciler,
-        };
-        if failed.is_some_and(|failed| failed.info.event_id == info.event_id) {
-            // The reconciler or the handler has already failed. Proceed, so that the caller records that attempt.
-            return Ok(GapAction::Apply);
-        }
-        let gap = Gap {
-            producer_id: info.producer_id.clone(),
-            aggregate_type: info.aggregate_type.clone(),
-            aggregate_id: info.aggregate_id.clone(),
-            last_applied: position,
-            found: info.sequence,
-        };
-        let savepoint = self.tx.savepoint().await?;
-        // The async block also catches a panic that occurs before the callback returns its future.
-        let call = async {
-            let interrupted = savepoint.discard_on_interrupt();
-            let result = savepoint.locks().enclose(reconciler.call(gap, &savepoint)).await;
-            interrupted.disarm();
-            result
-        };
-        let call = AssertUnwindSafe(call).catch_unwind();
-        let _handler = self.instance.quota.handler_guard();
-        let Ok(result) = timeout(self.instance.config.handler_timeout, without_deadlines(call)).await else {
-            let failure = timed_out(self.instance, &info, Some(&savepoint)).await;
-            return Err(AttemptError::failed(info, failure));
-        };
-        let action = match result {
-            Ok(Ok(action)) => action,
-            Ok(Err(error)) => {
-                return Err(AttemptError::failed(info, with_pool_hint(self.instance, Failure::from_handler(error))));
-            }
-            Err(panic) => return Err(AttemptError::failed(info, Failure::from_panic(&*panic))),
-        };
-        // Detect an ignored statement error now, before it makes one of the consumer's own statements fail.
-        if let Err(error) = savepoint.check_committable().await {
-            return Err(AttemptError::failed(info, Failure::Handler(Box::new(error))));
-        }
-        let ended = if action == GapAction::Apply { savepoint.commit().await } else { savepoint.rollback().await };
-        match ended {
-            Ok(()) => Ok(action),
-            // The reconciler may have exceeded the server's idle timeout.
-            Err(error) if is_outage(&error) => {
-                let failure = Failure::Handler(Box::new(error.clone()));
-                Err(AttemptError::Disconnected(FailedAttempt { info, failure }, error.into()))
-            }
-            Err(error) => Err(error.into()),
-        }
+    /// Returns whether an event that follows a gap gets an attempt. If its producer is not accepted, the attempt
+    /// quarantines it for that reason, which is more useful than a gap.
+    fn may_pass_gap(self, producer_id: &str, position: i64, sequence: i64) -> bool {
+        ordering::continuity(position, sequence, self.turn.joins_mid_stream) == Continuity::Joined
+            || !self.instance.config.accepts_producer(producer_id)
     }
 
     /// Fails if another instance holds the position lock. A parked event becomes due in all instances at once, and they

@@ -73,7 +73,7 @@ mod unhandled;
 mod watchdog;
 
 pub use builder::{Consumer, ConsumerBuilder, Projection, ProjectionBuilder};
-pub use config::{Gap, GapAction, OrderPolicy, ReconcileFuture, Reconciler};
+pub use config::OrderPolicy;
 pub(crate) use control::{ConsumerControl, ConsumerTask};
 pub use delivery::Delivery;
 pub use error::{ConsumerError, HandlerError, permanent, safe, unavailable, unavailable_for};

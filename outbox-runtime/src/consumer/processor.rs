@@ -55,8 +55,6 @@ enum Rollback {
         info: AttemptInfo,
         delivery: Delivery,
     },
-    /// No handler was reached, so the event has not been rejected.
-    Planning(AttemptError),
     Error(AttemptError),
 }
 
@@ -147,7 +145,7 @@ impl Processor {
                 Rollback::Error(AttemptError::Failed(failed)) if !is_transient => {
                     Box::pin(self.on_failure(failed, prior, retry, connection)).await?;
                 }
-                Rollback::Planning(error) | Rollback::Error(error) => {
+                Rollback::Error(error) => {
                     retry.on_attempt_error(error, is_transient, prior, Some(connection)).await?;
                 }
                 Rollback::EffectsPending { info, delivery } => {
@@ -232,7 +230,7 @@ impl Processor {
             Ok(Plan::Commit(outcome)) => Ok(outcome),
             Ok(Plan::Apply(ready)) => self.apply(&tx, &ready, prior).await,
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
-            Err(error) => Err(Rollback::Planning(error)),
+            Err(error) => Err(error.into()),
         };
         let mut is_transient = tx.saw_transient_failure();
         let reason = match result {
@@ -243,7 +241,6 @@ impl Processor {
             }
             Err(reason) => {
                 let reason = match reason {
-                    Rollback::Planning(error) => Rollback::Planning(detect_disconnect(&tx, error).await),
                     Rollback::Error(error) => Rollback::Error(detect_disconnect(&tx, error).await),
                     pending @ Rollback::EffectsPending { .. } => pending,
                 };
@@ -277,7 +274,7 @@ impl Processor {
             reason => return Err(reason),
         };
         let is_usable = savepoint.rollback().await.is_ok() && tx.raw().await.is_ok();
-        if !is_usable || retry.is_reconciled || rejection(&self.instance, tx, &failed).await?.is_some() {
+        if !is_usable || rejection(&self.instance, tx, &failed).await?.is_some() {
             // Roll back everything and leave the failure to the next transaction.
             return Err(AttemptError::Failed(failed).into());
         }

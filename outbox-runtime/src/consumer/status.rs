@@ -65,9 +65,8 @@ pub struct ConsumerStatus {
     pub lag: Option<u64>,
     /// Events that were handled and committed.
     pub applied: u64,
-    /// Applied events that were not next in sequence, which
-    /// [`OrderPolicy::Reconcile`](crate::consumer::OrderPolicy::Reconcile) and
-    /// [`OrderPolicy::Ignore`](crate::consumer::OrderPolicy::Ignore) allow.
+    /// Applied events that were not next in sequence, as with
+    /// [`OrderPolicy::Ignore`](crate::consumer::OrderPolicy::Ignore).
     pub out_of_order: u64,
     /// Aggregates whose first events were skipped because of
     /// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream).

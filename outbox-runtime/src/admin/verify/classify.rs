@@ -93,7 +93,7 @@ impl<'a> Reader<'a> {
         let Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff } = *evidence;
         let (is_ordered, is_passed) = (!self.record.policy.is_unordered, sequence <= position);
         let after_barrier = |finding| Some(if is_drained { finding } else { Finding::Undecided });
-        // The inbox row has expired, or an operator or a reconciler has accepted the gap.
+        // The inbox row has expired, or an operator has accepted the gap.
         if is_ordered && is_passed && (sequence >= first || !self.may_join()) {
             return None;
         }

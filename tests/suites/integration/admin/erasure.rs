@@ -15,7 +15,7 @@ use outbox_runtime::{
         verify::Verify,
     },
     aggregate::{NotCancelSafe, SaveError, with_tenant},
-    consumer::{GapAction, OrderPolicy, effects::CallError, permanent},
+    consumer::{OrderPolicy, effects::CallError, permanent},
     event::Erased,
     prelude::*,
     relay::QuarantinePolicy,
@@ -1100,14 +1100,6 @@ async fn overtake_a_step(kind: Kind, configure: fn(ConsumerBuilder) -> ConsumerB
 async fn step_that_starts_while_the_marker_is_uncommitted_is_scrubbed(kind: Kind) {
     // SQLite allows one writer at a time.
     Box::pin(overtake_a_step(kind, |consumer| consumer, &[])).await;
-}
-
-#[databases(postgres, mariadb)]
-async fn step_that_a_reconciled_marker_overtakes_is_scrubbed(kind: Kind) {
-    let reconciling = |consumer: ConsumerBuilder| {
-        consumer.order(OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(GapAction::Apply) })))
-    };
-    Box::pin(overtake_a_step(kind, reconciling, &["1 sequence_conflict 0"])).await;
 }
 
 #[databases(postgres, mariadb)]

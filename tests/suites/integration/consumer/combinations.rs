@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Relay, Tx,
     aggregate::IdempotencyKey,
-    consumer::{GapAction, OrderPolicy, RebuildError},
+    consumer::RebuildError,
     prelude::*,
     retention::{CleanupConfig, Retention},
     transact_once,
@@ -78,27 +78,6 @@ async fn implicit_commit_in_a_batch_loses_no_event() {
             "`{sql}` with batch_size({size}) lost {lost:?}; applied {applied:?}, parked {waiting:?}"
         );
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires MariaDB"]
-async fn procedure_cannot_commit_the_writes_of_a_reconciler() {
-    let db = TestDb::new(Kind::MariaDb).await;
-    db.run("CREATE TABLE scratch (id integer)").await;
-    db.run("CREATE PROCEDURE note() BEGIN INSERT INTO scratch VALUES (1); COMMIT; END").await;
-    make_ledger(&db.conn).await;
-    let order = OrderPolicy::reconcile(|_, tx| {
-        Box::pin(async move {
-            tx.execute_unprepared("CALL note()").await?;
-            Ok(GapAction::Apply)
-        })
-    });
-    let (mut broker, source) = Broker::new();
-    let builder = Consumer::builder(db.conn.clone(), "billing").order(order).retries(fast_retries()).on(add::<1>);
-    let consumer = builder.start(source).await.unwrap();
-    broker.settle(&event("a", 2)).await;
-    until(&mut consumer.status(), |status| status.quarantined == 1).await;
-    assert_eq!(db.rows("scratch").await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, RetryPolicy, Tx,
     admin::sagas,
-    consumer::{ConsumerBuilder, ConsumerStatus, GapAction, OrderPolicy},
+    consumer::{ConsumerBuilder, ConsumerStatus},
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::{sync::watch, time::sleep};
@@ -162,19 +162,15 @@ async fn connection_of_an_interrupted_handler_is_closed() {
     for kind in SERVERS {
         let db = TestDb::new(kind).await;
         let pool = db.connect_with(3).await;
-        for interruption in ["timeout", "panic", "reconciler", "drop"] {
+        for interruption in ["timeout", "panic", "drop"] {
             let limit = if interruption == "drop" { Duration::MAX } else { Duration::from_secs(1) };
-            let reconcile = OrderPolicy::reconcile(move |_, tx| {
-                Box::pin(async move { lock_and_stop(kind, interruption, tx).await.map(|()| GapAction::Apply) })
-            });
             let consumer = Consumer::builder(pool.clone(), interruption)
                 .handler_timeout(limit)
                 .retries(fast_retries().max_attempts(2))
-                .order(reconcile)
                 .on(async move |_: Added, _: Delivery, tx: &Tx| lock_and_stop(kind, interruption, tx).await);
             let ((broker, source), mut status) = (Broker::new(), consumer.status());
             let run = tokio::spawn(consumer.run(source));
-            broker.deliver(&event(interruption, if interruption == "reconciler" { 2 } else { 1 })).await;
+            broker.deliver(&event(interruption, 1)).await;
             if interruption == "drop" {
                 wait_for_session_lock(&db, 1).await;
             } else {
@@ -245,23 +241,6 @@ async fn saga_does_not_follow_a_handler_into_another_schema() {
     assert_eq!(tenant.stored("consumer_sagas").await, [0; 4]);
     assert!(sagas::find(&db.conn, "checkout", "1").await.unwrap().is_some());
     assert_eq!((sent(&db, 1).await.len(), db.rows("consumer_parked").await), (1, 0));
-}
-
-#[tokio::test]
-#[ignore = "requires PostgreSQL"]
-async fn event_is_not_recorded_in_the_schema_that_a_reconciler_selects() {
-    let db = TestDb::new(Kind::Postgres).await;
-    let tenant = db.schema("tenant", 2).await;
-    let reconcile = OrderPolicy::reconcile(|_, tx| {
-        Box::pin(async move { Ok(tx.execute_unprepared(TO_TENANT).await.map(|_| GapAction::Apply)?) })
-    });
-    let consumer = Consumer::builder(db.conn.clone(), "billing").order(reconcile);
-    let consumer = consumer.on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
-    broker.settle(&event("a", 2)).await;
-    assert_eq!((last_sequence(&db.conn, "a").await, db.rows("consumer_processed").await), (Some(2), 1));
-    assert_eq!(tenant.rows("consumer_processed").await, 0);
 }
 
 /// Without `LOCAL`, the setting would outlive the transaction.

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use outbox_runtime::{
-    Consumer, Delivery, HandlerError, Projection, Tx,
-    consumer::{GapAction, OrderPolicy, RebuildError},
-};
+use outbox_runtime::{Consumer, Delivery, HandlerError, Projection, Tx, consumer::RebuildError};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use super::{
@@ -48,31 +45,6 @@ async fn repeated_disconnect_before_commit_counts_as_failed_attempt() {
     let status = until(&mut status, |status| status.applied == 1).await;
     assert_eq!((status.failures, status.parked), (1, 1));
     assert_eq!(effects(&db.conn, "a").await, [1]);
-}
-
-#[stage(extended)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires MariaDB"]
-async fn repeated_disconnect_during_reconciliation_counts_as_failed_attempt() {
-    let db = Arc::new(TestDb::new(Kind::MariaDb).await);
-    make_ledger(&db.conn).await;
-    let observer = Arc::clone(&db);
-    let order = OrderPolicy::reconcile(move |_, tx| {
-        let observer = Arc::clone(&observer);
-        Box::pin(async move {
-            idle_until_disconnected(&observer, tx).await?;
-            Ok(GapAction::Apply)
-        })
-    });
-    let consumer = Consumer::builder(db.connect().await, "billing").retries(fast_retries()).order(order).on(add::<1>);
-    let mut status = consumer.status();
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
-    broker.settle(&event("a", 1)).await;
-    broker.settle(&event("a", 3)).await;
-    let status = until(&mut status, |status| status.quarantined == 1).await;
-    assert_eq!((status.applied, status.failures), (1, 3));
-    assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 3"]);
 }
 
 /// Live events are blocked until the rebuild ends, so it must not retry forever.

@@ -11,7 +11,7 @@ use std::{
 use outbox_runtime::{
     Consumer, Delivery, Tx,
     admin::repair::{self, RepairFilter, Target},
-    consumer::{GapAction, OrderPolicy, effects::Effects},
+    consumer::effects::Effects,
 };
 use sea_orm::ConnectionTrait as _;
 
@@ -59,27 +59,6 @@ async fn initial_position_precedes_parked_events(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn initial_position_in_batch_precedes_parked_events(db: TestDb) {
     assert_resumes_from_parked_event(db, 50).await;
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn reconciliation_is_rolled_back_if_event_waits(db: TestDb) {
-    make_ledger(&db.conn).await;
-    let order = OrderPolicy::reconcile(|_, tx| {
-        Box::pin(async move {
-            let row = "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('billing', 'a', 99, 1)";
-            tx.execute_unprepared(row).await?;
-            Ok(GapAction::Wait)
-        })
-    });
-    let consumer = Consumer::builder(db.conn.clone(), "billing").order(order).on(add::<1>);
-    let mut status = consumer.status();
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
-    for sequence in [1, 3, 2] {
-        broker.settle(&event("a", sequence)).await;
-    }
-    until(&mut status, |status| status.applied == 3).await;
-    assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

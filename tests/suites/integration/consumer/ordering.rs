@@ -1,26 +1,16 @@
 //! Handling of out-of-order events under each `OrderPolicy`.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
-
 use outbox_runtime::{
     Consumer, Delivery, Tx,
     admin::{
         AdminError,
         repair::{self, Audit, Change, Target},
     },
-    consumer::{ConsumerBuilder, GapAction, OrderPolicy},
+    consumer::OrderPolicy,
 };
-use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
 use super::fixture::*;
 use crate::support::{ConsumerBuilderExt as _, TestDb};
-
-fn ledger(db: DatabaseConnection, order: OrderPolicy) -> ConsumerBuilder {
-    Consumer::builder(db, "billing").retries(fast_retries()).order(order).on(add::<1>)
-}
 
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
@@ -84,102 +74,6 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn reconciliation_shares_transaction_with_handler(db: TestDb) {
-    make_ledger(&db.conn).await;
-    let gaps = Arc::new(Mutex::new(Vec::new()));
-    let seen = Arc::clone(&gaps);
-    let order = OrderPolicy::reconcile(move |gap, tx| {
-        seen.lock().unwrap().push((gap.last_applied, gap.found));
-        Box::pin(async move {
-            let (id, missing) = (gap.aggregate_id, gap.found - gap.last_applied - 1);
-            tx.execute_unprepared(&format!(
-                "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('state', '{id}', -{missing}, 0)"
-            ))
-            .await?;
-            Ok(GapAction::Apply)
-        })
-    });
-    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).order(order).on(
-        async |event: Added, delivery: Delivery, tx: &Tx| {
-            add(event, delivery.clone(), tx).await?;
-            if delivery.aggregate_sequence() == 5 && delivery.attempt() < 3 {
-                anyhow::bail!("not yet");
-            }
-            Ok(())
-        },
-    );
-    let mut status = consumer.status();
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
-    let five = event("a", 5);
-    for event in [&event("a", 1), &five, &five] {
-        broker.settle(event).await;
-    }
-    let snapshot = until(&mut status, |status| status.applied == 2 && status.duplicates == 1).await;
-    assert_eq!((snapshot.out_of_order, snapshot.failures), (1, 2));
-    assert_eq!(effects(&db.conn, "a").await, [1, -3, 5], "writes of failed attempts should be rolled back");
-    assert_eq!(*gaps.lock().unwrap(), [(1, 5); 3]);
-    // The reconciled state already includes the late event, so it must not be applied.
-    broker.settle(&event("a", 3)).await;
-    assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn waiting_reconciliation_reruns_at_gap_alert_and_can_quarantine(db: TestDb) {
-    make_ledger(&db.conn).await;
-    let actions = Arc::new(Mutex::new(vec![GapAction::Quarantine, GapAction::Wait]));
-    let order = || {
-        let actions = Arc::clone(&actions);
-        OrderPolicy::reconcile(move |gap, _| {
-            let action = if gap.aggregate_id == "a" { actions.lock().unwrap().pop() } else { None };
-            Box::pin(async move { action.ok_or_else(|| anyhow::anyhow!("producer unavailable")) })
-        })
-    };
-    let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .retries(fast_retries())
-        .gap_alert_after(Duration::from_millis(20))
-        .order(order())
-        .on(add::<1>);
-    let mut status = consumer.status();
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
-    for event in [event("a", 1), event("a", 3), event("b", 1), event("b", 3)] {
-        broker.settle(&event).await;
-    }
-    let snapshot = until(&mut status, |status| status.quarantined == 2).await;
-    assert_eq!((snapshot.overdue_gaps, snapshot.failures), (1, 3));
-    assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0"]);
-    assert_eq!(parked(&db.conn, "b").await, ["3 quarantined 3"]);
-    assert_eq!(last_errors(&db.conn, "b").await, ["producer unavailable"]);
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn ignored_statement_error_fails_reconciliation(db: TestDb) {
-    make_ledger(&db.conn).await;
-    let order = OrderPolicy::reconcile(|_, tx| {
-        Box::pin(async move {
-            drop(tx.execute_unprepared("INSERT INTO no_such_table VALUES (1)").await);
-            Ok(GapAction::Apply)
-        })
-    });
-    let consumer = ledger(db.conn.clone(), order);
-    let mut status = consumer.status();
-    let (mut broker, source) = Broker::new();
-    let run = consumer.run(source);
-    let scenario = async {
-        broker.settle(&event("a", 1)).await;
-        broker.settle(&event("a", 3)).await;
-        until(&mut status, |status| status.quarantined == 1).await
-    };
-    let snapshot = tokio::select! {
-        exit = run => panic!("{exit:?}"),
-        snapshot = scenario => snapshot,
-    };
-    assert_eq!((snapshot.applied, snapshot.write_errors), (1, 0));
-    assert!(last_errors(&db.conn, "a").await[0].contains("rolled back: a statement failed"));
-}
-
-#[databases(sqlite, postgres, mariadb)]
 async fn ignore_policy_applies_each_event_once_on_arrival(db: TestDb) {
     make_ledger(&db.conn).await;
     // Park two events under the default policy.
@@ -233,14 +127,11 @@ async fn ignore_policy_applies_each_event_once_on_arrival(db: TestDb) {
 async fn competing_instances_apply_reordered_events_once(db: TestDb) {
     make_ledger(&db.conn).await;
     let events: Vec<_> = (1..=12).map(|sequence| event("a", sequence)).collect();
-    for (name, order) in [
-        ("ignoring", OrderPolicy::Ignore),
-        ("reconciling", OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(GapAction::Wait) }))),
-    ] {
+    for (name, order) in [("ignoring", OrderPolicy::Ignore), ("ordered", OrderPolicy::Ordered)] {
         let mut brokers = Vec::new();
         for instance in 0..2 {
             let (broker, source) = Broker::new();
-            let consumer = Consumer::builder(db.connect().await, name).order(order.clone()).on(add::<1>);
+            let consumer = Consumer::builder(db.connect().await, name).order(order).on(add::<1>);
             tokio::spawn(consumer.run(source));
             brokers.push((instance, broker));
         }
@@ -265,7 +156,7 @@ async fn competing_instances_apply_reordered_events_once(db: TestDb) {
         assert_eq!(db.count(&distinct).await, 12);
         assert!(parked(&db.conn, "a").await.is_empty());
     }
-    let sql = "SELECT CAST(seq AS text) FROM ledger WHERE consumer = 'reconciling' ORDER BY id";
+    let sql = "SELECT CAST(seq AS text) FROM ledger WHERE consumer = 'ordered' ORDER BY id";
     assert_eq!(db.texts(sql).await, (1..=12).map(|nth| nth.to_string()).collect::<Vec<_>>());
 }
 

@@ -73,10 +73,10 @@ fn omitted_keys_keep_their_defaults_and_values_are_clamped() {
 }
 
 #[test]
-fn unknown_keys_and_policies_that_need_a_callback_are_errors() {
+fn unknown_keys_and_policies_are_errors() {
     for (settings, expected) in [
         (json!({ "timeout": "1s" }), "unknown field `timeout`"),
-        (json!({ "order": "reconcile" }), "unknown variant `reconcile`"),
+        (json!({ "order": "sorted" }), "unknown variant `sorted`"),
     ] {
         let error = from_value::<ConsumerSettings>(settings).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

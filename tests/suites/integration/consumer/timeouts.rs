@@ -6,7 +6,7 @@ use std::{future::pending, time::Duration};
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
-    consumer::{ConsumerBuilder, ConsumerError, OrderPolicy, effects::Effects},
+    consumer::{ConsumerBuilder, ConsumerError, effects::Effects},
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::sync::oneshot;
@@ -92,17 +92,6 @@ async fn timeout_inside_statement_counts_and_keeps_connection_usable(db: TestDb)
     assert_timed_out(&db, "1 quarantined 2").await;
     broker.settle(&event("quick", 1)).await;
     assert_eq!(status.borrow().applied, 1);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn reconciler_times_out(db: TestDb) {
-    let order = OrderPolicy::reconcile(|_, _| Box::pin(pending()));
-    let consumer = billing(&db, 1).order(order).on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
-    let (mut broker, source) = Broker::new();
-    tokio::spawn(consumer.run(source));
-    broker.settle(&event("slow", 1)).await;
-    broker.settle(&event("slow", 3)).await;
-    assert_timed_out(&db, "3 quarantined 1").await;
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
