@@ -461,7 +461,6 @@ impl<K: 'static> ConsumerBuilder<K> {
             self,
             settings,
             [
-                gap_alert_after,
                 park_unknown_types,
                 skip_older_versions,
                 upgrade_retry_interval,
@@ -495,13 +494,6 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// to 5 minutes.
     pub fn retries(mut self, retries: RetryPolicy) -> Self {
         self.config.retries = retries;
-        self
-    }
-
-    /// Sets how long an event may be missing before the gap is logged as an error and counted in
-    /// [`ConsumerStatus::overdue_gaps`]. Later events stay parked after that. Defaults to 1 minute.
-    pub fn gap_alert_after(mut self, delay: Duration) -> Self {
-        self.config.gap_alert_after = delay;
         self
     }
 

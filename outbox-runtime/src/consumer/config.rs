@@ -40,7 +40,6 @@ pub(super) struct Config {
     /// Cancelled once all sources of the consumer's service have connected.
     pub(super) peers_connected: Option<CancellationToken>,
     pub(super) retries: RetryPolicy,
-    pub(super) gap_alert_after: Duration,
     pub(super) upgrade_retry_interval: Duration,
     pub(super) parks_unknown_types: bool,
     pub(super) skips_older_versions: bool,
@@ -146,7 +145,6 @@ impl Default for Config {
             aggregates: None,
             peers_connected: None,
             retries: RetryPolicy::default(),
-            gap_alert_after: Duration::from_mins(1),
             upgrade_retry_interval: Duration::from_mins(1),
             parks_unknown_types: false,
             skips_older_versions: false,
@@ -183,7 +181,6 @@ impl Default for Config {
 #[non_exhaustive]
 pub enum OrderPolicy {
     /// Parks an event that follows a gap, and all later events of its aggregate, until the missing events arrive.
-    /// Reports the gap after [`ConsumerBuilder::gap_alert_after`](crate::consumer::ConsumerBuilder::gap_alert_after).
     #[default]
     Ordered,
     /// Quarantines an event that follows a gap, which blocks later events of its aggregate. Missing events are still

@@ -317,7 +317,7 @@ impl<'a> InboxTx<'a> {
         // The original's failure says nothing about an erased payload.
         let failed = failed.filter(|failed| failed.info.event().is_none_or(|tried| tried.payload == copy.payload));
         let ready = ReadyEvent { event: Arc::clone(&copy), attempt: 1, position, via };
-        let reason = match decision {
+        let (reason, error) = match decision {
             DeliveryDecision::Apply if is_postponed && failed.is_none() => {
                 let (reason, retry_after) = (ParkReason::BehindParked, Some(Duration::ZERO));
                 let state = ParkState { reason, attempts: 0, retry_after, error: None };
@@ -328,24 +328,19 @@ impl<'a> InboxTx<'a> {
                 return Ok(Plan::Commit(Outcome::DUPLICATE));
             }
             DeliveryDecision::Omit => return Ok(Plan::Commit(Outcome::Omitted(AttemptInfo::new(event, 0)))),
-            DeliveryDecision::MayHaveExpired => ParkReason::Quarantined,
-            DeliveryDecision::Conflict => ParkReason::SequenceConflict,
-            DeliveryDecision::Blocked => ParkReason::BehindParked,
+            DeliveryDecision::MayHaveExpired => (ParkReason::Quarantined, Some(MAY_HAVE_EXPIRED.to_owned())),
+            DeliveryDecision::Conflict => (ParkReason::SequenceConflict, None),
+            DeliveryDecision::Blocked => (ParkReason::BehindParked, None),
             DeliveryDecision::Gap if self.may_pass_gap(&event.context.producer_id, position, sequence) => {
                 return self.first_attempt(ready, failed).await;
             }
             DeliveryDecision::Gap if self.instance.config.order == OrderPolicy::Reject => {
-                return Ok(Plan::Commit(match self.park(event, gap_quarantine(position, sequence, 0)).await? {
-                    Outcome::Parked { info, is_new, error, .. } => Outcome::GapQuarantined { info, is_new, error },
-                    duplicate => duplicate,
-                }));
+                (ParkReason::Quarantined, Some(gap_error(position, sequence)))
             }
-            DeliveryDecision::Gap => ParkReason::Gap,
+            DeliveryDecision::Gap => (ParkReason::Gap, None),
         };
-        // This retry exists to report the gap. Applying the missing event unblocks this one immediately.
-        let retry_after = (reason == ParkReason::Gap).then_some(self.instance.config.gap_alert_after);
-        let error = (reason == ParkReason::Quarantined).then(|| MAY_HAVE_EXPIRED.to_owned());
-        Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after, error }).await?))
+        // Applying a predecessor makes a parked event due, so none of these needs a scheduled retry.
+        Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after: None, error }).await?))
     }
 
     async fn try_fast_path(self, event: &Arc<Envelope>) -> Result<Option<Plan>, DbErr> {
@@ -508,13 +503,11 @@ impl<'a> InboxTx<'a> {
             RetryDecision::NotDue => Outcome::Unchanged,
             RetryDecision::Conflict => self.keep_parked(&head, ParkReason::SequenceConflict).await?,
             RetryDecision::Gap => {
-                let info = AttemptInfo::parked(&head, head.attempts);
+                let info = AttemptInfo::parked(&head, head.attempts.saturating_add(1));
                 if self.may_pass_gap(&info.producer_id, position, head.sequence) {
                     return self.next_attempt(head, position, failed).await;
                 } else if self.instance.config.order == OrderPolicy::Reject {
-                    let state = gap_quarantine(position, head.sequence, head.attempts);
-                    store.parked.update(tx, head.event_id, &state).await?;
-                    Outcome::GapQuarantined { info, is_new: false, error: state.error }
+                    self.quarantine(info, gap_error(position, head.sequence)).await?
                 } else {
                     self.keep_parked(&head, ParkReason::Gap).await?
                 }
@@ -558,19 +551,13 @@ impl<'a> InboxTx<'a> {
 
     /// Updates a due event that cannot be applied because of a gap or a conflict.
     async fn keep_parked(self, head: &ParkedEntry, reason: ParkReason) -> Result<Outcome, DbErr> {
-        // A newly detected gap gets one retry, which reports it. Further retries could not make progress.
-        let is_new_reason = head.reason != Some(reason);
-        let retry_after = (is_new_reason && reason == ParkReason::Gap).then_some(self.instance.config.gap_alert_after);
-        let state = ParkState { reason, attempts: head.attempts, retry_after, error: None };
+        let state = ParkState { reason, attempts: head.attempts, retry_after: None, error: None };
         self.store.parked.update(self.tx, head.event_id, &state).await?;
+        if head.reason == Some(reason) {
+            return Ok(Outcome::Unchanged);
+        }
         let info = AttemptInfo::parked(head, head.attempts);
-        Ok(match reason {
-            _ if is_new_reason => {
-                Outcome::Parked { info, reason, is_new: false, is_failure: false, error: state.error }
-            }
-            ParkReason::Gap => Outcome::GapOverdue(info),
-            _ => Outcome::Unchanged,
-        })
+        Ok(Outcome::Parked { info, reason, is_new: false, is_failure: false, error: None })
     }
 
     /// Quarantines a parked event that must not be attempted. Uses no attempt and keeps the envelope.
@@ -605,10 +592,9 @@ fn identify(event: &Envelope) -> (AggregateKey, Uuid, i64) {
     (key_of(event), event.context.event_id, event.context.aggregate_sequence)
 }
 
-fn gap_quarantine(position: i64, sequence: i64, attempts: u32) -> ParkState {
+fn gap_error(position: i64, sequence: i64) -> String {
     let missing = position.saturating_add(1);
     let remedy =
         if position == 0 { "; replay the earlier events or set `ConsumerBuilder::join_mid_stream`" } else { "" };
-    let error = Some(format!("received sequence {sequence}, but sequence {missing} is missing{remedy}"));
-    ParkState { reason: ParkReason::Quarantined, attempts, retry_after: None, error }
+    format!("received sequence {sequence}, but sequence {missing} is missing{remedy}")
 }

@@ -27,8 +27,6 @@ use crate::{backoff::RetrySettings, retention::CleanupSettings, settings::option
 pub struct ConsumerSettings {
     pub(super) retries: Option<RetrySettings>,
     pub(super) order: Option<OrderPolicy>,
-    #[serde(deserialize_with = "optional_duration")]
-    pub(super) gap_alert_after: Option<Duration>,
     pub(super) park_unknown_types: Option<bool>,
     pub(super) skip_older_versions: Option<bool>,
     #[serde(deserialize_with = "optional_duration")]

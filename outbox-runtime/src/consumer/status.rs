@@ -93,9 +93,6 @@ pub struct ConsumerStatus {
     pub write_errors: u64,
     /// Expired inbox rows that this instance deleted.
     pub cleaned: u64,
-    /// Gaps that outlasted [`ConsumerBuilder::gap_alert_after`](crate::consumer::ConsumerBuilder::gap_alert_after) or
-    /// quarantined an event.
-    pub overdue_gaps: u64,
 }
 
 impl ConsumerStatus {
@@ -392,12 +389,6 @@ impl StatusReporter {
                     ParkReason::Gap | ParkReason::Failing | ParkReason::Unavailable | ParkReason::BehindParked => {}
                 }
             }
-            Outcome::GapQuarantined { is_new, .. } => {
-                status.parked += u64::from(*is_new);
-                count(&mut status.quarantined, metrics::CONSUMER_QUARANTINED);
-                count(&mut status.overdue_gaps, metrics::CONSUMER_GAPS);
-            }
-            Outcome::GapOverdue(_) => count(&mut status.overdue_gaps, metrics::CONSUMER_GAPS),
             Outcome::Unchanged => {}
         }
     }
@@ -405,9 +396,6 @@ impl StatusReporter {
     fn log(&self, outcome: &Outcome) {
         match outcome {
             Outcome::Parked { reason, info, error, .. } => self.log_parked(*reason, info, error.as_deref()),
-            Outcome::GapQuarantined { info, error, .. } => {
-                self.log_parked(ParkReason::Quarantined, info, error.as_deref());
-            }
             Outcome::Ignored { info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
                 tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
@@ -418,15 +406,6 @@ impl StatusReporter {
                 tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
                     "the consumer started after this event, or has passed it; omitting event"
-                );
-            }
-            Outcome::GapOverdue(AttemptInfo {
-                event_id, producer_id, aggregate_type, aggregate_id, sequence, ..
-            }) => {
-                tracing::error!(
-                    consumer = &*self.consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence,
-                    "sequence gap is overdue; check the producer's outbox for the missing event, or set \
-                     `ConsumerBuilder::join_mid_stream` if it predates this consumer"
                 );
             }
             _ => {}

@@ -158,14 +158,6 @@ pub(super) enum Outcome {
         is_failure: bool,
         error: Option<String>,
     },
-    /// The event was quarantined because its predecessor is missing.
-    GapQuarantined {
-        info: AttemptInfo,
-        is_new: bool,
-        error: Option<String>,
-    },
-    /// The event's predecessor did not arrive in time.
-    GapOverdue(AttemptInfo),
     /// No parked event could make progress.
     Unchanged,
 }

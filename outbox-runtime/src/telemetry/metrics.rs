@@ -100,8 +100,6 @@ define_metrics! {
     CONSUMER_FAILURES: Counter("outbox_consumer_failed_attempts_total", ["database", "consumer"]),
         "Failed handler attempts.";
 
-    CONSUMER_GAPS: Counter("outbox_consumer_overdue_gaps_total", ["database", "consumer"]),
-        "Sequence gaps that were not filled before the timeout.";
 
     CONSUMER_JOINED: Counter("outbox_consumer_mid_stream_joins_total", ["database", "consumer"]),
         "Aggregates that the consumer joined after their first event.";

@@ -71,21 +71,20 @@ async fn events_after_gap_are_parked_until_it_is_filled(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn overdue_gap_alerts_once_and_keeps_waiting(db: TestDb) {
+async fn gap_waits_for_the_missing_event(db: TestDb) {
     make_ledger(&db.conn).await;
     let (mut broker, source) = Broker::new();
-    let consumer =
-        Consumer::builder(db.conn.clone(), "ledger").gap_alert_after(std::time::Duration::from_millis(20)).on(add::<1>);
+    let consumer = Consumer::builder(db.conn.clone(), "ledger").on(add::<1>);
     let mut status = consumer.status();
     let run = tokio::spawn(consumer.run(source));
     broker.settle(&event("a", 1)).await;
     broker.settle(&event("a", 3)).await;
-    within(status.wait_for(|status| status.overdue_gaps == 1)).await.unwrap();
+    within(status.wait_for(|status| status.parked == 1)).await.unwrap();
     assert_eq!(parked(&db.conn, "a").await, ["3 gap 0"]);
     broker.settle(&event("a", 2)).await;
     within(status.wait_for(|status| status.applied == 3)).await.unwrap();
     assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
-    assert_eq!(status.borrow().overdue_gaps, 1);
+    assert_eq!(status.borrow().parked, 1);
     drop(broker);
     within(run).await.unwrap().unwrap();
 }
@@ -144,9 +143,7 @@ async fn skipping_conflict_releases_blocked_events(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn gap_behind_parked_event_is_reported_and_can_be_accepted(db: TestDb) {
     make_ledger(&db.conn).await;
-    let alert_after = std::time::Duration::from_millis(20);
-    let consumer =
-        Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).gap_alert_after(alert_after).on(add::<1>);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
@@ -154,7 +151,7 @@ async fn gap_behind_parked_event_is_reported_and_can_be_accepted(db: TestDb) {
     for delivery in [&event("a", 7), &event("a", 9), &late, &event("a", 8)] {
         broker.settle(delivery).await;
     }
-    until(&mut status, |status| status.applied == 3 && status.overdue_gaps >= 1).await;
+    until(&mut status, |status| status.applied == 3).await;
     db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
     let audit = Audit::new("ada", "lost");
     repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, audit)

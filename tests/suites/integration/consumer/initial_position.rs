@@ -100,14 +100,14 @@ async fn effects_and_unhandled_events_wait_for_the_first_event(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn joining_later_releases_only_initial_gaps(db: TestDb) {
     make_ledger(&db.conn).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(Duration::ZERO).on(add::<1>);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let run = tokio::spawn(consumer.run(source));
     for event in [event("a", 7), event("a", 8), event("b", 1), event("b", 3)] {
         broker.settle(&event).await;
     }
-    until(&mut status, |status| status.overdue_gaps == 2).await;
+    until(&mut status, |status| status.parked == 3).await;
     drop(broker);
     within(run).await.unwrap().unwrap();
 
@@ -118,7 +118,7 @@ async fn joining_later_releases_only_initial_gaps(db: TestDb) {
     broker.settle(&event_of("unknown.type", 1, "c", 4)).await;
     broker.settle(&event("c", 5)).await;
     let status = until(&mut status, |status| status.applied == 3).await;
-    assert_eq!((status.joined_mid_stream, status.out_of_order, status.overdue_gaps), (2, 0, 0));
+    assert_eq!((status.joined_mid_stream, status.out_of_order, status.parked), (2, 0, 0));
     assert_eq!(effects(&db.conn, "a").await, [7, 8]);
     assert_eq!(parked(&db.conn, "b").await, ["3 gap 0"]);
 }

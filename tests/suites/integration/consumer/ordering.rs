@@ -24,7 +24,7 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
         broker.settle(event).await;
     }
     let snapshot = until(&mut status, |status| status.duplicates == 1).await;
-    assert_eq!((snapshot.quarantined, snapshot.overdue_gaps, snapshot.applied), (1, 1, 1));
+    assert_eq!((snapshot.quarantined, snapshot.applied), (1, 1));
     assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0", "4 behind_parked 0", "6 behind_parked 0"]);
     assert_eq!(last_errors(&db.conn, "a").await[0], "received sequence 3, but sequence 2 is missing");
     let audit = Audit::new("ada", "lost");
@@ -42,7 +42,7 @@ async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
     )
     .await
     .unwrap();
-    until(&mut status, |status| status.overdue_gaps == 2).await;
+    until(&mut status, |status| status.quarantined == 2).await;
     drop(broker);
     within(run).await.unwrap().unwrap();
 
@@ -166,10 +166,10 @@ async fn gap_ends_with_the_order_policy(db: TestDb) {
 
     make_ledger(&db.conn).await;
     let bus = outbox_runtime::testing::LocalBus::new(["billing"]).unwrap();
-    let ordered = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(std::time::Duration::ZERO).on(add::<1>);
+    let ordered = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
     let (mut status, run) = (ordered.status(), tokio::spawn(ordered.run(bus.source("billing").unwrap())));
     bus.publish(&event("a", 2)).await.unwrap();
-    until(&mut status, |status| status.overdue_gaps == 1).await;
+    until(&mut status, |status| status.parked == 1).await;
     run.abort();
     let _ = run.await;
 

@@ -25,7 +25,6 @@ fn every_key_has_the_effect_of_its_method() {
     let expected = billing()
         .retries(RetryPolicy::default().max_attempts(2))
         .order(OrderPolicy::Reject)
-        .gap_alert_after(seconds(3))
         .park_unknown_types(true)
         .skip_older_versions(true)
         .upgrade_retry_interval(seconds(4))
@@ -44,7 +43,6 @@ fn every_key_has_the_effect_of_its_method() {
     let settings = json!({
         "retries": { "max_attempts": 2 },
         "order": "reject",
-        "gap_alert_after": "3s",
         "park_unknown_types": true,
         "skip_older_versions": true,
         "upgrade_retry_interval": "4s",
