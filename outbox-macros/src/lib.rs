@@ -90,8 +90,8 @@ use proc_macro::TokenStream;
 /// - `json = path`: upcasts a previous version that has no struct, with a
 ///   `fn(serde_json::Value, &EventContext) -> Result<serde_json::Value, E>`. The field changes of earlier versions are
 ///   then applied to the JSON.
-/// - `external`: an [`macro@upcaster`] function or a consumer's closure supplies the step. It converts structs if the
-///   attribute has field changes or `from`. Otherwise the previous version has no struct, as with `json`.
+/// - `external`: an [`macro@upcaster`] function supplies the step. It converts structs if the attribute has field
+///   changes or `from`. Otherwise the previous version has no struct, as with `json`.
 /// - `compatible`: declares that readers of the previous version can read this one, so they do not park it. The schema
 ///   lock verifies the claim.
 ///

@@ -118,7 +118,7 @@ impl DecodeReport {
 /// cancelled at any time. While it reads the log, `progress` receives the number of events read and their total.
 ///
 /// Repairs are applied. Skipped events and other `outbox.*` markers are omitted. Archives, messages in brokers and the
-/// state of sagas are not checked, and upcasters that are closures on a consumer count as missing.
+/// state of sagas are not checked.
 ///
 /// A panic in an upcaster is reported as a failure without its message, but the panic hook still prints that message.
 ///

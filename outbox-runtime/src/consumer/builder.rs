@@ -3,7 +3,6 @@
 use std::{fmt, future::pending, marker::PhantomData, sync::Arc, time::Duration};
 
 use sea_orm::{ConnectionTrait, DatabaseConnection};
-use serde_json::Value;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -26,7 +25,7 @@ use super::{
 use crate::{
     backoff::RetryPolicy,
     db::{PoolShare, StoreError, Tx},
-    event::{BoxError, EventContext, EventSet, ExternalFrom, ExternalFromJson, Upcaster},
+    event::{EventContext, EventSet},
     retention::CleanupConfig,
     saga::Saga,
     settings::apply_settings,
@@ -520,31 +519,6 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
-    /// Supplies a step that an event marks as `external`, for this consumer only.
-    ///
-    /// Annotate the closure's first parameter with the older struct, such as `OrderPlacedV1`. The closure must be
-    /// deterministic, because an event can be decoded several times. If it fails, the event is quarantined.
-    ///
-    /// The consumer fails at startup with [`ConsumerError::Upcaster`] unless each external step of the events that it
-    /// handles has exactly one closure or [`#[upcaster]`](macro@crate::upcaster) function.
-    pub fn upcaster<Old: 'static, New: ExternalFrom<Old>>(
-        mut self,
-        upcaster: impl Fn(Old, &EventContext) -> Result<New, BoxError> + Send + Sync + 'static,
-    ) -> Self {
-        self.config.upcasters.push(Upcaster::typed(upcaster));
-        self
-    }
-
-    /// Supplies a step like [`upcaster`](Self::upcaster), for a version `FROM` of `E` that has no struct, as in
-    /// `json_upcaster::<OrderPlaced, 1>(|json, context| …)`.
-    pub fn json_upcaster<E: ExternalFromJson<FROM>, const FROM: u16>(
-        mut self,
-        upcaster: impl Fn(Value, &EventContext) -> Result<Value, BoxError> + Send + Sync + 'static,
-    ) -> Self {
-        self.config.upcasters.push(Upcaster::json::<E, FROM, _>(upcaster));
-        self
-    }
-
     /// Sets how often to retry an event that was parked because it needs a newer consumer. Defaults to 1 minute.
     ///
     /// Every instance also retries such events at startup. These retries do not count as attempts.
@@ -886,7 +860,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     }
 
     fn into_processor(self) -> Result<Processor, ConsumerError> {
-        let Self { db, name, mut config, status, handlers, .. } = self;
+        let Self { db, name, mut config, status, mut handlers, .. } = self;
+        handlers.skips_older_versions = config.skips_older_versions;
         let acts = handlers.has_effects() || !config.sagas.is_empty();
         let may_skip = config.order != OrderPolicy::Ordered || config.join_mid_stream.is_some();
         if config.is_projection && (acts || may_skip || config.start_from != Some(StartFrom::Beginning)) {
@@ -921,7 +896,7 @@ impl<K: 'static> ConsumerBuilder<K> {
         }
         config.event_types.extend(types);
         config.aggregates = config.resolve_aggregates();
-        config.upcasters.check(&steps)?;
+        steps.iter().try_for_each(|step| step.upcaster().map(drop))?;
         let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));
         let retry_order = match (config.is_ordered(), config.accept_foreign_events) {
             (true, false) => RetryOrder::Sequence,

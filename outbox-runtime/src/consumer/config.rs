@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::retention::InboxRetention;
 use crate::{
     backoff::RetryPolicy,
-    event::{ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, FOREIGN_PRODUCER, LocalUpcasters, emitters},
+    event::{ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, FOREIGN_PRODUCER, emitters},
     saga::Saga,
     store::inbox::record::Record,
     transport::StartFrom,
@@ -61,7 +61,6 @@ pub(super) struct Config {
     #[debug(skip)]
     pub(super) batch_key: Option<BatchKeyFn>,
     pub(super) retention: InboxRetention,
-    pub(super) upcasters: LocalUpcasters,
     pub(super) sagas: Vec<Saga>,
 }
 
@@ -163,7 +162,6 @@ impl Default for Config {
             batch_size: None,
             batch_key: None,
             retention: InboxRetention::default(),
-            upcasters: LocalUpcasters::default(),
             sagas: Vec::new(),
         }
     }

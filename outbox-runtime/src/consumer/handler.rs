@@ -18,7 +18,6 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use tracing::{Instrument as _, Span};
 
 use super::{
-    config::Config,
     delivery::Delivery,
     effects::{EffectContext, Effects},
     error::{ConsumerError, HandlerError, permanent},
@@ -27,7 +26,7 @@ use super::{
 };
 use crate::{
     db::{Scope, Tx},
-    event::{DecodeError, Envelope, EventSet, ExternalStep, LocalUpcasters, UNREADABLE_EVENT},
+    event::{DecodeError, Envelope, EventSet, ExternalStep, UNREADABLE_EVENT},
     telemetry::{propagation::caused_by, span},
 };
 
@@ -126,7 +125,7 @@ type HandlerCall = Box<dyn for<'t> FnOnce(Delivery, &'t Tx) -> Output<'t> + Send
 type EffectsCall = Box<dyn FnOnce(Delivery, Effects) -> Output<'static> + Send>;
 
 /// Decodes an event for one closure, and returns a call for each of its parts.
-type Prepare<C> = Box<dyn Fn(&Decoder, &Envelope) -> Result<(Handling, Vec<C>), Failure> + Send + Sync>;
+type Prepare<C> = Box<dyn Fn(&Envelope) -> Result<Vec<C>, DecodeError> + Send + Sync>;
 
 type Middleware = Arc<dyn for<'t> Fn(Next, Delivery, &'t Tx) -> Output<'t, Handled> + Send + Sync>;
 
@@ -134,7 +133,7 @@ type NewBatchCall = Box<dyn Fn() -> BatchCall + Send + Sync>;
 
 /// Hides the types of a batch handler and its events.
 trait Collect: Send {
-    fn push(&mut self, decoder: &Decoder, delivery: &Delivery) -> Result<Handling, Failure>;
+    fn push(&mut self, delivery: &Delivery) -> Result<(), DecodeError>;
     fn count(&self) -> usize;
     fn span(&self, consumer: &str) -> Span;
     fn call<'t>(&mut self, tx: &'t Tx) -> Output<'t>;
@@ -146,10 +145,9 @@ struct Collected<E, H> {
 }
 
 impl<E: EventSet + Send + 'static, H: BatchHandler<E>> Collect for Collected<E, H> {
-    fn push(&mut self, decoder: &Decoder, delivery: &Delivery) -> Result<Handling, Failure> {
-        let (handling, parts) = decoder.decode::<E>(delivery.event())?;
-        self.events.extend(with_deliveries(parts, delivery));
-        Ok(handling)
+    fn push(&mut self, delivery: &Delivery) -> Result<(), DecodeError> {
+        self.events.extend(with_deliveries(E::decode(delivery.event())?, delivery));
+        Ok(())
     }
 
     fn count(&self) -> usize {
@@ -176,12 +174,6 @@ pub(super) struct BatchCall {
 }
 
 impl BatchCall {
-    /// Adds the event if the handler's set accepts it. Converts a panic of an upcast to a failure.
-    pub(super) fn push(&mut self, decoder: &Decoder, delivery: &Delivery) -> Result<Handling, Failure> {
-        catch_unwind(AssertUnwindSafe(|| self.events.push(decoder, delivery)))
-            .unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
-    }
-
     pub(super) fn count(&self) -> usize {
         self.events.count()
     }
@@ -252,6 +244,8 @@ pub(super) struct Handlers {
     external_steps: Vec<ExternalStep>,
     handler_types: Vec<&'static str>,
     effect_types: Vec<&'static str>,
+    /// Copied from the configuration at startup.
+    pub(super) skips_older_versions: bool,
 }
 
 impl Handlers {
@@ -325,11 +319,27 @@ impl Handlers {
         self.on_batch.first().map(|new| new())
     }
 
+    /// Adds the event to `call` if the batch handler's set accepts it. Converts a panic of an upcast to a failure.
+    pub(super) fn collect(&self, call: &mut BatchCall, delivery: &Delivery) -> Result<Handling, Failure> {
+        let pushed = catch_unwind(AssertUnwindSafe(|| call.events.push(delivery)));
+        Ok(self.classify(pushed.map_err(|panic| Failure::from_panic(&*panic))?)?.0)
+    }
+
+    /// Separates the events that a set does not accept, which have no parts, from those that it fails to decode.
+    fn classify<T: Default>(&self, decoded: Result<T, DecodeError>) -> Result<(Handling, T), Failure> {
+        match decoded {
+            Ok(parts) => Ok((Handling::Accepted, parts)),
+            Err(DecodeError::UnknownType { .. }) => Ok((Handling::UnknownType, T::default())),
+            Err(DecodeError::OlderVersion { .. }) if self.skips_older_versions => Ok((Handling::Skipped, T::default())),
+            Err(error) => Err(Failure::Decode(error)),
+        }
+    }
+
     /// Returns whether a handler other than that of `call` has work for the event, or fails to decode it.
-    pub(super) fn has_other_handler(&self, call: &BatchCall, decoder: &Decoder, event: &Envelope) -> bool {
+    pub(super) fn has_other_handler(&self, call: &BatchCall, event: &Envelope) -> bool {
         let check = || {
             let mut others = self.on_event.iter().enumerate().filter(|(index, _)| *index != call.index);
-            others.any(|(_, prepare)| !prepare(decoder, event).is_ok_and(|(_, calls)| calls.is_empty()))
+            others.any(|(_, prepare)| !self.classify(prepare(event)).is_ok_and(|(_, calls)| calls.is_empty()))
         };
         catch_unwind(AssertUnwindSafe(check)).unwrap_or(true)
     }
@@ -353,10 +363,10 @@ impl Handlers {
     }
 
     /// Returns whether the event's type is in none of the sets. A set that fails or panics counts as containing it.
-    pub(super) fn is_unknown(&self, decoder: &Decoder, event: &Envelope) -> bool {
+    pub(super) fn is_unknown(&self, event: &Envelope) -> bool {
         let check = || {
-            self.on_event.iter().all(|prepare| matches!(prepare(decoder, event), Ok((Handling::UnknownType, _))))
-                && self.effects.iter().all(|prepare| matches!(prepare(decoder, event), Ok((Handling::UnknownType, _))))
+            self.on_event.iter().all(|prepare| matches!(prepare(event), Err(DecodeError::UnknownType { .. })))
+                && self.effects.iter().all(|prepare| matches!(prepare(event), Err(DecodeError::UnknownType { .. })))
         };
         catch_unwind(AssertUnwindSafe(check)).unwrap_or(false)
     }
@@ -364,7 +374,7 @@ impl Handlers {
     /// Returns whether effects must precede [`dispatch`](Self::dispatch). Converts a panic of an upcast to a failure.
     ///
     /// Also fails for the placeholder of an unreadable message, which must not reach a handler.
-    pub(super) fn has_effects_for(&self, decoder: &Decoder, event: &Envelope) -> Result<bool, Failure> {
+    pub(super) fn has_effects_for(&self, event: &Envelope) -> Result<bool, Failure> {
         if event.event_type == UNREADABLE_EVENT {
             let problem = event.payload.get("problem").and_then(|problem| problem.as_str()).unwrap_or_default();
             return Err(Failure::Unreadable(problem.to_owned()));
@@ -372,7 +382,7 @@ impl Handlers {
         let find = || {
             let mut has_effects = false;
             for prepare in &self.effects {
-                let (_, calls) = prepare(decoder, event)?;
+                let (_, calls) = self.classify(prepare(event))?;
                 // A manual `EventSet` can split an event without declaring it.
                 if calls.len() > 1 {
                     return Err(Failure::from_handler(permanent(SPLIT_EFFECTS)));
@@ -385,16 +395,11 @@ impl Handlers {
     }
 
     /// Calls each effects closure whose set contains the event, and converts a panic to a failure.
-    pub(super) async fn run_effects(
-        &self,
-        decoder: &Decoder,
-        delivery: &Delivery,
-        context: &Arc<EffectContext>,
-    ) -> Result<(), Failure> {
+    pub(super) async fn run_effects(&self, delivery: &Delivery, context: &Arc<EffectContext>) -> Result<(), Failure> {
         let event: &Envelope = delivery.event();
         let future = async {
             for prepare in &self.effects {
-                let (_, calls) = prepare(decoder, event)?;
+                let (_, calls) = self.classify(prepare(event))?;
                 for call in calls {
                     let effects = Effects::new(Arc::clone(context));
                     let Err(error) = call(delivery.clone(), effects).await else { continue };
@@ -413,7 +418,6 @@ impl Handlers {
     pub(super) async fn dispatch(
         &self,
         instance: &Instance,
-        decoder: &Decoder,
         delivery: &Delivery,
         tx: &Tx,
     ) -> Result<Handling, Failure> {
@@ -422,7 +426,7 @@ impl Handlers {
         let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
         let future = async {
             let interrupted = tx.discard_on_interrupt();
-            let result = tx.locks().enclose(self.call_handlers(decoder, delivery, tx)).await;
+            let result = tx.locks().enclose(self.call_handlers(delivery, tx)).await;
             interrupted.disarm();
             let mut handling = result?;
             for saga in &instance.sagas {
@@ -438,17 +442,17 @@ impl Handlers {
     }
 
     /// Calls each handler whose set contains the event. Returns the greatest result of any set.
-    async fn call_handlers(&self, decoder: &Decoder, delivery: &Delivery, tx: &Tx) -> Result<Handling, Failure> {
+    async fn call_handlers(&self, delivery: &Delivery, tx: &Tx) -> Result<Handling, Failure> {
         let (mut handling, mut calls) = (Handling::UnknownType, Vec::new());
         for prepare in &self.on_event {
-            let (result, parts) = prepare(decoder, delivery.event())?;
+            let (result, parts) = self.classify(prepare(delivery.event()))?;
             handling = handling.max(result);
             calls.extend(parts);
         }
         // An event that only has effects still counts as handled.
         for prepare in &self.effects {
             if handling != Handling::Accepted {
-                handling = handling.max(prepare(decoder, delivery.event())?.0);
+                handling = handling.max(self.classify(prepare(delivery.event()))?.0);
             }
         }
         if !calls.is_empty() {
@@ -477,44 +481,18 @@ fn check_distinct(types: &[&str], closures: &str) -> Result<(), ConsumerError> {
 }
 
 fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Prepare<C> {
-    Box::new(move |decoder, event| {
-        let (handling, parts) = decoder.decode::<E>(event)?;
-        Ok((handling, parts.into_iter().map(&bind).collect()))
-    })
+    Box::new(move |event| Ok(E::decode(event)?.into_iter().map(&bind).collect()))
 }
 
 /// Like [`prepare`], but with one call for all parts of an event.
 fn prepare_together<E: EventSet, C>(bind: impl Fn(Vec<E>) -> C + Send + Sync + 'static) -> Prepare<C> {
-    Box::new(move |decoder, event| {
-        let (handling, parts) = decoder.decode::<E>(event)?;
-        Ok((handling, if parts.is_empty() { Vec::new() } else { vec![bind(parts)] }))
+    Box::new(move |event| {
+        let parts = E::decode(event)?;
+        Ok(if parts.is_empty() { Vec::new() } else { vec![bind(parts)] })
     })
 }
 
 /// Pairs each part of an event with its delivery.
 fn with_deliveries<E>(parts: Vec<E>, delivery: &Delivery) -> Vec<(E, Delivery)> {
     parts.into_iter().map(|event| (event, delivery.clone())).collect()
-}
-
-/// Decodes events with the settings of one consumer.
-#[derive(Debug)]
-pub(super) struct Decoder {
-    upcasters: LocalUpcasters,
-    skips_older_versions: bool,
-}
-
-impl Decoder {
-    pub(super) fn new(config: &Config) -> Self {
-        Self { upcasters: config.upcasters.clone(), skips_older_versions: config.skips_older_versions }
-    }
-
-    /// Decodes an event into its parts. There are none unless the set `E` accepts it.
-    fn decode<E: EventSet>(&self, event: &Envelope) -> Result<(Handling, Vec<E>), Failure> {
-        match self.upcasters.scope(|| E::decode(event)) {
-            Ok(parts) => Ok((Handling::Accepted, parts)),
-            Err(DecodeError::UnknownType { .. }) => Ok((Handling::UnknownType, Vec::new())),
-            Err(DecodeError::OlderVersion { .. }) if self.skips_older_versions => Ok((Handling::Skipped, Vec::new())),
-            Err(error) => Err(Failure::Decode(error)),
-        }
-    }
 }

@@ -28,7 +28,7 @@ use super::{
     effects::EffectContext,
     erasure::{Rejection, rejection},
     gate::GATE,
-    handler::{BatchCall, Decoder, Handlers},
+    handler::{BatchCall, Handlers},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     instance::Instance,
     retry::{ProcessError, Retry},
@@ -95,7 +95,6 @@ impl From<DbErr> for BatchError {
 pub(super) struct Processor {
     instance: Arc<Instance>,
     handlers: Handlers,
-    decoder: Decoder,
     batch_size: BatchSize,
     watchdog: Arc<Watchdog>,
 }
@@ -105,7 +104,7 @@ impl Processor {
         let config = &instance.config;
         let batch_size = BatchSize::new(config.max_batch_size());
         let watchdog = Watchdog::start(instance.status.clone(), config.handler_timeout);
-        Self { decoder: Decoder::new(config), batch_size, watchdog, instance: Arc::new(instance), handlers }
+        Self { batch_size, watchdog, instance: Arc::new(instance), handlers }
     }
 
     /// Returns the current limits of a batch.
@@ -195,7 +194,7 @@ impl Processor {
         // Releasing the connection may have woken a task that only this thread can run, and the closure may block it.
         tokio::task::yield_now().await;
         // Boxing keeps the future of every delivery small and its type shallow.
-        let effects = self.handlers.run_effects(&self.decoder, delivery, &context).instrument(span.clone()).boxed();
+        let effects = self.handlers.run_effects(delivery, &context).instrument(span.clone()).boxed();
         let effects = without_deadlines(effects);
         let finished = tokio::select! {
             biased;
@@ -328,7 +327,7 @@ impl Processor {
         if self.is_suspect(event) && !GATE.is_isolating(event.context.event_id) {
             return Err(AttemptError::Suspect(AttemptInfo::new(event, attempt)).into());
         }
-        let has_effects = match self.handlers.has_effects_for(&self.decoder, event) {
+        let has_effects = match self.handlers.has_effects_for(event) {
             Ok(has_effects) => has_effects,
             Err(failure) => return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into()),
         };
@@ -371,7 +370,7 @@ impl Processor {
     fn has_no_handler(&self, event: &Envelope) -> bool {
         event.event_type != SKIPPED_EVENT
             && !self.instance.config.knows_event_type(&event.event_type)
-            && self.handlers.is_unknown(&self.decoder, event)
+            && self.handlers.is_unknown(event)
     }
 
     fn is_suspect(&self, event: &Envelope) -> bool {
@@ -381,7 +380,7 @@ impl Processor {
 
     pub(super) fn has_handler(&self, event: &Envelope) -> bool {
         let types = &self.instance.config.event_types;
-        types.contains(event.event_type.as_str()) || !self.handlers.is_unknown(&self.decoder, event)
+        types.contains(event.event_type.as_str()) || !self.handlers.is_unknown(event)
     }
 
     /// Returns whether processing the event only advances its position.
@@ -403,7 +402,7 @@ impl Processor {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
         let _handler = self.instance.quota.handler_guard();
-        let handlers = without_deadlines(self.handlers.dispatch(&self.instance, &self.decoder, delivery, tx));
+        let handlers = without_deadlines(self.handlers.dispatch(&self.instance, delivery, tx));
         let event = delivery.event();
         let started_at = Instant::now();
         let finished = timeout(limit, self.watchdog.watch(Some(event.context.event_id), handlers)).await;
@@ -522,14 +521,15 @@ impl Processor {
             for event in events {
                 let delivery = Delivery::new(Arc::clone(&event), Arc::clone(&self.instance.name), 1);
                 if let Some(call) = &mut batch_call {
-                    if self.handlers.has_other_handler(call, &self.decoder, &event)
+                    if self.handlers.has_other_handler(call, &event)
                         || self.instance.sagas.iter().any(|saga| saga.is_triggered_by(&event))
                     {
                         // The aggregate's earlier events must be applied first.
                         if mem::take(&mut has_collected) {
                             Box::pin(self.call_batch_handler(tx, call)).await?;
                         }
-                    } else if call.push(&self.decoder, &delivery).map_err(|_| BatchError::Failed)? == Handling::Accepted
+                    } else if self.handlers.collect(call, &delivery).map_err(|_| BatchError::Failed)?
+                        == Handling::Accepted
                     {
                         has_collected = true;
                         let info = AttemptInfo::new(&event, 1);
@@ -597,7 +597,7 @@ impl Processor {
                 && !is_erasure(event)
                 && !event.is_erased()
                 && !self.is_suspect(event)
-                && matches!(self.handlers.has_effects_for(&self.decoder, event), Ok(false))
+                && matches!(self.handlers.has_effects_for(event), Ok(false))
         };
         events.iter().take_while(is_batchable).cloned().collect()
     }

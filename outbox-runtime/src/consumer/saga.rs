@@ -28,8 +28,8 @@ use super::{
 use crate::{
     db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
-        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters,
-        MAX_AGGREGATE_ID, TENANT_HEADER, with_tenant_prefix,
+        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, MAX_AGGREGATE_ID,
+        TENANT_HEADER, with_tenant_prefix,
     },
     notify::signal,
     saga::{Machine, Message, Reaction, Reply, Saga, StartFn, Transition, TransitionError, Trigger},
@@ -57,7 +57,6 @@ pub(super) struct SagaRunner {
     saga: Saga,
     consumer: String,
     store: Sagas,
-    upcasters: LocalUpcasters,
     skips_older_versions: bool,
     upgrade_retry_interval: Duration,
 }
@@ -76,7 +75,6 @@ impl SagaRunner {
             store: Sagas::new(db, saga.name())?,
             saga,
             consumer: consumer.to_owned(),
-            upcasters: config.upcasters.clone(),
             skips_older_versions: config.skips_older_versions,
             upgrade_retry_interval: config.upgrade_retry_interval,
         })
@@ -209,10 +207,10 @@ impl SagaRunner {
         }
     }
 
-    /// Runs application closures with the consumer's upcasters, and converts errors and panics.
+    /// Runs application closures, and converts errors and panics.
     fn compute<T>(&self, step: impl FnOnce(Machine<'_>) -> Result<T, TransitionError>) -> Result<T, Failure> {
         let machine = Machine::new(&self.saga, Utc::now());
-        match catch_unwind(AssertUnwindSafe(|| self.upcasters.scope(|| step(machine)))) {
+        match catch_unwind(AssertUnwindSafe(|| step(machine))) {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(TransitionError::Event(error))) => Err(Failure::Decode(error)),
             Ok(Err(error)) if error.needs_upgrade() => Err(Failure::NeedsUpgrade { reason: chain(&error) }),

@@ -71,9 +71,8 @@ pub use redact::{redacted, redacted_by_schema};
 pub(crate) use revert::INVALID_CHANGE;
 #[cfg(feature = "schema-lock")]
 pub(crate) use show::ShowFields;
-pub(crate) use upcaster::LocalUpcasters;
+pub(crate) use upcaster::ExternalStep;
 pub use upcaster::{ExternalFrom, ExternalFromJson, UpcasterError};
-pub(crate) use upcaster::{ExternalStep, Upcaster};
 #[cfg(feature = "schema-lock")]
 pub(crate) use validate::find_key;
 pub use validate::{MAX_PAYLOAD_DEPTH, PayloadError};

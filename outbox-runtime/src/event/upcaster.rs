@@ -1,12 +1,11 @@
 //! The upcasters that supply `#[changed(in = N, external)]` steps. Other steps never reach this module.
 //!
 //! Each external step implements a marker trait, so the compiler rejects an upcaster for any other step. A consumer
-//! checks the steps of its own event sets at startup, and exposes its closures through a thread-local while it decodes.
+//! checks the steps of its own event sets at startup.
 
 use std::{
     any::{Any, TypeId},
-    cell::RefCell,
-    sync::{Arc, LazyLock},
+    sync::LazyLock,
 };
 
 use serde_json::Value;
@@ -22,9 +21,8 @@ use super::{
 pub enum UpcasterError {
     /// The step has no upcaster, possibly because the linker dropped a crate that the program does not reference.
     #[error(
-        "no upcaster converts `{event_type}` from version {from} to version {}; add an `#[upcaster]` function or a \
-         closure on the consumer; if the function is in another crate, add `use that_crate as _;` to this program so \
-         that it is linked",
+        "no upcaster converts `{event_type}` from version {from} to version {}; add an `#[upcaster]` function; if \
+         it is in another crate, add `use that_crate as _;` to this program so that it is linked",
         .from.saturating_add(1)
     )]
     #[non_exhaustive]
@@ -45,7 +43,7 @@ pub enum UpcasterError {
         event_type: &'static str,
         /// The schema version of the step's input.
         from: u16,
-        /// The path of one function or closure.
+        /// The path of one function.
         first: &'static str,
         /// The path of another.
         second: &'static str,
@@ -62,21 +60,22 @@ impl UpcasterError {
 /// A payload that a registered upcaster produces from the struct `Old`.
 ///
 /// Implemented by a `#[changed(in = N, …, external)]` attribute that lists field changes or has `from`.
+#[doc(hidden)]
 #[diagnostic::on_unimplemented(
     message = "there is no external step from `{Old}` to `{Self}`",
     label = "cannot register this upcaster",
     note = "an upcaster converts one version of an event to the next, and cannot skip a version or go backward",
     note = "the event must mark the step and list its field changes, as in `#[changed(in = 2, added(name), external)]`",
-    note = "for a function on JSON, use `#[upcaster(event = Name, from = N)]` or `ConsumerBuilder::json_upcaster`"
+    note = "for a function on JSON, use `#[upcaster(event = Name, from = N)]`"
 )]
 pub trait ExternalFrom<Old>: 'static {
-    #[doc(hidden)]
     const STEP: ExternalStep;
 }
 
 /// An event whose version `FROM` has no struct, and is converted as JSON by a registered upcaster.
 ///
 /// Implemented by a `#[changed(in = N, external)]` attribute without field changes, where `N` is `FROM + 1`.
+#[doc(hidden)]
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no external JSON step from version {FROM}",
     label = "cannot register this upcaster",
@@ -84,7 +83,6 @@ pub trait ExternalFrom<Old>: 'static {
     note = "if that attribute lists field changes or has `from`, the upcaster must take and return structs"
 )]
 pub trait ExternalFromJson<const FROM: u16> {
-    #[doc(hidden)]
     const STEP: ExternalStep;
 }
 
@@ -108,9 +106,17 @@ impl ExternalStep {
     /// # Errors
     /// Returns the upcaster's error, or an [`UpcasterError`] unless there is exactly one upcaster.
     pub fn run<Old: 'static, New: 'static>(self, old: Old, context: &EventContext) -> Result<New, BoxError> {
-        let local = LOCAL.with_borrow(Clone::clone);
-        let function: &Function<Old, New> = local.find(self)?.function.downcast_ref().ok_or(self.missing())?;
+        let function: &Function<Old, New> = self.upcaster()?.function.downcast_ref().ok_or(self.missing())?;
         function(old, context)
+    }
+
+    /// Returns the step's upcaster, or an error unless there is exactly one.
+    pub(crate) fn upcaster(self) -> Result<&'static Upcaster, UpcasterError> {
+        let mut found = LINKED.iter().filter(|upcaster| upcaster.step == self);
+        let first = found.next().ok_or(self.missing())?;
+        let Some(second) = found.next() else { return Ok(first) };
+        let Self { event_type, from, .. } = self;
+        Err(UpcasterError::Duplicate { event_type, from, first: first.name, second: second.name })
     }
 
     fn missing(self) -> UpcasterError {
@@ -122,12 +128,12 @@ type Function<Old, New> = Box<dyn Fn(Old, &EventContext) -> Result<New, BoxError
 
 /// A type-erased function for one step.
 #[doc(hidden)]
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Upcaster {
     step: ExternalStep,
     name: &'static str,
     /// A [`Function`] with the types of the step.
-    function: Arc<dyn Any + Send + Sync>,
+    function: Box<dyn Any + Send + Sync>,
 }
 
 impl Upcaster {
@@ -149,7 +155,7 @@ impl Upcaster {
     ) -> Self {
         let name = std::any::type_name_of_val(&function);
         let function: Function<Old, New> = Box::new(move |old, context| function(old, context).map_err(Into::into));
-        Self { step, name, function: Arc::new(function) }
+        Self { step, name, function: Box::new(function) }
     }
 }
 
@@ -162,47 +168,3 @@ inventory::collect!(UpcasterDescriptor);
 
 static LINKED: LazyLock<Vec<Upcaster>> =
     LazyLock::new(|| inventory::iter::<UpcasterDescriptor>().map(|descriptor| descriptor.0()).collect());
-
-thread_local! {
-    /// The closures of the consumer that is decoding on this thread. Unlike a parameter of `Payload::load`, they also
-    /// pass through handwritten event sets.
-    static LOCAL: RefCell<LocalUpcasters> = const { RefCell::new(LocalUpcasters(None)) };
-}
-
-/// The closures of one consumer, which supplement the `#[upcaster]` functions.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct LocalUpcasters(Option<Arc<Vec<Upcaster>>>);
-
-impl LocalUpcasters {
-    pub(crate) fn push(&mut self, upcaster: Upcaster) {
-        Arc::make_mut(self.0.get_or_insert_default()).push(upcaster);
-    }
-
-    /// Checks that each step has exactly one upcaster.
-    pub(crate) fn check(&self, steps: &[ExternalStep]) -> Result<(), UpcasterError> {
-        steps.iter().try_for_each(|step| self.find(*step).map(|_| ()))
-    }
-
-    /// Makes the closures available until `decode` returns or panics.
-    pub(crate) fn scope<T>(&self, decode: impl FnOnce() -> T) -> T {
-        struct Restore(LocalUpcasters);
-
-        impl Drop for Restore {
-            fn drop(&mut self) {
-                LOCAL.set(std::mem::take(&mut self.0));
-            }
-        }
-
-        let _restore = self.0.is_some().then(|| Restore(LOCAL.replace(self.clone())));
-        decode()
-    }
-
-    fn find(&self, step: ExternalStep) -> Result<&Upcaster, UpcasterError> {
-        let local = self.0.as_deref().into_iter().flatten();
-        let mut found = local.chain(LINKED.iter()).filter(|upcaster| upcaster.step == step);
-        let first = found.next().ok_or(step.missing())?;
-        let Some(second) = found.next() else { return Ok(first) };
-        let ExternalStep { event_type, from, .. } = step;
-        Err(UpcasterError::Duplicate { event_type, from, first: first.name, second: second.name })
-    }
-}

@@ -129,7 +129,7 @@ impl Replacement {
     /// Checks that `payload` deserializes as `version` of `event_type` and upcasts to the current version.
     ///
     /// The event type must be linked into this program. Upcasting uses the linked `#[upcaster]` functions with a
-    /// default context, but not the closures of a consumer.
+    /// default context.
     ///
     /// # Errors
     /// Returns [`AdminError::UnknownType`], [`AdminError::Undecodable`] or an error of [`Self::unchecked`].

@@ -1,7 +1,7 @@
-//! Upcasters that are registered with `#[upcaster]` or on a consumer.
+//! Upcasters that are registered with `#[upcaster]`.
 #![allow(clippy::unnecessary_wraps, reason = "upcasters have a fixed signature")]
 
-use meter_events::{MeterRead, MeterReadV2, MeterReadV3};
+use meter_events::MeterRead;
 use meter_upcasters as _;
 use outbox_runtime::{
     Envelope,
@@ -96,16 +96,6 @@ async fn add_reading(read: MeterRead, delivery: Delivery, tx: &Tx) -> anyhow::Re
     add::<1>(Added { amount: read.watt_hours }, delivery, tx).await
 }
 
-fn toll_consumer(db: &TestDb, name: &str, rate: i64) -> ConsumerBuilder {
-    with_toll_upcasters(Consumer::builder(db.conn.clone(), name), rate)
-}
-
-fn with_toll_upcasters<K: 'static>(builder: ConsumerBuilder<K>, rate: i64) -> ConsumerBuilder<K> {
-    builder
-        .json_upcaster::<Toll, 1>(|_, context| Ok(json!({ "amount": context.aggregate_sequence + 1 })))
-        .upcaster(move |old: TollV3, _| Ok(TollV4 { cents: old.euros * rate }))
-}
-
 fn reading(sequence: i64, value: i64) -> Envelope {
     let mut event = event_of("meter.read", 1, "a", sequence);
     event.payload = json!({ "value": value });
@@ -145,25 +135,6 @@ async fn consumer_uses_upcaster_of_another_crate(db: TestDb) {
     assert!(last_errors(&db.conn, "a").await[0].contains("reading is too large"));
 }
 
-/// Runs on one thread, which the consumers and the final assertion therefore share.
-#[tokio::test]
-async fn closures_apply_only_to_their_consumer() {
-    let db = TestDb::new(Kind::Sqlite).await;
-    make_ledger(&db.conn).await;
-    let event = event_of("toll.charged", 1, "a", 1);
-    for (name, rate) in [("low", 10), ("high", 100)] {
-        let (mut broker, source) = Broker::new();
-        let consumer = toll_consumer(&db, name, rate).effects(async move |toll: Toll, _: Delivery, _: Effects| {
-            assert_eq!(toll.total, 2 * rate);
-            Ok(())
-        });
-        tokio::spawn(consumer.on(add_toll).run(source));
-        broker.settle(&event).await;
-        assert_eq!(db.count(&format!("SELECT amount FROM ledger WHERE consumer = '{name}'")).await, 2 * rate);
-    }
-    assert!(Toll::load(&event).is_err());
-}
-
 #[tokio::test]
 async fn missing_or_duplicate_step_fails_at_startup() {
     let db = TestDb::new(Kind::Sqlite).await;
@@ -172,32 +143,26 @@ async fn missing_or_duplicate_step_fails_at_startup() {
     assert!(matches!(error, UpcasterError::Missing { event_type: "toll.charged", from: 1, .. }), "{error:?}");
 
     let effects = consumer().effects(async |_: Toll, _: Delivery, _: Effects| Ok(()));
-    let error = startup_error(effects.json_upcaster::<Toll, 1>(|old, _| Ok(old))).await;
-    assert!(matches!(error, UpcasterError::Missing { event_type: "toll.charged", from: 3, .. }), "{error:?}");
+    let error = startup_error(effects).await;
+    assert!(matches!(error, UpcasterError::Missing { event_type: "toll.charged", from: 1, .. }), "{error:?}");
 
     let text = startup_error(consumer().on(async |_: Gong, _: Delivery, _: &Tx| Ok(()))).await.to_string();
     for part in ["first_gong", "second_gong", "`gong.struck` from version 1 to version 2"] {
         assert!(text.contains(part), "{text}");
     }
-
-    let duplicate = consumer().upcaster(|_: MeterReadV2, _| Ok(MeterReadV3 { reading: 0 }));
-    let error = startup_error(duplicate.on(add_reading)).await;
-    assert!(matches!(error, UpcasterError::Duplicate { event_type: "meter.read", from: 2, .. }), "{error}");
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn rebuild_uses_closures(db: TestDb) {
+async fn rebuild_without_an_upcaster_fails_before_the_reset(db: TestDb) {
     shop(&db, 1, 1).await;
-    rewrite_log(&db, "toll.charged", json!({})).await;
-    let projection = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add_toll);
+    rewrite_log(&db, "meter.read", json!({ "value": 7 })).await;
+    let projection = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add_reading);
     let (_, closed) = Broker::new();
-    within(with_toll_upcasters(projection(), 1).run(closed)).await.unwrap();
-    within(with_toll_upcasters(projection(), 100).rebuild(unbook)).await.unwrap();
-    // Without the closures, the rebuild fails before it resets the ledger.
-    let error = within(projection().rebuild(unbook)).await.unwrap_err();
+    within(projection().run(closed)).await.unwrap();
+    let error = within(projection().on(add_toll).rebuild(unbook)).await.unwrap_err();
     assert!(matches!(error, RebuildError::Consumer(ConsumerError::Upcaster(_))), "{error}");
     assert!(error.to_string().contains("toll.charged"), "{error}");
-    assert_eq!(db.count("SELECT amount FROM ledger").await, 200);
+    assert_eq!(db.count("SELECT amount FROM ledger").await, 7_000);
 }
 
 #[test]
