@@ -727,14 +727,14 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// or panics, the batch is rolled back and the handler is called for each event separately, so that only the event
     /// at fault is parked. The [`handler_timeout`](Self::handler_timeout) applies to each call.
     ///
-    /// The handler also receives an event separately if it is not batched, as in a retry, or if another handler or a
-    /// saga of this consumer accepts it. The parts of a split event are always passed together.
+    /// The handler also receives an event separately if it is not batched, as in a retry. The parts of a split event
+    /// are always passed together.
     ///
     /// An emitted event needs one cause. If the handler saves an event during a batch, the batch is therefore treated
     /// as failed and batching pauses for 10 seconds. Use [`on`](Self::on) for a handler that usually emits events.
     ///
-    /// The consumer fails at startup with [`ConsumerError::InvalidConfig`] if it has a second batch handler, or
-    /// [`middleware`](Self::middleware), which wraps one event.
+    /// The consumer fails at startup with [`ConsumerError::InvalidConfig`] if it has another handler, a saga or
+    /// [`middleware`](Self::middleware).
     ///
     /// ```
     /// use outbox_runtime::{Envelope, prelude::*};
@@ -879,7 +879,7 @@ impl<K: 'static> ConsumerBuilder<K> {
             // It would acknowledge every event.
             return Err(ConsumerError::InvalidConfig("the consumer has no handlers; add one with `on`".into()));
         }
-        handlers.validate()?;
+        handlers.validate(!config.sagas.is_empty())?;
         let mut steps = handlers.external_steps().to_vec();
         let mut types = handlers.event_types();
         let mut sagas = Vec::new();

@@ -166,10 +166,8 @@ impl<E: EventSet + Send + 'static, H: BatchHandler<E>> Collect for Collected<E, 
     }
 }
 
-/// The events that wait for the next call of the batch handler.
+/// The events that wait for the call of the batch handler.
 pub(super) struct BatchCall {
-    /// The handler's index in [`Handlers::on_event`].
-    index: usize,
     events: Box<dyn Collect>,
 }
 
@@ -183,7 +181,7 @@ impl BatchCall {
         self.events.span(consumer)
     }
 
-    /// Passes the events that were added since the last call to the handler. Converts a panic to a failure.
+    /// Passes the collected events to the handler. Converts a panic to a failure.
     pub(super) async fn run(&mut self, tx: &Tx) -> Result<(), Failure> {
         let future = async {
             let interrupted = tx.discard_on_interrupt();
@@ -237,7 +235,7 @@ pub struct Handled(());
 pub(super) struct Handlers {
     /// Includes the batch handler, for the events that it receives separately.
     on_event: Vec<Prepare<HandlerCall>>,
-    on_batch: Vec<NewBatchCall>,
+    on_batch: Option<NewBatchCall>,
     effects: Vec<Prepare<EffectsCall>>,
     has_split_effects: bool,
     middleware: Vec<Middleware>,
@@ -262,11 +260,11 @@ impl Handlers {
     pub(super) fn add_batch<E: EventSet + Send + 'static, H: BatchHandler<E>>(&mut self, handler: H) {
         E::required_upcasters(&mut self.external_steps);
         self.handler_types.extend(types_of::<E>());
-        let (index, handler) = (self.on_event.len(), Arc::new(handler));
+        let handler = Arc::new(handler);
         let shared = Arc::clone(&handler);
-        self.on_batch.push(Box::new(move || {
+        self.on_batch = Some(Box::new(move || {
             let events = Collected::<E, H> { handler: Arc::clone(&shared), events: Vec::new() };
-            BatchCall { index, events: Box::new(events) }
+            BatchCall { events: Box::new(events) }
         }));
         let bind = move |parts: Vec<E>| -> HandlerCall {
             let handler = Arc::clone(&handler);
@@ -297,26 +295,21 @@ impl Handlers {
     }
 
     /// Refuses overlapping sets, and the combinations in which a batch handler could not receive events together.
-    pub(super) fn validate(&self) -> Result<(), ConsumerError> {
-        let problem = match self.on_batch.len() {
-            _ if self.has_split_effects => SPLIT_EFFECTS,
-            1 if !self.middleware.is_empty() => {
-                "`middleware` wraps one event and cannot wrap `on_batch`; move its code into the handlers, or use `on`"
-            }
-            0 | 1 => {
-                return check_distinct(&self.handler_types, "handlers")
-                    .and_then(|()| check_distinct(&self.effect_types, "`effects` closures"));
-            }
-            _ => {
-                "`on_batch` was called more than once; combine the events in one `EventSet`, or use separate consumers"
-            }
-        };
-        Err(ConsumerError::InvalidConfig(problem.into()))
+    pub(super) fn validate(&self, has_sagas: bool) -> Result<(), ConsumerError> {
+        if self.has_split_effects {
+            return Err(ConsumerError::InvalidConfig(SPLIT_EFFECTS.into()));
+        }
+        if self.on_batch.is_some() && (self.on_event.len() > 1 || !self.middleware.is_empty() || has_sagas) {
+            let problem = "`on_batch` cannot be combined with another handler, `middleware` or `saga`";
+            return Err(ConsumerError::InvalidConfig(format!("{problem}; use one `EventSet`, or separate consumers")));
+        }
+        check_distinct(&self.handler_types, "handlers")?;
+        check_distinct(&self.effect_types, "`effects` closures")
     }
 
     /// Returns an empty call of the batch handler, if there is one.
     pub(super) fn batch_call(&self) -> Option<BatchCall> {
-        self.on_batch.first().map(|new| new())
+        self.on_batch.as_ref().map(|new| new())
     }
 
     /// Adds the event to `call` if the batch handler's set accepts it. Converts a panic of an upcast to a failure.
@@ -333,15 +326,6 @@ impl Handlers {
             Err(DecodeError::OlderVersion { .. }) if self.skips_older_versions => Ok((Handling::Skipped, T::default())),
             Err(error) => Err(Failure::Decode(error)),
         }
-    }
-
-    /// Returns whether a handler other than that of `call` has work for the event, or fails to decode it.
-    pub(super) fn has_other_handler(&self, call: &BatchCall, event: &Envelope) -> bool {
-        let check = || {
-            let mut others = self.on_event.iter().enumerate().filter(|(index, _)| *index != call.index);
-            others.any(|(_, prepare)| !self.classify(prepare(event)).is_ok_and(|(_, calls)| calls.is_empty()))
-        };
-        catch_unwind(AssertUnwindSafe(check)).unwrap_or(true)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -9,13 +9,12 @@
 //! `process_batch` takes the same steps for the events that `batchable_prefix` accepts.
 //!
 //! A batch handler is an ordinary handler whose calls a batch can merge. Every other path calls it with one event, so
-//! retries and effects need no special case. A batch collects only the events that no other handler or saga accepts,
-//! and makes the call before such an event of the same aggregate. A merged call has no single cause, so the batch is
-//! rolled back if that call stores an event.
+//! retries and effects need no special case. It is its consumer's only handler, so a batch needs one call. That call
+//! has no single cause, so the batch is rolled back if it stores an event.
 //!
 //! An interrupted handler's connection is closed, because a rollback does not release session locks.
 
-use std::{collections::BTreeMap, mem, pin::pin, sync::Arc};
+use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
 use futures_util::FutureExt as _;
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
@@ -517,25 +516,14 @@ impl Processor {
         let mut batch_call = self.handlers.batch_call();
         for events in groups {
             let mut group = Vec::with_capacity(events.len());
-            let mut has_collected = false;
             for event in events {
                 let delivery = Delivery::new(Arc::clone(&event), Arc::clone(&self.instance.name), 1);
-                if let Some(call) = &mut batch_call {
-                    if self.handlers.has_other_handler(call, &event)
-                        || self.instance.sagas.iter().any(|saga| saga.is_triggered_by(&event))
-                    {
-                        // The aggregate's earlier events must be applied first.
-                        if mem::take(&mut has_collected) {
-                            Box::pin(self.call_batch_handler(tx, call)).await?;
-                        }
-                    } else if self.handlers.collect(call, &delivery).map_err(|_| BatchError::Failed)?
-                        == Handling::Accepted
-                    {
-                        has_collected = true;
-                        let info = AttemptInfo::new(&event, 1);
-                        group.push(Outcome::Applied { info, more_due: false, continuity: Continuity::Next });
-                        continue;
-                    }
+                if let Some(call) = &mut batch_call
+                    && self.handlers.collect(call, &delivery).map_err(|_| BatchError::Failed)? == Handling::Accepted
+                {
+                    let info = AttemptInfo::new(&event, 1);
+                    group.push(Outcome::Applied { info, more_due: false, continuity: Continuity::Next });
+                    continue;
                 }
                 let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
                 let outcome = self.handle(tx, &delivery, false, Continuity::Next).instrument(span.clone()).await;

@@ -113,10 +113,6 @@ impl SagaRunner {
         Ok(())
     }
 
-    pub(super) fn is_triggered_by(&self, event: &Envelope) -> bool {
-        self.saga.trigger(event).is_some()
-    }
-
     pub(super) fn is_started_by(&self, event: &Envelope) -> bool {
         matches!(self.saga.trigger(event), Some(Trigger::Start(_)))
     }

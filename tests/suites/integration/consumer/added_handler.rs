@@ -113,11 +113,9 @@ async fn batch_parks_unhandled_events_for_an_added_raw_handler(db: TestDb) {
 #[databases(sqlite)]
 async fn second_handler_or_effects_closure_for_a_type_is_refused(db: TestDb) {
     let raw = async |_: Envelope, _: Delivery, _: &Tx| Ok(());
-    let batch = async |_: Vec<(Refunded, Delivery)>, _: &Tx| Ok(());
     let call = async |_: Refunded, _: Delivery, _: Effects| Ok(());
     for (builder, expected) in [
         (billing(&db).on(refund).on(correct), "two handlers accept `ledger.refunded`"),
-        (billing(&db).on(refund).on_batch(batch), "two handlers accept `ledger.refunded`"),
         (billing(&db).on(raw).on(raw), "two handlers accept `*`"),
         (billing(&db).effects(call).effects(call), "two `effects` closures accept `ledger.refunded`"),
     ] {

@@ -7,9 +7,9 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, EventSet, HandlerError, Tx,
+    Consumer, Delivery, Envelope, HandlerError, Tx,
     consumer::{ConsumerBuilder, ConsumerError, Next, effects::Effects, permanent},
-    event::{CAUSATION_HEADER, DecodeError},
+    event::CAUSATION_HEADER,
     transport::Incoming,
 };
 use sea_orm::{ConnectionTrait as _, Statement, TransactionTrait as _};
@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{fixture::*, shop::publish};
 use crate::{
     fixtures::{self, order::Order},
-    saga::fixture::{envelope, find, placed, saga},
+    saga::fixture::saga,
     support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
@@ -492,36 +492,6 @@ async fn failed_batch_handler_parks_only_the_event_at_fault(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn batch_handler_keeps_the_order_of_an_aggregate_across_handlers(db: TestDb) {
-    let db = with_patient_batches(db).await;
-    make_ledger(&db.conn).await;
-    let mut events: Vec<_> = (1..=5).map(|sequence| event("a", sequence)).collect();
-    events.extend([event("b", 1), event("b", 2), event("b", 3)]);
-    // Only the second handler accepts `a3`, and both accept `b2`.
-    events[2].event_type = "ledger.audited".into();
-    events[2].payload["is_audited"] = true.into();
-    events[6].payload["is_audited"] = true.into();
-    let calls = Log::default();
-    let seen = Arc::clone(&calls);
-    let consumer = projection(&db, &calls).on(async move |_: Audited, delivery: Delivery, _: &Tx| {
-        seen.lock().unwrap().push(format!("audit {}", delivery.aggregate_sequence()));
-        Ok(())
-    });
-    within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
-    assert_eq!(*calls.lock().unwrap(), ["a1 a2", "audit 3", "a4 a5 b1", "b2", "audit 2", "b3"]);
-}
-
-/// Any event that has `is_audited` in its payload.
-#[derive(Debug)]
-struct Audited;
-
-impl EventSet for Audited {
-    fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError> {
-        if raw.payload["is_audited"] == true { Ok(vec![Self]) } else { Err(DecodeError::unknown_type(&raw.event_type)) }
-    }
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
 async fn batch_handler_receives_parked_events_separately(db: TestDb) {
     make_ledger(&db.conn).await;
     let events = [event("a", 3), event_of("ledger.added_twice", 1, "a", 2), event("a", 1)];
@@ -569,25 +539,14 @@ async fn events_emitted_by_a_batch_handler_name_their_own_cause(db: TestDb) {
     assert_eq!(causes, events.iter().map(|event| event.context.event_id.to_string()).collect::<Vec<_>>());
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn saga_receives_the_events_that_a_batch_handler_accepts(db: TestDb) {
-    let source = prefilled_source(&[envelope(&placed(1)), envelope(&placed(2))], &Log::default()).await;
-    let consumer = Consumer::builder(db.conn.clone(), "shop")
-        .concurrency(1)
-        .saga(saga())
-        .on_batch(async |_: Vec<(Envelope, Delivery)>, _: &Tx| Ok(()));
-    within(consumer.run(source)).await.unwrap();
-    for order in [1, 2] {
-        find(&db.conn, order).await;
-    }
-}
-
 #[tokio::test]
-async fn batch_handler_is_refused_with_middleware_or_a_second_one() {
+async fn batch_handler_is_refused_with_middleware_a_saga_or_another_handler() {
     let db = TestDb::new(Kind::Sqlite).await;
     let billing = || Consumer::builder(db.conn.clone(), "billing").on_batch(add_all);
     let wrapped = billing().middleware(async |next: Next, _: Delivery, tx: &Tx| next.run(tx).await);
-    for (consumer, expected) in [(wrapped, "`middleware`"), (billing().on_batch(add_all), "more than once")] {
+    let audited = billing().on(async |_: Envelope, _: Delivery, _: &Tx| Ok(()));
+    let expected = "`on_batch` cannot be combined";
+    for consumer in [wrapped, audited, billing().saga(saga()), billing().on_batch(add_all)] {
         let (_broker, source) = Broker::new();
         let error = within(consumer.run(source)).await.unwrap_err();
         assert!(matches!(&error, ConsumerError::InvalidConfig(problem) if problem.contains(expected)), "{error}");

@@ -224,7 +224,8 @@ impl Application {
             return consumer;
         }
         let application = self.clone();
-        if has_batch_handlers {
+        // The ledger already has a handler, which excludes a batch handler.
+        if has_batch_handlers && role != Role::Ledger {
             return consumer.on_batch(async move |events: Vec<(OrderEvent, Delivery)>, tx: &Tx| {
                 for (event, delivery) in events {
                     application.project(order_cents(&event), &delivery, tx).await?;
