@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{
-    fixture::{Added, Broker, add, effects, event, fast_retries, make_ledger, parked, until},
+    fixture::{Added, add, effects, event, make_ledger, parked},
     procedures::call,
     shop::{book, shop, unbook},
 };

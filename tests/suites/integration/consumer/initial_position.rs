@@ -1,11 +1,8 @@
 //! The initial position of an aggregate that has no stored position.
 
-use std::{
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering},
 };
 
 use outbox_runtime::{
@@ -13,7 +10,6 @@ use outbox_runtime::{
     admin::repair::{self, RepairFilter, Target},
     consumer::effects::Effects,
 };
-use sea_orm::ConnectionTrait as _;
 
 use super::fixture::*;
 use crate::support::{ConsumerBuilderExt as _, TestDb};
