@@ -16,7 +16,7 @@ use super::{
     instance::{Instance, Turn},
     memory::Reservation,
     ordering::{self, Arrival, DeliveryDecision, RetryDecision, Standing},
-    retry::{park_state_after, park_state_after_waiting},
+    retry::park_state_after,
     types::{
         AggregateKey, AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Outcome, PriorAttempt,
         WorkItem, key_of,
@@ -216,7 +216,7 @@ impl<'a> InboxTx<'a> {
     ) -> BoxFuture<'a, Result<Outcome, AttemptError>> {
         let ParkedRetry { ready, info, previous_reason, age, .. } = retry;
         let info = AttemptInfo::new(&ready.event, info.attempt);
-        let state = park_state_after_waiting(failure, info.attempt, age, &self.instance.config);
+        let state = park_state_after(failure, info.attempt, age, &self.instance.config);
         Box::pin(async move {
             self.store.parked.update(self.tx, info.event_id, &state).await?;
             self.record_attempt(&ready, failure).await?;
@@ -418,7 +418,7 @@ impl<'a> InboxTx<'a> {
     /// Plans the first attempt of a delivered event, or parks the event if that attempt has already failed.
     async fn first_attempt(self, ready: ReadyEvent, failed: Option<&FailedAttempt>) -> Result<Plan, AttemptError> {
         let Some(failed) = failed else { return Ok(Plan::Apply(ready)) };
-        let state = park_state_after(&failed.failure, 1, &self.instance.config);
+        let state = park_state_after(&failed.failure, 1, Duration::ZERO, &self.instance.config);
         let outcome = self.park(&ready.event, state).await?;
         self.record_attempt(&ready, &failed.failure).await?;
         Ok(Plan::Commit(outcome))

@@ -1,12 +1,6 @@
 //! Limits the number of running jobs. A job that has to wait can release its permit, so that other aggregates proceed.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -15,12 +9,13 @@ use super::{instance::Instance, types::Halt};
 pub(super) struct Permits {
     semaphore: Arc<Semaphore>,
     released: Notify,
-    suspended: AtomicUsize,
+    /// Each suspended job holds a clone.
+    suspended: Arc<()>,
 }
 
 impl Permits {
     pub(super) fn new(concurrency: usize) -> Self {
-        Self { semaphore: Semaphore::new(concurrency).into(), released: Notify::new(), suspended: AtomicUsize::new(0) }
+        Self { semaphore: Semaphore::new(concurrency).into(), released: Notify::new(), suspended: Arc::default() }
     }
 
     /// Returns a permit for a new job. The semaphore is fair, so resuming jobs take precedence.
@@ -36,7 +31,7 @@ impl Permits {
 
     /// Returns the number of jobs in [`Permit::suspend`].
     pub(super) fn suspended(&self) -> usize {
-        self.suspended.load(Ordering::Acquire)
+        Arc::strong_count(&self.suspended) - 1
     }
 }
 
@@ -49,8 +44,7 @@ pub(super) struct Permit {
 impl Permit {
     /// Releases the permit, waits for `delay` and acquires a permit again. Fails on shutdown.
     pub(super) async fn suspend(&mut self, instance: &Instance, delay: Duration) -> Result<(), Halt> {
-        self.permits.suspended.fetch_add(1, Ordering::AcqRel);
-        let _suspended = DecrementOnDrop(&self.permits.suspended);
+        let _suspended = Arc::clone(&self.permits.suspended);
         self.held = None;
         self.permits.released.notify_one();
         instance.sleep(delay).await?;
@@ -59,13 +53,5 @@ impl Permit {
             () = instance.shutdown.cancelled() => return Err(Halt::Shutdown),
         }
         Ok(())
-    }
-}
-
-struct DecrementOnDrop<'a>(&'a AtomicUsize);
-
-impl Drop for DecrementOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }

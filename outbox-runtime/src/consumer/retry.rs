@@ -269,13 +269,8 @@ where
     try_with_retry(instance, operation).await?.map_err(|error| Halt::Fatal(ConsumerError::Tables(error)))
 }
 
-/// Returns the state in which to park an event after the given attempt failed.
-pub(super) fn park_state_after(failure: &Failure, attempt: u32, config: &Config) -> ParkState {
-    park_state_after_waiting(failure, attempt, Duration::ZERO, config)
-}
-
-/// Like [`park_state_after`], for an event that has been parked for `age`.
-pub(super) fn park_state_after_waiting(failure: &Failure, attempt: u32, age: Duration, config: &Config) -> ParkState {
+/// Returns the state in which to park an event after the given attempt failed. It has been parked for `age`.
+pub(super) fn park_state_after(failure: &Failure, attempt: u32, age: Duration, config: &Config) -> ParkState {
     if let Some(requested) = failure.outage_delay() {
         // Waiting as long again doubles the delay without a count of retries.
         let retry_after = Some(config.retries.bounded(age.min(MAX_OUTAGE_DELAY)).max(requested).max(MIN_OUTAGE_DELAY));
@@ -301,7 +296,7 @@ mod tests {
     use crate::event::DecodeError;
 
     fn parked_as(failure: &Failure, attempt: u32) -> (ParkReason, u32, bool) {
-        let state = park_state_after(failure, attempt, &Config::default());
+        let state = park_state_after(failure, attempt, Duration::ZERO, &Config::default());
         (state.reason, state.attempts, state.retry_after.is_some())
     }
 
@@ -337,7 +332,7 @@ mod tests {
         let delay = |requested, age| {
             let failure =
                 Failure::from_handler(crate::consumer::unavailable_for(Duration::from_secs(requested), "down"));
-            let state = park_state_after_waiting(&failure, 8, Duration::from_secs(age), &Config::default());
+            let state = park_state_after(&failure, 8, Duration::from_secs(age), &Config::default());
             assert_eq!((state.reason, state.attempts), (ParkReason::Unavailable, 7));
             state.retry_after.map(|delay| delay.as_secs())
         };

@@ -133,7 +133,7 @@ pub(super) struct Incidents {
     shows_loss: bool,
 }
 
-/// What an instance has seen of its progress.
+/// What an instance has seen of its progress and problems.
 #[derive(Debug, Default)]
 struct Observed {
     /// The lag in this turn: `None` until it is measured, and 0 if the source cannot measure it.
@@ -144,6 +144,7 @@ struct Observed {
     producers: BTreeSet<String>,
     /// The problem that was logged last.
     problem: Option<String>,
+    incidents: Incidents,
 }
 
 /// Publishes a consumer's status and emits the corresponding metrics and log events.
@@ -158,7 +159,6 @@ pub(super) struct StatusReporter {
     /// Like `outages`, for `blocked_by_handler`.
     stalls: Arc<AtomicUsize>,
     observed: Arc<Mutex<Observed>>,
-    incidents: Arc<Mutex<Incidents>>,
 }
 
 impl StatusReporter {
@@ -171,7 +171,6 @@ impl StatusReporter {
             outages: Arc::default(),
             stalls: Arc::default(),
             observed: Arc::default(),
-            incidents: Arc::default(),
         }
     }
 
@@ -196,26 +195,22 @@ impl StatusReporter {
     }
 
     pub(super) fn incidents(&self) -> Incidents {
-        self.lock_incidents().clone()
-    }
-
-    fn lock_incidents(&self) -> MutexGuard<'_, Incidents> {
-        self.incidents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observed().incidents.clone()
     }
 
     /// Keeps an error for the heartbeat. Do not pass one that may quote an event, because no repair would remove it.
     pub(super) fn record_error(&self, error: &str) {
         let text: String = error.chars().filter(|c| *c != '\0').take(MAX_ERROR_CHARS).collect();
-        self.lock_incidents().error = Some((Instant::now(), text));
+        self.observed().incidents.error = Some((Instant::now(), text));
     }
 
     pub(super) fn set_lag(&self, lag: Option<&Lag>) {
         let events = lag.map(|lag| lag.events);
         self.status.send_if_modified(|status| mem::replace(&mut status.lag, events) != events);
         let Some(&Lag { has_lost_messages, .. }) = lag else { return };
-        let showed_loss = mem::replace(&mut self.lock_incidents().shows_loss, has_lost_messages);
+        let showed_loss = mem::replace(&mut self.observed().incidents.shows_loss, has_lost_messages);
         if has_lost_messages && !showed_loss {
-            self.lock_incidents().loss = Some(Instant::now());
+            self.observed().incidents.loss = Some(Instant::now());
             tracing::warn!(
                 consumer = &*self.consumer,
                 "the broker has dropped messages that this consumer had not read; find them with \
@@ -342,10 +337,10 @@ impl StatusReporter {
 
     pub(super) fn record(&self, outcome: &Outcome) {
         if let Outcome::Applied { info, .. } = outcome
-            && let Some(occurred_at) = info.occurred_at
+            && let Some(event) = info.event()
             && !self.status.borrow().catching_up
         {
-            let lag = metrics::elapsed_since(occurred_at);
+            let lag = metrics::elapsed_since(event.context.occurred_at);
             metrics::record_consumer_lag(&self.database(), &self.consumer, lag);
         }
         if let Outcome::Applied { info, .. } | Outcome::Parked { info, reason: ParkReason::Gap, .. } = outcome {

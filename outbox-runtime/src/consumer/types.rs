@@ -2,7 +2,6 @@
 
 use std::{any::Any, sync::Arc, time::Duration};
 
-use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use super::error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay, safe_text};
@@ -58,8 +57,6 @@ pub(super) struct AttemptInfo {
     pub(super) aggregate_id: String,
     pub(super) sequence: i64,
     pub(super) attempt: u32,
-    /// `None` if a parked envelope is corrupt.
-    pub(super) occurred_at: Option<DateTime<Utc>>,
     /// The event's content, to detect that a repair has replaced it. `None` if only the parked row was examined.
     event: Option<Arc<Envelope>>,
 }
@@ -74,7 +71,6 @@ impl AttemptInfo {
             aggregate_id: context.aggregate_id.clone(),
             sequence: context.aggregate_sequence,
             attempt,
-            occurred_at: Some(context.occurred_at),
             event: Some(Arc::clone(event)),
         }
     }
@@ -88,7 +84,6 @@ impl AttemptInfo {
             aggregate_id: entry.aggregate_id.clone(),
             sequence: entry.sequence,
             attempt,
-            occurred_at: context.map(|context| context.occurred_at),
             event: None,
         }
     }
