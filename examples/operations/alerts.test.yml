@@ -260,18 +260,6 @@ tests:
       - { expr: *firing, eval_time: 14m, exp_samples: [] }
       - { expr: *firing, eval_time: 15m, exp_samples: [{ labels: '{alertname="OutboxNoRelay"}', value: 1 }] }
 
-  - name: repeated CDC failures fire, but a database restart does not
-    interval: 1m
-    input_series:
-      - *healthy
-      - { series: 'outbox_cdc_failures_total{job="restarts"}', values: 0+0x5 12+0x60 }
-      - { series: 'outbox_cdc_failures_total{job="failing"}', values: 0+0x19 0+1x60 }
-    promql_expr_test:
-      - { expr: *firing, eval_time: 15m, exp_samples: [] }
-      - { expr: *firing, eval_time: 21m, exp_samples: [] }
-      - { expr: 'max by (alertname, job) (ALERTS{alertstate="firing"})', eval_time: 40m,
-          exp_samples: [{ labels: '{alertname="OutboxCdcFails",job="failing"}', value: 1 }] }
-
   - name: a lagging slot fires, but an import does not
     interval: 1m
     input_series:

@@ -300,16 +300,6 @@ groups:
 
   - name: outbox-replication
     rules:
-      # A failing reader retries at least every 90 s. Fifteen minutes ignores the failures of a database restart. Relays
-      # poll in the meantime, so only latency is affected.
-      - alert: OutboxCdcFails
-        expr: sum without (instance, pod) (increase(outbox_cdc_failures_total[10m])) > 3
-        for: 15m
-        labels: { severity: warning }
-        annotations:
-          summary: Change data capture keeps failing for {{ $labels.database }}, so its relays are polling
-          runbook_url: http://localhost:3000/runbooks.html#outboxcdcfails
-
       # The slot rules cover every logical slot of the database. This threshold is the one that `outbox doctor` uses, and
       # 15 minutes allows for a bulk import. With Debezium, lower it to the WAL that the server writes in a few minutes.
       - alert: OutboxSlotLags

@@ -14,7 +14,6 @@
 //! | `sqlite` | SQLite support |
 //! | `postgres` | PostgreSQL support |
 //! | `mysql` | MySQL 8.4 and MariaDB 10.11 support |
-//! | `cdc` | Waking relays through PostgreSQL's logical replication |
 //! | `transport` | `Publisher` and `Source` without a database, for a crate that implements an adapter |
 //! | `opentelemetry` | Trace context propagation from `emit` to the consumer's handler |
 //! | `metrics` | Counters, histograms and gauges through the `metrics` facade |

@@ -328,7 +328,7 @@ stage_features() {
   cargo clippy --quiet -p orders-contracts -- -D warnings
   cargo test --quiet -p orders-contracts -p versioning
   # The dashboard and the CLI below check `catalogue`, and each database without the feature that it is paired with here.
-  for features in sqlite postgres,metrics mysql,opentelemetry,schema-lock cdc,testing; do
+  for features in sqlite postgres,metrics mysql,opentelemetry,schema-lock postgres,testing; do
     echo "$features"
     cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
   done
@@ -338,7 +338,7 @@ stage_features() {
   done
   # Creates an HTTP client with ring as the only crypto provider. The workspace's tests enable both.
   cargo test --quiet -p outbox-brokers --features http --doc
-  for selection in outbox-dashboard:{sqlite,postgres} outbox-cli:{mysql,cdc} outbox-cli:sqlite,{dashboard,schema-lock,nats} \
+  for selection in outbox-dashboard:{sqlite,postgres} outbox-cli:{mysql,postgres} outbox-cli:sqlite,{dashboard,schema-lock,nats} \
     outbox-cli:sqlite,kafka,redis; do
     echo "$selection"
     cargo clippy --quiet -p "${selection%:*}" --features "${selection#*:}" -- -D warnings
@@ -404,7 +404,7 @@ stage_benchmarks() {
   stage_build outbox-bench
   require_services
   require_kafka
-  for suite in producer verify relay latency cdc growth consumer saga stream upcast brokers database-bus dashboard sample \
+  for suite in producer verify relay latency growth consumer saga stream upcast brokers database-bus dashboard sample \
     overhead memory timers projection isolation; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"

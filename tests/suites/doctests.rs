@@ -61,9 +61,6 @@ struct StandaloneRelay;
 #[doc = include_str!("../../book/src/deployment.md")]
 struct Deployment;
 
-#[doc = include_str!("../../book/src/change-data-capture.md")]
-struct ChangeDataCapture;
-
 #[doc = include_str!("../../book/src/debezium.md")]
 struct Debezium;
 

@@ -941,11 +941,7 @@ pub(super) struct RelayArgs {
     #[cfg(feature = "postgres")]
     #[arg(long, env = "OUTBOX_LISTEN")]
     pub(super) listen: bool,
-    /// Wake up on commits in PostgreSQL's logical replication stream, and poll less often; implies --listen
-    #[cfg(feature = "cdc")]
-    #[arg(long, env = "OUTBOX_CDC")]
-    pub(super) cdc: bool,
-    /// Database URL for notifications and CDC, to use another role or bypass a pooler; implies --listen
+    /// Database URL for notifications, to bypass a pooler; implies --listen
     #[cfg(feature = "postgres")]
     #[arg(long, value_name = "URL", env = "OUTBOX_LISTEN_URL", hide_env_values = true)]
     #[debug(skip)]

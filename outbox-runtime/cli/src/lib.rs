@@ -16,7 +16,6 @@
 //! | Feature | Enables |
 //! | --- | --- |
 //! | `postgres`, `mysql`, `sqlite` | That database. At least one is required |
-//! | `cdc` | `relay --cdc` |
 //! | `kafka`, `kafka-tls`, `nats`, `rabbitmq`, `redis`, `redis-tls`, `http` | That broker's URLs in `--to` |
 //! | `aws` | The ARNs of SNS topics and SQS queues in `--to` |
 //! | `dashboard` | The `dashboard` command |

@@ -158,8 +158,6 @@ async fn start(db: &DatabaseConnection, args: &RelayArgs, publisher: BoxPublishe
         }
         None => relay.listen(args.listen),
     };
-    #[cfg(feature = "cdc")]
-    let relay = relay.cdc(args.cdc);
     ServiceBuilder::default().add_relay(relay).start().await.map_err(|error| match error {
         ServiceError::Relay(error @ RelayError::InvalidConfig(_)) => CliError::Usage(error.to_string()),
         error => CliError::from(error),

@@ -385,7 +385,7 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>, mut f
             report_if(equals("synchronous_commit", "off"), Severity::Note, "synchronous_commit is off", remedy);
             let accepts_any = settings.get("synchronous_standby_names").is_some_and(|names| names.contains('*'));
             let found = "synchronous_standby_names contains `*`, which also matches logical replication clients";
-            let remedy = "list the standbys by name; otherwise CDC does not start, and commits can wait for Debezium";
+            let remedy = "list the standbys by name; otherwise commits can wait for Debezium";
             report_if(accepts_any && equals("wal_level", "logical"), Severity::Warning, found, remedy);
             let found = "the server is a replica or is configured as read-only";
             report_if(equals("transaction_read_only", "on"), Severity::Problem, found, "use the URL of the primary");

@@ -12,10 +12,6 @@ use crate::db::{Dialect, StoreError, autocommit};
 
 /// Timeout for connecting, subscribing and sending.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum time between sends. Commits within this time share one notification.
-pub(super) const DEBOUNCE: Duration = Duration::from_millis(10);
-/// The time for which a [`Notification::Streaming`] is valid.
-pub(super) const STREAMING_TTL: Duration = Duration::from_secs(7);
 
 /// A channel named `outbox_<OID of the schema that contains the tables>`.
 ///
@@ -57,10 +53,6 @@ pub(super) enum Notification {
     Hinted,
     /// A repair changed a hold.
     Repaired,
-    /// The CDC reader is up to date, and will notify all commits.
-    Streaming,
-    /// The CDC reader has stopped.
-    StreamEnded,
     /// A listener is testing whether notifications reach it.
     Probe(Uuid),
 }
@@ -71,8 +63,6 @@ impl fmt::Display for Notification {
             Self::Committed => f.write_str("committed"),
             Self::Hinted => f.write_str("soon"),
             Self::Repaired => f.write_str("repaired"),
-            Self::Streaming => f.write_str("streaming"),
-            Self::StreamEnded => f.write_str("stream ended"),
             Self::Probe(id) => write!(f, "probe {id}"),
         }
     }
@@ -86,8 +76,6 @@ impl FromStr for Notification {
             "committed" => Ok(Self::Committed),
             "soon" => Ok(Self::Hinted),
             "repaired" => Ok(Self::Repaired),
-            "streaming" => Ok(Self::Streaming),
-            "stream ended" => Ok(Self::StreamEnded),
             _ => payload.strip_prefix("probe ").ok_or(())?.parse().map(Self::Probe).map_err(drop),
         }
     }
@@ -119,10 +107,7 @@ mod tests {
     #[test]
     fn payloads_round_trip_and_unknown_payloads_are_rejected() {
         let probe = Notification::Probe(Uuid::now_v7());
-        let cdc = [Notification::Streaming, Notification::StreamEnded];
-        for notification in
-            [Notification::Committed, Notification::Hinted, Notification::Repaired, probe].into_iter().chain(cdc)
-        {
+        for notification in [Notification::Committed, Notification::Hinted, Notification::Repaired, probe] {
             assert_eq!(notification.to_string().parse(), Ok(notification));
         }
         for payload in ["", "probe", "probe 7", "committed twice"] {

@@ -13,8 +13,8 @@ use tokio::{
 use uuid::Uuid;
 
 use super::{
-    channel::{Channel, Notification, STREAMING_TTL, TIMEOUT, dedicated_pool},
-    status::{CdcStatus, ListenerState, Notifications},
+    channel::{Channel, Notification, TIMEOUT, dedicated_pool},
+    status::{ListenerState, Notifications},
 };
 use crate::{
     backoff::Backoff,
@@ -66,7 +66,7 @@ pub(crate) fn spawn(
     let pool = dedicated_pool(&direct, APPLICATION_NAME)?;
     state.send_modify(|state| state.status = Notifications::Starting);
     let ping_interval = lease.min(MAX_PING_INTERVAL);
-    let listener = Listener { db, direct, pool, relay_id, ping_interval, state: state.clone(), streaming_until: None };
+    let listener = Listener { db, direct, pool, relay_id, ping_interval, state: state.clone() };
     tokio::spawn(async move {
         tokio::select! {
             () = state.closed() => {}
@@ -85,8 +85,6 @@ struct Listener {
     relay_id: String,
     ping_interval: Duration,
     state: watch::Sender<ListenerState>,
-    /// When the CDC reader's last heartbeat expires.
-    streaming_until: Option<Instant>,
 }
 
 impl Listener {
@@ -102,7 +100,6 @@ impl Listener {
             if !matches!(previous, Notifications::NotArriving(_)) {
                 tracing::warn!(relay = %self.relay_id, %reason, "notifications unavailable; falling back to polling");
             }
-            self.end_stream("notifications are unavailable");
             let status = Notifications::NotArriving(Arc::from(reason));
             if status != previous {
                 self.state.send_modify(|state| state.status = status);
@@ -117,7 +114,7 @@ impl Listener {
     }
 
     /// Connects and forwards notifications until an error occurs.
-    async fn listen(&mut self) -> Result<Infallible, ListenError> {
+    async fn listen(&self) -> Result<Infallible, ListenError> {
         let channel = with_timeout(TIMEOUT, Channel::resolve(&self.db)).await?;
         let mut listener =
             timeout(TIMEOUT, self.subscribe(&channel)).await.map_err(|_| StoreError::TimedOut(TIMEOUT))??;
@@ -128,12 +125,7 @@ impl Listener {
         tracing::info!(relay = %self.relay_id, channel = channel.as_str(), "listening for notifications");
         let ping_timeout = self.ping_interval / 3;
         loop {
-            let now = Instant::now();
-            if self.streaming_until.is_some_and(|until| until <= now) {
-                self.end_stream("the reader is unresponsive or behind");
-            }
-            let deadline = self.streaming_until.into_iter().fold(now + self.ping_interval, Instant::min);
-            if let Ok(received) = timeout_at(deadline, listener.try_recv()).await {
+            if let Ok(received) = timeout(self.ping_interval, listener.try_recv()).await {
                 self.forward(received?.ok_or(ListenError::Closed)?.payload().parse().ok());
             } else {
                 // After a failover, the old primary still answers but receives no commits.
@@ -185,7 +177,7 @@ impl Listener {
     }
 
     /// Sends a unique notification through the outbox's pool and waits for it to arrive.
-    async fn probe(&mut self, channel: &Channel, listener: &mut PgListener) -> Result<(), ListenError> {
+    async fn probe(&self, channel: &Channel, listener: &mut PgListener) -> Result<(), ListenError> {
         let probe = Notification::Probe(Uuid::now_v7());
         with_timeout(TIMEOUT, channel.send(&self.db, probe)).await?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
@@ -199,29 +191,14 @@ impl Listener {
         }
     }
 
-    fn forward(&mut self, notification: Option<Notification>) {
+    fn forward(&self, notification: Option<Notification>) {
         let increment = |counter: &mut u64| *counter = counter.wrapping_add(1);
         match notification {
             Some(Notification::Committed) => self.state.send_modify(|state| increment(&mut state.signals.commits)),
             Some(Notification::Hinted) => self.state.send_modify(|state| increment(&mut state.signals.hints)),
             Some(Notification::Repaired) => self.state.send_modify(|state| increment(&mut state.signals.repairs)),
-            Some(Notification::Streaming) if self.state.borrow().cdc != CdcStatus::Off => {
-                let previous = self.streaming_until.replace(Instant::now() + STREAMING_TTL);
-                if previous.is_none() {
-                    tracing::info!(relay = %self.relay_id, "CDC is streaming; polling at the safety interval");
-                    self.state.send_modify(|state| state.cdc = CdcStatus::Streaming);
-                }
-            }
-            Some(Notification::StreamEnded) => self.end_stream("the reader has stopped"),
             // Includes other relays' probes, and payloads from newer versions.
             _ => {}
-        }
-    }
-
-    fn end_stream(&mut self, reason: &'static str) {
-        if self.streaming_until.take().is_some() {
-            tracing::warn!(relay = %self.relay_id, reason, "CDC was interrupted; falling back to polling");
-            self.state.send_modify(|state| state.cdc = CdcStatus::Polling(reason.into()));
         }
     }
 }

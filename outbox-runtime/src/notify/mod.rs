@@ -3,8 +3,6 @@
 //! Start a [`Notifier`] in each producer and enable `listen` on each relay or `DatabaseBus`.
 //! Notifications only reduce latency: if one is lost, polling finds the event.
 
-#[cfg(feature = "cdc")]
-pub(crate) mod cdc;
 #[cfg(feature = "postgres")]
 mod channel;
 #[cfg(feature = "postgres")]
@@ -14,9 +12,7 @@ mod notifier;
 pub(crate) mod signal;
 mod status;
 
-#[cfg(feature = "cdc")]
-pub use cdc::CdcError;
 #[cfg(feature = "postgres")]
 pub use notifier::{Notifier, NotifierBuilder, NotifierError, NotifierStatus};
 pub(crate) use status::ListenerState;
-pub use status::{CdcStatus, Notifications};
+pub use status::Notifications;

@@ -12,7 +12,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    channel::{Channel, DEBOUNCE, Notification, TIMEOUT, dedicated_pool},
+    channel::{Channel, Notification, TIMEOUT, dedicated_pool},
     signal::{self, SignalCounters},
 };
 use crate::{
@@ -22,6 +22,8 @@ use crate::{
 };
 
 const APPLICATION_NAME: &str = "outbox notifier";
+/// Minimum time between sends. Commits within this time share one notification.
+const DEBOUNCE: Duration = Duration::from_millis(10);
 
 /// An error from starting or stopping a [`Notifier`].
 #[derive(Debug, thiserror::Error)]

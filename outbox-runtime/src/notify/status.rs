@@ -22,23 +22,9 @@ pub enum Notifications {
     NotArriving(Arc<str>),
 }
 
-/// Whether change data capture reports commits to a relay. See `RelayBuilder::cdc`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum CdcStatus {
-    /// Change data capture is disabled.
-    #[default]
-    Off,
-    /// Some relay is reading the write-ahead log and is up to date. This relay only polls at the safety interval.
-    Streaming,
-    /// No reader is up to date, for the given reason. This relay polls at its normal interval.
-    Polling(Arc<str>),
-}
-
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ListenerState {
     /// Signals received through the database.
     pub(crate) signals: SignalCounters,
     pub(crate) status: Notifications,
-    pub(crate) cdc: CdcStatus,
 }

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     db::StoreError,
     notify::{
-        CdcStatus, ListenerState,
+        ListenerState,
         signal::{self, SignalCounters},
     },
     store::outbox::lanes::Lease,
@@ -156,9 +156,7 @@ impl Driver {
     fn report_status(&self, signals: &Signals, now: Instant) {
         self.status.send_if_modified(|status| {
             let (cleanup, notifications) = (status.cleanup.clone(), signals.seen_remote.status.clone());
-            let cdc = signals.seen_remote.cdc.clone();
-            let previous =
-                std::mem::replace(status, RelayStatus { notifications, cdc, cleanup, ..self.state.status(now) });
+            let previous = std::mem::replace(status, RelayStatus { notifications, cleanup, ..self.state.status(now) });
             previous != *status
         });
     }
@@ -214,13 +212,7 @@ impl Signals {
             }
             Ok(remote) = self.remote.wait_for(|remote| *remote != self.seen_remote) => {
                 self.seen_remote.status.clone_from(&remote.status);
-                let previous = std::mem::replace(&mut self.seen_remote.cdc, remote.cdc.clone());
-                let is_streaming = remote.cdc == CdcStatus::Streaming;
-                if is_streaming == (previous == CdcStatus::Streaming) {
-                    take_signal(&mut self.seen_remote.signals, remote.signals)
-                } else {
-                    Some(Input::Streaming(is_streaming))
-                }
+                take_signal(&mut self.seen_remote.signals, remote.signals)
             }
         }
     }

@@ -33,10 +33,6 @@ pub enum RelayError {
     /// The database is unreachable, or the outbox schema is missing or has another version.
     #[error("failed to start the relay")]
     Store(#[from] StoreError),
-    /// Change data capture is enabled, but the server or the role does not allow it.
-    #[cfg(feature = "cdc")]
-    #[error("failed to start change data capture")]
-    Cdc(#[from] crate::notify::CdcError),
     /// The connection pool was closed while the relay was running. Its lanes become free when their leases expire.
     #[error("the relay's connection pool was closed: stop the relay first, then close the pool")]
     Closed(#[source] StoreError),

@@ -86,8 +86,6 @@ impl Relay {
             config: RelayConfig::default(),
             #[cfg(feature = "postgres")]
             listen: None,
-            #[cfg(feature = "cdc")]
-            cdc: false,
         }
     }
 
@@ -186,8 +184,6 @@ pub struct RelayBuilder<P> {
     config: RelayConfig,
     #[cfg(feature = "postgres")]
     listen: Option<DatabaseConnection>,
-    #[cfg(feature = "cdc")]
-    cdc: bool,
 }
 
 impl<P: Publisher> RelayBuilder<P> {
@@ -220,8 +216,6 @@ impl<P: Publisher> RelayBuilder<P> {
         }
         #[cfg(feature = "postgres")]
         apply_settings!(self, settings, [listen]);
-        #[cfg(feature = "cdc")]
-        apply_settings!(self, settings, [cdc]);
         let (poll_min, poll_max) = settings.poll.or(self.config.poll_min, self.config.poll_max);
         let (backoff_min, backoff_max) = settings.backoff.or(self.config.backoff_min, self.config.backoff_max);
         self.poll(poll_min, poll_max).backoff(backoff_min, backoff_max)
@@ -435,24 +429,6 @@ impl<P: Publisher> RelayBuilder<P> {
         self
     }
 
-    /// Sets whether to learn of commits through change data capture (CDC), which follows PostgreSQL's logical
-    /// replication stream. Defaults to `false`.
-    ///
-    /// CDC sees the commits of every producer, including plain SQL. While the stream is healthy, the
-    /// [poll interval](Self::poll) of an idle relay grows to 30 seconds. After a failure, the relay polls as usual and
-    /// reconnects. Payloads are still read from the tables, so throughput does not change.
-    ///
-    /// It requires `wal_level = logical` and a role with `REPLICATION`, and creates a publication unless one exists.
-    /// Use [`listen_on`](Self::listen_on) to connect as another role, or to bypass a pooler.
-    ///
-    /// Every relay with CDC also [listens](Self::listen). One relay per outbox reads the stream, using a temporary slot
-    /// and two more connections, and notifies the others. See [`RelayStatus::cdc`].
-    #[cfg(feature = "cdc")]
-    pub fn cdc(mut self, enabled: bool) -> Self {
-        self.cdc = enabled;
-        self
-    }
-
     /// Checks the schema, claims the first lanes and spawns the relay's task on the current Tokio runtime.
     ///
     /// If the future is dropped, any lanes that it claimed become free when their leases expire.
@@ -460,8 +436,8 @@ impl<P: Publisher> RelayBuilder<P> {
     /// # Errors
     ///
     /// Returns [`RelayError::InvalidConfig`] if the configuration is invalid, or [`RelayError::Store`] if the database
-    /// is unreachable, has autocommit turned off, or has a missing or incompatible schema. With CDC, returns
-    /// `RelayError::Cdc` if the server or role does not allow it. Once started, the relay retries database errors.
+    /// is unreachable, has autocommit turned off, or has a missing or incompatible schema. Once started, the relay
+    /// retries database errors.
     ///
     /// Returns [`RelayError::OtherService`] if the outbox belongs to another service, and
     /// [`RelayError::OtherTransport`] if consumers subscribe to the database transport. Once its feed is
@@ -504,16 +480,7 @@ impl<P: Publisher> RelayBuilder<P> {
         let cleanup = Box::pin(config.retention.runner(&db, id.clone(), lease, RelayError::InvalidConfig)).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());
         #[cfg(feature = "postgres")]
-        let direct = self.listen;
-        #[cfg(feature = "cdc")]
-        let direct = direct.or_else(|| self.cdc.then(|| self.db.clone()));
-        #[cfg(feature = "cdc")]
-        if let Some(direct) = direct.clone().filter(|_| self.cdc) {
-            let reader = crate::notify::cdc::Reader::new(db.clone(), direct, id.clone());
-            Box::pin(reader).await?.spawn(listener.clone(), Arc::clone(&config.database));
-        }
-        #[cfg(feature = "postgres")]
-        if let Some(direct) = direct {
+        if let Some(direct) = self.listen {
             crate::notify::listener::spawn(db.clone(), direct, id.clone(), lease, listener.clone())
                 .ok_or_else(|| RelayError::InvalidConfig("listening requires a PostgreSQL connection pool".into()))?;
         }

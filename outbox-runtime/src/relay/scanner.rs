@@ -36,8 +36,6 @@ use crate::{
 const SHORT_SCAN_ROWS: usize = 64;
 /// Minimum time between scans triggered by commits.
 const DEBOUNCE: Duration = Duration::from_micros(500);
-/// Maximum poll interval while CDC reports every commit.
-const SAFETY_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of consecutive prefetches while a scan is due.
 const MAX_CONSECUTIVE_PREFETCHES: u32 = 4;
 /// The number of scans after which a restart may interrupt a pass. Doubles each time, so that some pass finishes.
@@ -138,13 +136,6 @@ impl Scanner {
     pub(super) fn expect_commit(&mut self, now: Instant) {
         self.schedule.reset_interval();
         self.schedule.due = self.schedule.due.min(now + self.schedule.min);
-    }
-
-    /// Sets whether CDC reports every commit. The interval restarts at its minimum either way, because a commit can be
-    /// reported before it is visible.
-    pub(super) fn set_streaming(&mut self, is_streaming: bool) {
-        self.schedule.is_streaming = is_streaming;
-        self.schedule.reset_interval();
     }
 
     /// Requests a new pass, because rows that the current one skipped can be admitted now.
@@ -442,7 +433,6 @@ impl Pass {
 struct PollSchedule {
     min: Duration,
     max: Duration,
-    is_streaming: bool,
     interval: Backoff,
     due: Instant,
     debounce_until: Instant,
@@ -459,16 +449,7 @@ impl PollSchedule {
             [config.poll_min, config.poll_max]
         };
         let interval = Backoff::new(min, max);
-        Self {
-            min,
-            max,
-            is_streaming: false,
-            interval,
-            due: now,
-            debounce_until: now,
-            is_requested: false,
-            admitted_in_pass: 0,
-        }
+        Self { min, max, interval, due: now, debounce_until: now, is_requested: false, admitted_in_pass: 0 }
     }
 
     fn wake(&mut self, now: Instant) {
@@ -477,8 +458,7 @@ impl PollSchedule {
     }
 
     fn reset_interval(&mut self) {
-        let max = if self.is_streaming { self.max.max(SAFETY_INTERVAL) } else { self.max };
-        self.interval = Backoff::new(self.min, max);
+        self.interval = Backoff::new(self.min, self.max);
     }
 
     fn on_started(&mut self, now: Instant) {

@@ -51,6 +51,4 @@ pub struct RelaySettings {
     pub(super) backoff: Bounds,
     #[cfg(feature = "postgres")]
     pub(super) listen: Option<bool>,
-    #[cfg(feature = "cdc")]
-    pub(super) cdc: Option<bool>,
 }

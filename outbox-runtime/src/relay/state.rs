@@ -149,10 +149,6 @@ impl RelayState {
                 self.expect_events(now);
             }
             Input::Appended => self.scanner.expect_commit(now),
-            Input::Streaming(is_streaming) => {
-                self.scanner.set_streaming(is_streaming);
-                self.expect_events(now);
-            }
             Input::Repaired => self.holds.request_poll(now),
             Input::Shutdown => {
                 self.shutdown_deadline = Some(now + self.config.drain_timeout());

@@ -4,12 +4,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use crate::{
-    event::Envelope,
-    notify::{CdcStatus, Notifications},
-    retention::CleanupStatus,
-    telemetry::Health,
-};
+use crate::{event::Envelope, notify::Notifications, retention::CleanupStatus, telemetry::Health};
 
 /// A snapshot of a relay's state, from [`Relay::status`](crate::Relay::status). Counters start at 0 with the relay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,8 +38,6 @@ pub struct RelayStatus {
     pub quarantined: u64,
     /// Whether the relay receives notifications of commits in other processes.
     pub notifications: Notifications,
-    /// Whether change data capture reports commits. An interruption does not affect [`health`](Self::health).
-    pub cdc: CdcStatus,
     /// The number of leases that expired and were taken over by another relay.
     pub lost_lanes: u64,
     /// The progress of deleting expired events.

@@ -72,8 +72,6 @@ pub(super) enum Input {
     Appended,
     /// An operator changed a hold.
     Repaired,
-    /// CDC has started or stopped reporting every commit.
-    Streaming(bool),
     Shutdown,
 
     /// The broker acknowledged this many leading events. The result is an error unless that is all of them.

@@ -78,8 +78,6 @@ define_metrics! {
     LOST_LANES: Counter("outbox_lost_lanes_total", ["database"]),
         "Lanes lost to another relay.";
 
-    CDC_FAILURES: Counter("outbox_cdc_failures_total", ["database"]),
-        "Failures of the CDC reader, including failed attempts to connect.";
 
     /// Excludes events that are deleted as soon as they are acknowledged.
     CLEANED: Counter("outbox_cleaned_events_total", ["database"]),

@@ -5,7 +5,6 @@
 
 #[cfg(feature = "brokers")]
 mod brokers;
-mod cdc;
 mod cleanup;
 mod consumer;
 mod cost;
@@ -61,8 +60,6 @@ enum Suite {
     Relay(relay::RelayArguments),
     /// Measures the latency from commit to publish.
     Latency(latency::LatencyArguments),
-    /// Compares CDC with polling, by idle reads and by latency. Requires `wal_level = logical`.
-    Cdc(cdc::CdcArguments),
     /// Measures consumer throughput with and without batching.
     Consumer(consumer::ConsumerArguments),
     /// Compares a projection's catch-up with its live throughput, and measures its peak memory use.
@@ -146,7 +143,6 @@ impl Suite {
             Self::Producer(arguments) => (postgres, arguments.options.json),
             Self::Relay(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
-            Self::Cdc(arguments) => (postgres, arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
             Self::Projection(arguments) => (postgres, arguments.options.json),
             Self::Dashboard(arguments) => (postgres, arguments.options.json),
@@ -212,7 +208,6 @@ async fn main() -> anyhow::Result<()> {
         Suite::Producer(arguments) => Box::pin(producer::run(&arguments)).await,
         Suite::Relay(arguments) => Box::pin(relay::run(&arguments)).await,
         Suite::Latency(arguments) => Box::pin(latency::run(&arguments)).await,
-        Suite::Cdc(arguments) => Box::pin(cdc::run(&arguments)).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
         Suite::Projection(arguments) => Box::pin(projection::run(&arguments)).await,
         Suite::ProjectionChild { url, events, batch_size } => {

@@ -26,7 +26,5 @@ pub(crate) mod pending;
 pub(crate) mod producer;
 pub(crate) mod repair;
 pub(crate) mod replays;
-#[cfg(feature = "cdc")]
-pub(crate) mod replication;
 pub(crate) mod subscriptions;
 pub(crate) mod timers;

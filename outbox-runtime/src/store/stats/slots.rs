@@ -5,7 +5,7 @@ use sea_orm::{DatabaseConnection, DbErr, QueryResult};
 use super::query::fetch;
 use crate::db::{Dialect, FromRow, Row as _, StoreError};
 
-/// A logical replication slot. It may belong to a relay, to Debezium or to an unrelated program.
+/// A logical replication slot. It may belong to Debezium or to an unrelated program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SlotInfo {

@@ -15,4 +15,5 @@ pub mod repair_inbox;
 pub mod repair_outbox;
 mod roles;
 pub mod sampler;
+pub mod slots;
 pub mod verify;

@@ -27,6 +27,7 @@ use super::{
     kafka::{Kafka, create_topic},
 };
 use crate::{
+    admin::slots::eventually,
     cli::outbox::outbox_ok,
     consumer::fixture::within,
     fixtures::{
@@ -34,7 +35,6 @@ use crate::{
         ledger::{Booked, Fee},
         tally::Tally,
     },
-    notify::cdc::eventually,
     support::{
         ConsumerBuilderExt as _, Kind, TestDb,
         broker_server::{Server, Software, free_port},

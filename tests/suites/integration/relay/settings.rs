@@ -41,8 +41,7 @@ fn every_key_has_the_effect_of_its_method() {
         .retention(Retention::For(seconds(15)))
         .audit_publications(true)
         .cleanup_config(CleanupConfig::default().interval(seconds(16)).delete_batch_size(17).pause_factor(18))
-        .listen(true)
-        .cdc(true);
+        .listen(true);
     let settings = json!({
         "relay_id": "a",
         "outbox_name": "shop",
@@ -61,7 +60,6 @@ fn every_key_has_the_effect_of_its_method() {
         "audit_publications": true,
         "cleanup_config": { "interval": "16s", "delete_batch_size": 17, "pause_factor": 18 },
         "listen": true,
-        "cdc": true,
     });
     assert_eq!(configured(settings), format!("{expected:?}"));
 }

@@ -70,8 +70,6 @@ fn adapters_need_no_database() {
 }
 
 /// With two providers, rustls has no default, and an application's other TLS clients can panic.
-///
-/// `cdc` is the exception: pgwire-replication 0.5 enables both, and does not accept a connection from its caller.
 #[test]
 fn ring_is_the_only_crypto_provider() {
     for selection in [

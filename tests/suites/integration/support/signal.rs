@@ -13,8 +13,3 @@ pub fn send(child: u32, signal: Signal) {
         waitid(WaitId::Pid(child), WaitIdOptions::STOPPED).unwrap();
     }
 }
-
-/// Sends `signal` to a process that is not a child of this one.
-pub fn send_to_other(process: u32, signal: Signal) {
-    kill_process(Pid::from_raw(i32::try_from(process).unwrap()).unwrap(), signal).unwrap();
-}
