@@ -20,7 +20,7 @@ use tokio_util::{
 use uuid::Uuid;
 
 #[cfg(feature = "postgres")]
-use crate::notify::{NotifierBuilder, NotifierError};
+use crate::notify::Notifier;
 use crate::{
     admin::periodic::{self, Target},
     bus::DatabaseSource,
@@ -69,10 +69,6 @@ pub enum ServiceError {
     /// A database in which the service fires timers or cleans up is unreachable, or has no compatible outbox.
     #[error("failed to start the service")]
     Store(#[from] StoreError),
-    /// A notifier could not start, or its task was cancelled.
-    #[cfg(feature = "postgres")]
-    #[error("the notifier failed")]
-    Notifier(#[from] NotifierError),
     /// The Tokio runtime that started the service is shutting down.
     #[error("the service task was cancelled")]
     Ended(#[source] JoinError),
@@ -321,12 +317,15 @@ impl<T> ServiceBuilder<T> {
         self
     }
 
-    /// Adds a notifier. It starts first and stops last, so that it covers the commits of all handlers.
+    /// Adds a [`Notifier`] for the outbox in `db`. It starts first and stops last, so that it covers the commits of all handlers.
     #[cfg(feature = "postgres")]
-    pub fn add_notifier(mut self, notifier: NotifierBuilder) -> Self {
+    pub fn add_notifier(mut self, db: DatabaseConnection) -> Self {
         self.components.helpers.push(Box::pin(async move {
-            let notifier = notifier.start().await?;
-            let stop: Stop = Box::pin(async move { notifier.stop().await.map_err(ServiceError::Notifier) });
+            let notifier = Notifier::start(&db);
+            let stop: Stop = Box::pin(async move {
+                notifier.stop().await;
+                Ok(())
+            });
             Ok::<_, ServiceError>(stop)
         }));
         self

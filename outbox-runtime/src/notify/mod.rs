@@ -13,6 +13,6 @@ pub(crate) mod signal;
 mod status;
 
 #[cfg(feature = "postgres")]
-pub use notifier::{Notifier, NotifierBuilder, NotifierError, NotifierStatus};
+pub use notifier::Notifier;
 pub(crate) use status::ListenerState;
 pub use status::Notifications;

@@ -1,15 +1,10 @@
 //! Forwards this process's commit and repair signals to other processes with `NOTIFY`.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use sea_orm::{DatabaseConnection, SqlxPostgresConnector};
-use tokio::{
-    runtime::Handle,
-    sync::watch,
-    task::{JoinError, JoinHandle},
-    time::timeout,
-};
-use tokio_util::sync::CancellationToken;
+use tokio::{runtime::Handle, sync::watch, time::timeout};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     channel::{Channel, Notification, TIMEOUT, dedicated_pool},
@@ -25,36 +20,7 @@ const APPLICATION_NAME: &str = "outbox notifier";
 /// Minimum time between sends. Commits within this time share one notification.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// An error from starting or stopping a [`Notifier`].
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum NotifierError {
-    /// The connection is not a PostgreSQL pool.
-    #[error("a notifier requires a PostgreSQL connection pool; on other databases, relays poll for new events")]
-    NotPostgres,
-    /// The notifier was started outside a Tokio runtime.
-    #[error("a notifier must be started inside a Tokio runtime")]
-    NoRuntime,
-    /// The background task was cancelled.
-    #[error("the notifier task was cancelled because the Tokio runtime is shutting down")]
-    Ended(#[source] JoinError),
-}
-
-/// A snapshot of a [`Notifier`]'s state.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct NotifierStatus {
-    /// Whether the background task is running.
-    pub running: bool,
-    /// Number of notifications sent. One notification can cover many commits.
-    pub sent: u64,
-    /// Number of consecutive failed attempts.
-    pub failures: u64,
-    /// The most recent error. Not cleared on recovery.
-    pub last_error: Option<Arc<str>>,
-}
-
-/// Wakes other processes when this process commits events. Requires PostgreSQL.
+/// Wakes other processes when this process commits events to PostgreSQL.
 ///
 /// A notifier only reduces latency: without one, they find new events at their next poll. They opt in with
 /// [`RelayBuilder::listen`](crate::relay::RelayBuilder::listen) or
@@ -65,95 +31,54 @@ pub struct NotifierStatus {
 /// - The first commit is notified immediately. Commits in the following 10 ms share one notification.
 /// - The library cannot observe the commit of a transaction that it did not begin. After a save in such a
 ///   transaction, listeners poll several times in quick succession.
-/// - It never delays or fails a save. Failed notifications are retried with a backoff of 100 ms to 10 seconds.
+/// - It never delays or fails a save. A failed notification is logged, and retried with a backoff of 100 ms to 10
+///   seconds.
 ///
 /// Dropping the notifier aborts its task. Call [`stop`](Self::stop) to send outstanding notifications first.
 ///
 /// ```
 /// use outbox_runtime::notify::Notifier;
 ///
-/// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::notify::NotifierError> {
-/// let notifier = Notifier::builder(db).start().await?;
+/// # async fn run(db: sea_orm::DatabaseConnection) {
+/// let notifier = Notifier::start(&db);
 /// // Save aggregates.
-/// notifier.stop().await?;
-/// # Ok(()) }
+/// notifier.stop().await;
+/// # }
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping a notifier stops it; keep the handle and call `stop().await`"]
 pub struct Notifier {
     shutdown: CancellationToken,
-    status: watch::Receiver<NotifierStatus>,
-    task: Option<JoinHandle<()>>,
+    task: Option<AbortOnDropHandle<()>>,
 }
 
 impl Notifier {
-    /// Returns a builder for a notifier of the outbox in `db`, which may be behind a pooler in any pooling mode.
-    pub fn builder(db: DatabaseConnection) -> NotifierBuilder {
-        NotifierBuilder { db }
-    }
-
-    /// Returns a receiver for status updates.
-    pub fn status(&self) -> watch::Receiver<NotifierStatus> {
-        self.status.clone()
-    }
-
-    /// Awaits `shutdown`, [stops](Self::stop) the notifier and returns the output of `shutdown`. Dropping the future
-    /// aborts the notifier.
+    /// Starts a notifier for the outbox in `db`, which may be behind a pooler in any pooling mode. Does not query the
+    /// database until the first commit.
     ///
-    /// # Errors
-    /// Fails like [`stop`](Self::stop).
-    pub async fn run_until<F: IntoFuture>(self, shutdown: F) -> Result<F::Output, NotifierError> {
-        let output = shutdown.await;
-        self.stop().await?;
-        Ok(output)
+    /// Outside a Tokio runtime, or if `db` is not a PostgreSQL pool, the notifier logs a warning and has no effect.
+    pub fn start(db: &DatabaseConnection) -> Self {
+        let shutdown = CancellationToken::new();
+        let task = Handle::try_current().ok().and_then(|runtime| {
+            let signals = signal::subscribe();
+            // Take the baseline now, because commits can happen before the task is first polled.
+            let baseline = *signals.borrow();
+            Some(AbortOnDropHandle::new(runtime.spawn(run(Sender::new(db)?, signals, baseline, shutdown.clone()))))
+        });
+        if task.is_none() {
+            tracing::warn!("a notifier requires PostgreSQL and a Tokio runtime; other processes will poll for events");
+        }
+        Self { shutdown, task }
     }
 
     /// Sends outstanding notifications and closes the connection. Takes up to 30 seconds if the database is
     /// unavailable.
-    ///
-    /// # Errors
-    /// Returns [`NotifierError::Ended`] if the task was cancelled because its runtime is shutting down.
-    pub async fn stop(mut self) -> Result<(), NotifierError> {
+    pub async fn stop(self) {
         self.shutdown.cancel();
-        match self.task.take() {
-            Some(task) => task.await.map_err(NotifierError::Ended),
-            None => Ok(()),
+        if let Some(task) = self.task {
+            // The task only fails if its runtime is shutting down.
+            let _ = task.await;
         }
-    }
-}
-
-impl Drop for Notifier {
-    fn drop(&mut self) {
-        if let Some(task) = &self.task {
-            task.abort();
-        }
-    }
-}
-
-/// Starts a [`Notifier`].
-#[derive(Clone, Debug)]
-#[must_use = "a notifier runs after `start().await`"]
-pub struct NotifierBuilder {
-    db: DatabaseConnection,
-}
-
-impl NotifierBuilder {
-    /// Spawns the notifier's task on the current Tokio runtime. Does not query the database until the first commit.
-    ///
-    /// # Errors
-    /// Returns [`NotifierError::NotPostgres`] if the connection is not a PostgreSQL pool, or
-    /// [`NotifierError::NoRuntime`] outside a Tokio runtime.
-    #[allow(clippy::unused_async, reason = "every component is started in the same way")]
-    pub async fn start(self) -> Result<Notifier, NotifierError> {
-        let runtime = Handle::try_current().map_err(|_| NotifierError::NoRuntime)?;
-        let sender = Sender::new(&self.db).ok_or(NotifierError::NotPostgres)?;
-        let shutdown = CancellationToken::new();
-        let (status_tx, status) = watch::channel(NotifierStatus { running: true, ..NotifierStatus::default() });
-        let signals = signal::subscribe();
-        // Take the baseline now, because commits can happen before the task is first polled.
-        let baseline = *signals.borrow();
-        let task = runtime.spawn(run(sender, signals, baseline, shutdown.clone(), status_tx));
-        Ok(Notifier { shutdown, status, task: Some(task) })
     }
 }
 
@@ -213,9 +138,9 @@ async fn run(
     mut signals: watch::Receiver<SignalCounters>,
     mut notified: SignalCounters,
     shutdown: CancellationToken,
-    status: watch::Sender<NotifierStatus>,
 ) {
-    let mut backoff = retry_backoff();
+    // Set while sending fails.
+    let mut backoff = None;
     loop {
         let stopping = tokio::select! {
             () = shutdown.cancelled() => true,
@@ -224,27 +149,16 @@ async fn run(
         let current = *signals.borrow_and_update();
         let mut delay = DEBOUNCE;
         if current != notified {
-            let notifications = notifications_between(notified, current);
-            match sender.send(&notifications).await {
-                Ok(()) => {
-                    notified = current;
-                    backoff = retry_backoff();
-                    status.send_modify(|status| {
-                        status.sent += notifications.len() as u64;
-                        status.failures = 0;
-                    });
-                }
+            match sender.send(&notifications_between(notified, current)).await {
+                Ok(()) => (notified, backoff) = (current, None),
                 Err(error) => {
-                    let error = chain(&error);
-                    let message = format!("failed to notify relays: {error}");
-                    if status.borrow().failures == 0 {
-                        tracing::warn!(error, "failed to notify relays; they will find new events by polling");
+                    if backoff.is_none() {
+                        tracing::warn!(
+                            error = chain(&error),
+                            "failed to notify relays; they will find new events by polling"
+                        );
                     }
-                    status.send_modify(|status| {
-                        status.failures += 1;
-                        status.last_error = Some(message.into());
-                    });
-                    delay += backoff.next();
+                    delay += backoff.get_or_insert_with(retry_backoff).next();
                 }
             }
         }
@@ -254,7 +168,6 @@ async fn run(
         let _ = timeout(delay, shutdown.cancelled()).await;
     }
     let _ = timeout(TIMEOUT, sender.connection.close()).await;
-    status.send_modify(|status| status.running = false);
 }
 
 fn retry_backoff() -> Backoff {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{consumer::ConsumerStatus, notify::Notifier, prelude::*};
+use outbox_runtime::{consumer::ConsumerStatus, prelude::*};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement, sqlx};
 
 use crate::{
@@ -53,7 +53,7 @@ impl Consumers {
         let names = self.names();
         let mut builder = Service::builder(db.clone(), DatabaseBus::new(db.clone()).listen(notify));
         if notify {
-            builder = builder.add_notifier(Notifier::builder(db.clone()));
+            builder = builder.add_notifier(db.clone());
         }
         for name in &names {
             builder = builder.consumer(name, |consumer| match self.others {

@@ -52,7 +52,7 @@ pub(crate) async fn relay(url: &str) -> Result<()> {
 
 /// Returns each event's latency from commit to publish in the child process, in µs.
 pub(super) async fn commit_to_publish(db: &DatabaseConnection, url: &str, mut pacer: Pacer) -> Result<Vec<f64>> {
-    let notifier = Notifier::builder(db.clone()).start().await?;
+    let notifier = Notifier::start(db);
     let mut child = Command::new(std::env::current_exe()?)
         .args(["latency-child", "--url", url])
         .stdout(Stdio::piped())
@@ -77,7 +77,7 @@ pub(super) async fn commit_to_publish(db: &DatabaseConnection, url: &str, mut pa
         }
     }
     child.kill().await?;
-    notifier.stop().await?;
+    notifier.stop().await;
     Ok(latencies)
 }
 

@@ -17,6 +17,7 @@ use crate::{
         order::{Order, OrderEvent},
         payload::{Everything, Parcel, ParcelEvent},
     },
+    notify::listener::{next_payload, subscribe},
     relay::{fast_relay, insert_without_notification, long_lease_relay, pending},
     support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, pooler::Pooler, publisher::Recorder},
 };
@@ -57,12 +58,13 @@ async fn listener_reports_pooler_and_falls_back_to_polling() {
     let mut status = relay.status();
     let reached = status.wait_for(|status| status.notifications == Notifications::Working && status.caught_up);
     drop(tokio::time::timeout(TIMEOUT, reached).await.unwrap().unwrap());
-    let notifier = Notifier::builder(pool.clone()).start().await.unwrap();
+    let mut notifications = subscribe(&db).await;
+    let notifier = Notifier::start(&pool);
     insert_without_notification(&db, 2).await;
     Order::place(1).save(&pool).await.unwrap();
     tokio::time::timeout(TIMEOUT, recorder.wait_for(3)).await.unwrap();
-    notifier.status().wait_for(|status| status.sent == 1).await.unwrap();
-    notifier.stop().await.unwrap();
+    assert_eq!(next_payload(&mut notifications).await, "committed");
+    notifier.stop().await;
     relay.stop().await.unwrap();
 }
 

@@ -5,7 +5,6 @@ use std::{future::pending, time::Duration};
 use outbox_runtime::{
     ServiceBuilder, ServiceError, ServiceStatus,
     consumer::ConsumerError,
-    notify::{Notifier, NotifierError},
     prelude::*,
     relay::RelayError,
     testing::LocalBus,
@@ -295,13 +294,11 @@ async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
 }
 
 #[tokio::test]
-async fn transport_or_notifier_error_starts_nothing() {
+async fn transport_error_starts_nothing() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let builder = || Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
-    let result = builder().consumer("audit", |consumer| consumer.on(accept)).start().await;
+    let builder = Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
+    let result = builder.consumer("audit", |consumer| consumer.on(accept)).start().await;
     assert!(matches!(result, Err(ServiceError::Transport(_))), "{result:?}");
-    let result = builder().add_notifier(Notifier::builder(db.conn.clone())).start().await;
-    assert!(matches!(result, Err(ServiceError::Notifier(NotifierError::NotPostgres))), "{result:?}");
     assert_eq!(db.rows("outbox_relays").await, 0);
 }
 

@@ -6,10 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::FutureExt as _;
 use outbox_runtime::{
     Relay, ServiceBuilder,
-    notify::{Notifications, Notifier, NotifierError},
+    notify::{Notifications, Notifier},
     relay::{RelayError, RelayStatus},
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, TransactionTrait as _, sqlx::postgres::PgListener};
@@ -66,7 +65,12 @@ async fn listener(db: &TestDb, channel: &str) -> PgListener {
     listener
 }
 
-async fn next_payload(listener: &mut PgListener) -> String {
+/// Listens on the channel of the outbox in `db`.
+pub async fn subscribe(db: &TestDb) -> PgListener {
+    listener(db, &channel(db).await).await
+}
+
+pub async fn next_payload(listener: &mut PgListener) -> String {
     let received = tokio::time::timeout(TIMEOUT, listener.recv()).await;
     received.expect("no notification arrived").unwrap().payload().to_owned()
 }
@@ -106,7 +110,7 @@ async fn commit_in_another_process_wakes_relay() {
 async fn child_process() {
     let Ok(url) = env::var("OUTBOX_TEST_OTHER") else { return };
     let conn = Database::connect(url).await.unwrap();
-    let notifier = Notifier::builder(conn.clone()).start().await.unwrap();
+    let notifier = Notifier::start(&conn);
     for _ in 0..3 {
         Order::place(1).save(&conn).await.unwrap();
     }
@@ -116,9 +120,7 @@ async fn child_process() {
         tx.commit().await.unwrap();
     }
     // Stopping flushes the notification for the last commits.
-    let status = notifier.status();
-    notifier.stop().await.unwrap();
-    assert!(status.borrow().sent >= 1 && !status.borrow().running);
+    notifier.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,10 +130,11 @@ async fn listener_and_notifier_hold_no_open_transaction() {
     let recorder = Recorder::new();
     let relay = fast_relay(&db.conn, recorder.clone()).listen(true).start().await.unwrap();
     wait_until_listening(&relay).await;
-    let notifier = Notifier::builder(db.conn.clone()).start().await.unwrap();
-    for nth in 1..=30_u64 {
+    let notifier = Notifier::start(&db.conn);
+    let mut notifications = subscribe(&db).await;
+    for _ in 0..30 {
         Order::place(1).save(&db.conn).await.unwrap();
-        notifier.status().wait_for(|status| status.sent >= nth).await.unwrap();
+        assert_eq!(next_payload(&mut notifications).await, "committed");
     }
     // The server briefly opens a transaction to deliver a notification, so poll until none is open.
     let open = format!(
@@ -141,7 +144,7 @@ async fn listener_and_notifier_hold_no_open_transaction() {
     let closed = async { while db.count(&open).await != 0 {} };
     tokio::time::timeout(TIMEOUT, closed).await.unwrap();
     assert_eq!(db.count("SELECT CAST(floor(pg_notification_queue_usage() * 1000) AS bigint)").await, 0);
-    notifier.stop().await.unwrap();
+    notifier.stop().await;
     relay.stop().await.unwrap();
 }
 
@@ -227,10 +230,10 @@ async fn channel_follows_search_path_of_pool() {
     options.set_schema_search_path("other,public").sqlx_logging(false);
     let pool = Database::connect(options).await.unwrap();
     let mut notifications = listener(&db, &channel(&other).await).await;
-    let notifier = Notifier::builder(pool.clone()).start().await.unwrap();
+    let notifier = Notifier::start(&pool);
     Order::place(1).save(&pool).await.unwrap();
     assert_eq!(next_payload(&mut notifications).await, "committed");
-    notifier.stop().await.unwrap();
+    notifier.stop().await;
     let relay = fast_relay(&pool, Recorder::new()).lease(NEVER).poll(NEVER, NEVER).listen(true).start().await.unwrap();
     wait_until_listening(&relay).await;
     relay.stop().await.unwrap();
@@ -240,8 +243,8 @@ async fn channel_follows_search_path_of_pool() {
 #[ignore = "requires PostgreSQL"]
 async fn rapid_commits_share_notifications() {
     let db = postgres().await;
-    let mut notifications = listener(&db, &channel(&db).await).await;
-    let notifier = Notifier::builder(db.conn.clone()).start().await.unwrap();
+    let mut notifications = subscribe(&db).await;
+    let notifier = Notifier::start(&db.conn);
     let started = Instant::now();
     let save = |conn: DatabaseConnection| async move {
         for _ in 0..50 {
@@ -249,14 +252,18 @@ async fn rapid_commits_share_notifications() {
         }
     };
     futures_util::future::join_all((0..8).map(|_| tokio::spawn(save(db.conn.clone())))).await;
-    let status = notifier.status();
-    notifier.stop().await.unwrap();
-    let sent = u128::from(status.borrow().sent);
-    assert!(sent >= 1 && sent <= started.elapsed().as_millis() / 10 + 2, "{sent} in {:?}", started.elapsed());
-    for _ in 0..sent {
-        assert_eq!(next_payload(&mut notifications).await, "committed");
+    notifier.stop().await;
+    let elapsed = started.elapsed();
+    db.run(&format!("NOTIFY {}, 'end'", channel(&db).await)).await;
+    let mut sent = 0;
+    loop {
+        match next_payload(&mut notifications).await.as_str() {
+            "end" => break,
+            payload => assert_eq!(payload, "committed"),
+        }
+        sent += 1;
     }
-    assert!(notifications.next_buffered().is_none());
+    assert!(sent >= 1 && sent <= elapsed.as_millis() / 10 + 2, "{sent} in {elapsed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -266,41 +273,34 @@ async fn notifier_reconnects_and_its_failures_do_not_affect_saves() {
     let unused_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut options = ConnectOptions::new(db.url_at(unused_address));
     options.connect_lazy(true).acquire_timeout(Duration::from_millis(200));
-    let disconnected = Notifier::builder(Database::connect(options).await.unwrap()).start().await.unwrap();
-    let notifier = Notifier::builder(db.conn.clone()).start().await.unwrap();
-    let mut notifications = listener(&db, &channel(&db).await).await;
-    for round in 1..=3_u64 {
+    let disconnected = Notifier::start(&Database::connect(options).await.unwrap());
+    let notifier = Notifier::start(&db.conn);
+    let mut notifications = subscribe(&db).await;
+    for _ in 0..3 {
         Order::place(1).save(&db.conn).await.unwrap();
         assert_eq!(next_payload(&mut notifications).await, "committed");
-        notifier.status().wait_for(|status| status.sent == round).await.unwrap();
         terminate_backends(&db, "outbox notifier").await;
     }
-    disconnected.status().wait_for(|status| status.failures > 1 && status.last_error.is_some()).await.unwrap();
-    assert_eq!(disconnected.status().borrow().sent, 0);
-    disconnected.stop().await.unwrap();
-    notifier.stop().await.unwrap();
+    disconnected.stop().await;
+    notifier.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn commit_before_notifier_is_first_polled_is_notified() {
     let db = postgres().await;
-    let mut notifications = listener(&db, &channel(&db).await).await;
+    let mut notifications = subscribe(&db).await;
     // Connections opened on the notifier's runtime stop working when it shuts down, so keep them out of `db.conn`.
     let pool = Database::connect(db.url.as_str()).await.unwrap();
     // A current-thread runtime does not poll its tasks until `block_on` is called.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let notifier = {
         let _context = runtime.enter();
-        Notifier::builder(pool.clone()).start().now_or_never().unwrap().unwrap()
+        Notifier::start(&pool)
     };
-    let status = notifier.status();
 
     Order::place(1).save(&db.conn).await.unwrap();
-    tokio::task::spawn_blocking(move || runtime.block_on(notifier.stop())).await.unwrap().unwrap();
-
-    let status = status.borrow().clone();
-    assert!(status.sent >= 1, "{status:?}");
+    tokio::task::spawn_blocking(move || runtime.block_on(notifier.stop())).await.unwrap();
     assert_eq!(next_payload(&mut notifications).await, "committed");
 }
 
@@ -324,7 +324,7 @@ async fn relay_reports_missing_notifications_and_polls() {
 #[tokio::test]
 async fn notifications_require_postgres() {
     let db = TestDb::new(Kind::Sqlite).await;
-    assert!(matches!(Notifier::builder(db.conn.clone()).start().await, Err(NotifierError::NotPostgres)));
+    Notifier::start(&db.conn).stop().await;
     let result = fast_relay(&db.conn, Recorder::new()).listen(true).start().await;
     assert!(matches!(result, Err(RelayError::InvalidConfig(text)) if text.contains("PostgreSQL")));
     let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
@@ -336,8 +336,8 @@ async fn notifications_require_postgres() {
 #[ignore = "requires PostgreSQL"]
 async fn service_flushes_its_notifier_when_it_stops() {
     let db = postgres().await;
-    let mut notifications = listener(&db, &channel(&db).await).await;
-    let service = ServiceBuilder::default().add_notifier(Notifier::builder(db.conn.clone())).start().await.unwrap();
+    let mut notifications = subscribe(&db).await;
+    let service = ServiceBuilder::default().add_notifier(db.conn.clone()).start().await.unwrap();
     Order::place(1).save(&db.conn).await.unwrap();
     service.stop().await.unwrap();
     assert_eq!(next_payload(&mut notifications).await, "committed");

@@ -37,7 +37,7 @@ async fn assert_quiet(db: DatabaseConnection) {
     let mut consumed = consumer.status();
     tokio::spawn(consumer.cleanup_config(cleanup).on(handle).run(bus.source("billing").unwrap()));
     until(&mut consumed, |status| status.running).await;
-    let _notifier = Notifier::builder(db.clone()).start().await.ok();
+    let _notifier = (backend == DbBackend::Postgres).then(|| Notifier::start(&db));
     let relay = Relay::builder(db.clone(), bus)
         .lease(Duration::from_secs(2))
         .publish_timeout(Duration::from_secs(1))

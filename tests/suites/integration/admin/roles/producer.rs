@@ -18,12 +18,13 @@ use crate::{
         account::Account,
         order::{Order, OrderRaised},
     },
+    notify::listener::{next_payload, subscribe},
     support::{Failed, Kind},
 };
 
 async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let notifier = if fixture.db.kind == Kind::Postgres {
-        Some(Notifier::builder(db.clone()).start().await.unwrap())
+        Some((subscribe(&fixture.db).await, Notifier::start(db)))
     } else {
         None
     };
@@ -65,10 +66,9 @@ async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
     if fixture.db.kind == Kind::Postgres {
         db.execute_unprepared("SELECT outbox_append('order', '1', 'order.noted', 1, '{}')").await.unwrap();
     }
-    if let Some(notifier) = notifier {
-        let status = notifier.status();
-        notifier.stop().await.unwrap();
-        assert!(status.borrow().sent > 0, "{:?}", status.borrow());
+    if let Some((mut notifications, notifier)) = notifier {
+        notifier.stop().await;
+        next_payload(&mut notifications).await;
     }
 }
 
