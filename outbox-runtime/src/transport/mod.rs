@@ -20,10 +20,10 @@ pub use router::Router;
 #[cfg(feature = "_database")]
 pub(crate) use routes::Destination;
 pub use routes::Routes;
-pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Lag, LagFuture, Source, StartFrom};
+pub use source::{ConsumerInfo, Incoming, Lag, LagFuture, Source, StartFrom};
 pub(crate) use timeout::publish_with_timeout;
 
 #[cfg(feature = "_database")]
 pub use crate::bus::{DatabaseBus, DatabaseBusError, DatabaseSource};
 #[cfg(feature = "_database")]
-pub(crate) use source::Subscription;
+pub(crate) use source::{AckFuture, Acknowledge, Subscription};

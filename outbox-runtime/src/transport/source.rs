@@ -8,8 +8,7 @@ use tokio::sync::mpsc;
 use super::error::SourceError;
 use crate::event::Envelope;
 
-/// The future returned by [`Acknowledge::acknowledge`].
-pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send>>;
+pub(crate) type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send>>;
 
 /// The future returned by [`Source::lag`].
 pub type LagFuture = Pin<Box<dyn Future<Output = Result<Lag, SourceError>> + Send>>;
@@ -237,26 +236,7 @@ impl Source for mpsc::Receiver<Incoming> {
 }
 
 /// A handle that acknowledges one delivery. Dropping it leaves the delivery unacknowledged.
-///
-/// Async closures implement this trait: `Incoming::new(envelope, async move || client.ack(offset).await)`.
-///
-/// ```
-/// use outbox_runtime::transport::{AckFuture, Acknowledge};
-///
-/// /// Sends the offset to the task that owns the connection.
-/// struct Offset(u64, tokio::sync::mpsc::UnboundedSender<u64>);
-///
-/// impl Acknowledge for Offset {
-///     fn acknowledge(self: Box<Self>) -> AckFuture {
-///         Box::pin(async move { self.1.send(self.0).map_err(outbox_runtime::transport::SourceError::unavailable) })
-///     }
-/// }
-/// ```
-pub trait Acknowledge: Send + 'static {
-    /// Acknowledges the delivery. The consumer calls this after its transaction commits.
-    ///
-    /// # Errors
-    /// The consumer logs an error and continues. If the broker redelivers the event, the inbox detects the duplicate.
+pub(crate) trait Acknowledge: Send + 'static {
     fn acknowledge(self: Box<Self>) -> AckFuture;
 }
 
@@ -282,9 +262,15 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Creates a delivery.
-    pub fn new(envelope: Envelope, acknowledger: impl Acknowledge) -> Self {
-        Self { envelope: Arc::new(envelope), acknowledger: Box::new(acknowledger), read_at: None }
+    /// Creates a delivery, as in `Incoming::new(envelope, async move || client.ack(offset).await)`.
+    ///
+    /// The consumer calls `acknowledge` after its transaction commits, or drops it to leave the delivery unacknowledged.
+    /// It logs an error from the call and continues. If the broker redelivers the event, the inbox detects the duplicate.
+    pub fn new<F>(envelope: Envelope, acknowledge: impl FnOnce() -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = Result<(), SourceError>> + Send + 'static,
+    {
+        Self { envelope: Arc::new(envelope), acknowledger: Box::new(acknowledge), read_at: None }
     }
 
     /// Returns the delivered event.
@@ -295,7 +281,7 @@ impl Incoming {
     /// Acknowledges the delivery. Use this when reading a [`Source`] without a consumer.
     ///
     /// # Errors
-    /// Returns the error from [`Acknowledge::acknowledge`].
+    /// Returns the error from the closure that was passed to [`new`](Self::new).
     pub async fn acknowledge(self) -> Result<(), SourceError> {
         self.acknowledger.acknowledge().await
     }

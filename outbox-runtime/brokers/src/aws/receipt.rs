@@ -12,7 +12,7 @@ use aws_sdk_sqs::types::Message;
 use outbox_runtime::{
     BoxError, Envelope,
     event::UNREADABLE_EVENT,
-    transport::{AckFuture, Acknowledge, Incoming, decode_message},
+    transport::{Incoming, decode_message},
 };
 use serde_json::Value;
 use tokio::{
@@ -34,10 +34,9 @@ struct Receipt {
     task: mpsc::UnboundedSender<(String, bool)>,
 }
 
-impl Acknowledge for Receipt {
-    fn acknowledge(mut self: Box<Self>) -> AckFuture {
+impl Receipt {
+    fn acknowledge(mut self) {
         self.is_acknowledged = true;
-        Box::pin(ready(Ok(())))
     }
 }
 
@@ -65,7 +64,11 @@ impl Reception {
             let envelope = to_envelope(&message);
             let handle = message.receipt_handle.unwrap_or_default();
             handles.push(handle.clone());
-            deliveries.push(Incoming::new(envelope, Receipt { handle, is_acknowledged: false, task: task.clone() }));
+            let receipt = Receipt { handle, is_acknowledged: false, task: task.clone() };
+            deliveries.push(Incoming::new(envelope, move || {
+                receipt.acknowledge();
+                ready(Ok(()))
+            }));
         }
         let guard = self.unsettled.subscribe();
         tokio::spawn(self.settle(handles, settled, Instant::now() + MAX_INVISIBLE, guard));

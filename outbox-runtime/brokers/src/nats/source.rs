@@ -24,9 +24,7 @@ use futures_util::{
 };
 use outbox_runtime::{
     BoxError, Envelope,
-    transport::{
-        AckFuture, Acknowledge, ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, StartFrom, decode_message,
-    },
+    transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, StartFrom, decode_message},
 };
 use tokio::{
     runtime::Handle,
@@ -455,7 +453,7 @@ impl Source for NatsSource {
                         history: Arc::clone(history),
                     };
                     handle.record(Progress::Processing);
-                    return Ok(Some(Incoming::new(envelope, handle)));
+                    return Ok(Some(Incoming::new(envelope, move || handle.acknowledge())));
                 }
                 Some(Err(error)) => error.into(),
                 None => "NATS subscription ended".into(),
@@ -550,18 +548,16 @@ impl AckHandle {
             self.history.set(id, progress);
         }
     }
-}
 
-impl Acknowledge for AckHandle {
-    fn acknowledge(mut self: Box<Self>) -> AckFuture {
+    fn acknowledge(mut self) -> impl Future<Output = Result<(), SourceError>> {
         self.record(Progress::Acknowledged);
         let acker = self.acker.take();
-        Box::pin(async move {
+        async move {
             match acker {
                 Some(acker) => acker.double_ack().await.map_err(SourceError::unavailable),
                 None => Ok(()),
             }
-        })
+        }
     }
 }
 
