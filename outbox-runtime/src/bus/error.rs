@@ -5,8 +5,7 @@ use crate::{db::StoreError, transport::SourceError};
 /// An error of the [database transport](crate::transport::DatabaseBus). Usually the cause of a
 /// [`PublishError`](crate::transport::PublishError) or a [`SourceError`].
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum DatabaseBusError {
+pub(super) enum DatabaseBusError {
     /// An event was redelivered, but no consumer has ever subscribed.
     #[error("the database transport has no subscriptions")]
     NoSubscriptions,
@@ -31,7 +30,7 @@ pub enum DatabaseBusError {
     #[error("cannot subscribe: {0}")]
     OtherTransport(String),
     /// The subscription was removed while its consumer was running.
-    #[error("the subscription of consumer `{0}` was removed")]
+    #[error("the subscription of consumer `{0}` was removed; restart the consumer to subscribe again")]
     Unsubscribed(String),
     /// The source was read before `connect` or after `disconnect`, or the runtime of its task has shut down.
     #[error("the source is not connected; call `Source::connect` first, and forward it in a wrapper")]

@@ -13,6 +13,5 @@ mod source;
 mod subscribe;
 mod subscriber;
 
-pub use error::DatabaseBusError;
 pub use handle::DatabaseBus;
 pub use source::DatabaseSource;

@@ -24,6 +24,6 @@ pub use source::{ConsumerInfo, Incoming, Lag, LagFuture, Source, StartFrom};
 pub(crate) use timeout::publish_with_timeout;
 
 #[cfg(feature = "_database")]
-pub use crate::bus::{DatabaseBus, DatabaseBusError, DatabaseSource};
+pub use crate::bus::{DatabaseBus, DatabaseSource};
 #[cfg(feature = "_database")]
 pub(crate) use source::{AckFuture, Acknowledge, Subscription};
