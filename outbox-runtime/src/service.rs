@@ -369,7 +369,7 @@ type Stop = BoxFuture<'static, Result<(), ServiceError>>;
 async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceError> {
     check_emitted_events()?;
     check_outbox(&db).await?;
-    mover::check_positions(&db).await?;
+    mover::check_settings(&db).await?;
     start_timers(db).await
 }
 

@@ -35,7 +35,7 @@ pub(super) enum DatabaseBusError {
     /// The source was read before `connect` or after `disconnect`, or the runtime of its task has shut down.
     #[error("the source is not connected; call `Source::connect` first, and forward it in a wrapper")]
     NotConnected,
-    /// A setting of the database would reorder the feed.
+    /// A setting of the database could reorder or truncate the feed.
     #[error(transparent)]
     Setting(StoreError),
     /// A database operation failed.

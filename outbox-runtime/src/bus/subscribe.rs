@@ -27,7 +27,7 @@ pub(super) async fn subscribe(
         return Err(DatabaseBusError::InvalidName(name.clone()));
     }
     check_outbox(db).await?;
-    match mover::check_positions(db).await {
+    match mover::check_settings(db).await {
         Err(error @ StoreError::Setting { .. }) => return Err(DatabaseBusError::Setting(error)),
         result => result?,
     }

@@ -163,8 +163,9 @@ async fn dequeue(db: &DatabaseConnection, batch: &Batch) -> Result<(), StoreErro
     autocommit::execute(db, &dialect.statement(sql, batch.id.values(dialect.uuids(&batch.event_ids)))).await.map(drop)
 }
 
-/// Fails if connections cache queue positions, so that a later event could have a lower one.
-pub(crate) async fn check_positions(db: &DatabaseConnection) -> Result<(), StoreError> {
+/// Fails if connections cache queue positions, so that a later event could have a lower one, or if a restart
+/// could remove the end of the feed without changing [`Dialect::server`].
+pub(crate) async fn check_settings(db: &DatabaseConnection) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = "SELECT 1 FROM pg_sequence WHERE (seqcache > 1 OR seqincrement < 0)
                  AND seqrelid = pg_get_serial_sequence('outbox_pending'::regclass::text, 'position')::regclass";
@@ -172,6 +173,12 @@ pub(crate) async fn check_positions(db: &DatabaseConnection) -> Result<(), Store
         let problem = "the sequence of `outbox_pending.position` is cached or descends, which reorders events".into();
         let remedy = "ALTER TABLE outbox_pending ALTER position SET CACHE 1 SET INCREMENT 1";
         return Err(StoreError::Setting { problem, remedy });
+    }
+    // MariaDB also flushes every commit with 3.
+    let sql = "SELECT 1 FROM DUAL WHERE @@innodb_flush_log_at_trx_commit NOT IN (1, 3)";
+    if dialect == Dialect::MySql && autocommit::query_one(db, &dialect.statement(sql, [])).await?.is_some() {
+        let problem = "the server does not flush every commit, so consumers could miss events after a crash".into();
+        return Err(StoreError::Setting { problem, remedy: "set `innodb_flush_log_at_trx_commit` to 1" });
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ use crate::{
     fixtures::tally::{Tally, TallyEvent},
     projection::fixture::visit,
     relay::age,
-    support::{TestDb, pooler::Pooler},
+    support::{Kind, TestDb, database_server::DatabaseServer, pooler::Pooler},
 };
 
 /// A reader trims the feed and searches the whole queue once in three leases.
@@ -122,6 +122,20 @@ async fn cached_queue_positions_are_refused_at_startup(db: TestDb) {
     let remedy = "ALTER TABLE outbox_pending ALTER position SET CACHE 1 SET INCREMENT 1";
     assert!(error.contains(remedy), "{error}");
     db.run(remedy).await;
+    within(start()).await.unwrap().stop().await.unwrap();
+}
+
+#[databases(extended(mysql))]
+async fn relaxed_flushing_is_refused_at_startup(kind: Kind) {
+    // The setting applies to the whole server.
+    let server = DatabaseServer::start(kind).await;
+    let db = TestDb::empty_on(kind, server.url()).await;
+    db.migrate().await;
+    let start = || Service::builder(db.conn.clone(), bus(&db)).consumer("billing", |c| c.on(record)).start();
+    db.run("SET GLOBAL innodb_flush_log_at_trx_commit = 2").await;
+    let error = messages(within(start()).await.unwrap_err());
+    assert!(error.contains("set `innodb_flush_log_at_trx_commit` to 1"), "{error}");
+    db.run("SET GLOBAL innodb_flush_log_at_trx_commit = 1").await;
     within(start()).await.unwrap().stop().await.unwrap();
 }
 
