@@ -3,11 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{error::RelayError, quarantine::QuarantinePolicy, status::Quarantined};
-use crate::{
-    backoff::RetryPolicy,
-    db::Dialect,
-    retention::{LogRetention, Retention},
-};
+use crate::{backoff::RetryPolicy, db::Dialect, retention::LogRetention};
 
 const MAX_FETCH_SIZE: usize = 1_000_000;
 
@@ -33,7 +29,6 @@ pub(super) struct RelayConfig {
     #[debug(skip)]
     pub(super) on_quarantine: Option<QuarantineCallback>,
     pub(super) retention: LogRetention,
-    pub(super) audit_publications: bool,
     /// The `database` label of metrics. Set when the relay starts.
     pub(super) database: Arc<str>,
 }
@@ -58,7 +53,6 @@ impl Default for RelayConfig {
             quarantine_policy: QuarantinePolicy::default(),
             on_quarantine: None,
             retention: LogRetention::default(),
-            audit_publications: false,
             database: Arc::default(),
         }
     }
@@ -105,8 +99,6 @@ impl RelayConfig {
             "the relay id must not be empty or contain U+0000".into()
         } else if let Err(problem) = self.retention.validate() {
             problem
-        } else if self.audit_publications && self.retention.policy == Some(Retention::None) {
-            "publications cannot be audited with `Retention::None`; use `Retention::For`".into()
         } else {
             return Ok(());
         };

@@ -236,8 +236,7 @@ impl Executor {
 
     async fn complete(&self, events: &[LeasedEvent], has_large_backlog: bool) -> Result<Vec<i16>, StoreError> {
         let may_be_late = events.iter().any(LeasedEvent::may_be_late);
-        let options =
-            Retention::completion_options(self.config.retention.policy, self.config.audit_publications, may_be_late);
+        let options = Retention::completion_options(self.config.retention.policy, may_be_late);
         if self.config.retention.policy == Some(Retention::None) && !self.has_recorded_expiry.load(Ordering::Relaxed) {
             begin_delete_on_ack(&self.db).boxed().await?;
             self.has_recorded_expiry.store(true, Ordering::Relaxed);

@@ -204,8 +204,7 @@ impl<P: Publisher> RelayBuilder<P> {
                 max_in_flight,
                 rejection_threshold,
                 quarantine_policy,
-                retention,
-                audit_publications
+                retention
             ]
         );
         if let Some(retries) = settings.retries {
@@ -363,15 +362,6 @@ impl<P: Publisher> RelayBuilder<P> {
     /// expire as if they had been published on time.
     pub fn retention(mut self, retention: Retention) -> Self {
         self.config.retention.policy = Some(retention);
-        self
-    }
-
-    /// Sets whether to record the time and relay of every publication in `outbox_published`.
-    ///
-    /// Defaults to `false`, which records only [late](Retention::For) publications. Auditing adds one row per event,
-    /// which is deleted with the event. Cannot be combined with [`Retention::None`].
-    pub fn audit_publications(mut self, enabled: bool) -> Self {
-        self.config.audit_publications = enabled;
         self
     }
 

@@ -45,7 +45,6 @@ pub struct RelaySettings {
     pub(super) retries: Option<RetrySettings>,
     pub(super) quarantine_policy: Option<QuarantinePolicy>,
     pub(super) retention: Option<Retention>,
-    pub(super) audit_publications: Option<bool>,
     pub(super) cleanup_config: Option<CleanupSettings>,
     pub(super) poll: Bounds,
     pub(super) backoff: Bounds,

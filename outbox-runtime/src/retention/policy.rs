@@ -53,22 +53,14 @@ impl Retention {
     }
 
     /// Returns the options for completing acknowledged events, or `None` if deleting their pending rows is enough.
-    pub(crate) fn completion_options(
-        retention: Option<Self>,
-        record_all: bool,
-        may_be_late: bool,
-    ) -> Option<CompletionOptions> {
+    pub(crate) fn completion_options(retention: Option<Self>, may_be_late: bool) -> Option<CompletionOptions> {
         match retention {
-            None | Some(Self::Forever) => (record_all || may_be_late).then_some(CompletionOptions {
-                retention_ms: 0,
-                record_all,
-                delete_log: false,
-            }),
-            Some(retention) => Some(CompletionOptions {
-                retention_ms: retention.retention_ms(),
-                record_all,
-                delete_log: retention == Self::None,
-            }),
+            None | Some(Self::Forever) => {
+                may_be_late.then_some(CompletionOptions { retention_ms: 0, delete_log: false })
+            }
+            Some(retention) => {
+                Some(CompletionOptions { retention_ms: retention.retention_ms(), delete_log: retention == Self::None })
+            }
         }
     }
 }

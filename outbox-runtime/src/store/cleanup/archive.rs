@@ -48,7 +48,7 @@ pub struct ArchivedEvent {
     /// When the event was stored, by the database clock.
     pub recorded_at: DateTime<Utc>,
     /// When the event was published, by the database clock. Only recorded for [late](crate::retention::Retention::For)
-    /// or [audited](crate::relay::RelayBuilder::audit_publications) publications.
+    /// publications.
     pub published_at: Option<DateTime<Utc>>,
     /// The repair that was published in place of the event.
     pub repair: Option<ArchivedRepair>,

@@ -42,8 +42,6 @@ impl LeasedEvent {
 pub(crate) struct CompletionOptions {
     /// This relay's retention. The longest retention of all live relays applies.
     pub(crate) retention_ms: i64,
-    /// Records every publication, instead of only those later than [`LATE_AFTER_MS`] or half the retention.
-    pub(crate) record_all: bool,
     /// Deletes the log rows too, unless another live relay has a retention.
     pub(crate) delete_log: bool,
 }
@@ -126,7 +124,7 @@ fn postgres_statement(
         select_owned(dialect)
     );
     let values = lease_values(dialect, relay, leases).chain([dialect.list(events.iter().map(|event| event.event_id))]);
-    if let Some(CompletionOptions { retention_ms, record_all, delete_log }) = options {
+    if let Some(CompletionOptions { retention_ms, delete_log }) = options {
         // Only a relay that deletes log rows has the privilege to do so.
         let delete_logged = if delete_log {
             ", log AS (
@@ -147,14 +145,14 @@ fn postgres_statement(
              ), recorded AS (
                INSERT INTO outbox_published (event_id, published_at, relay)
                SELECT c.event_id, clock_timestamp(), $1 FROM completed c CROSS JOIN longest
-               WHERE $6 OR ((retention > interval '0' OR NOT $7)
+               WHERE (retention > interval '0' OR NOT $6)
                  AND (SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = c.event_id) < clock_timestamp()
-                   - LEAST(NULLIF(retention, interval '0') / 2, interval '{LATE_AFTER_MS} milliseconds'))
+                   - LEAST(NULLIF(retention, interval '0') / 2, interval '{LATE_AFTER_MS} milliseconds')
                ON CONFLICT (event_id) DO UPDATE SET published_at = excluded.published_at, relay = excluded.relay
              ){delete_logged}
              SELECT lane FROM owned"
         );
-        dialect.statement(sql, values.chain([retention_ms.into(), record_all.into(), delete_log.into()]))
+        dialect.statement(sql, values.chain([retention_ms.into(), delete_log.into()]))
     } else {
         dialect.statement(format!("{delete}) SELECT lane FROM owned"), values)
     }
@@ -179,8 +177,8 @@ async fn apply_retention(
         "INSERT INTO outbox_published (event_id, published_at, relay)
          SELECT e.event_id, {now}, $2 FROM {input} j
          {join} outbox_pending p ON p.event_id = j.event_id {join} outbox_events e ON e.event_id = p.event_id
-         WHERE $3 OR ($4 > 0 AND e.recorded_at < {}) {}",
-        dialect.ago("$4"),
+         WHERE $3 > 0 AND e.recorded_at < {} {}",
+        dialect.ago("$3"),
         dialect.upsert("event_id", &["published_at", "relay"])
     );
     let late_after = match retention_ms {
@@ -188,7 +186,7 @@ async fn apply_retention(
         0 => LATE_AFTER_MS,
         _ => LATE_AFTER_MS.min((retention_ms + 1) / 2),
     };
-    let values = [dialect.uuids(ids), relay.into(), options.record_all.into(), late_after.into()];
+    let values = [dialect.uuids(ids), relay.into(), late_after.into()];
     tx.execute_raw(dialect.statement(sql, values)).await?;
 
     if options.delete_log && retention_ms == 0 {

@@ -39,7 +39,6 @@ fn every_key_has_the_effect_of_its_method() {
         .retries(RetryPolicy::default().max_attempts(12).backoff(seconds(13), seconds(14)))
         .quarantine_policy(QuarantinePolicy::RetryForever)
         .retention(Retention::For(seconds(15)))
-        .audit_publications(true)
         .cleanup_config(CleanupConfig::default().interval(seconds(16)).delete_batch_size(17).pause_factor(18))
         .listen(true);
     let settings = json!({
@@ -57,7 +56,6 @@ fn every_key_has_the_effect_of_its_method() {
         "retries": { "max_attempts": 12, "backoff": { "min": "13s", "max": "14s" } },
         "quarantine_policy": "retry-forever",
         "retention": "15s",
-        "audit_publications": true,
         "cleanup_config": { "interval": "16s", "delete_batch_size": 17, "pause_factor": 18 },
         "listen": true,
     });

@@ -158,38 +158,6 @@ async fn retention_of_late_event_starts_at_publication(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn audit_records_every_publication(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    save_orders(&db, 2, 3).await;
-    let relay = fast_relay(&db.conn, Recorder::new()).relay_id("first").audit_publications(true).start().await.unwrap();
-    relay.status().wait_for(|status| status.published == 6).await.unwrap();
-    relay.stop().await.unwrap();
-    assert_eq!(db.count("SELECT count(*) FROM outbox_published WHERE relay = 'first'").await, 6);
-    let out_of_range = db
-        .count(db.by_kind(
-            "SELECT count(*) FROM outbox_published u JOIN outbox_events e ON e.event_id = u.event_id \
-         WHERE published_at - recorded_at NOT BETWEEN 0 AND 60000000",
-            "SELECT count(*) FROM outbox_published u JOIN outbox_events e ON e.event_id = u.event_id \
-         WHERE published_at - recorded_at NOT BETWEEN interval '0' AND interval '1 minute'",
-            "SELECT count(*) FROM outbox_published u JOIN outbox_events e ON e.event_id = u.event_id \
-         WHERE TIMESTAMPDIFF(SECOND, recorded_at, published_at) NOT BETWEEN 0 AND 60",
-        ))
-        .await;
-    assert_eq!(out_of_range, 0);
-    // These events were not late, so retention starts at `recorded_at` even though they are audited.
-    age(&db, "outbox_events", "recorded_at", 3, "1 = 1").await;
-    age(&db, "outbox_published", "published_at", 3, "1 = 1").await;
-    let relay = relay_with_retention(&db, Recorder::new(), Retention::For(2 * HOUR))
-        .audit_publications(true)
-        .start()
-        .await
-        .unwrap();
-    relay.status().wait_for(|status| status.cleanup.deleted == 6).await.unwrap();
-    relay.stop().await.unwrap();
-    assert_eq!((db.rows("outbox_events").await, db.rows("outbox_published").await), (0, 0));
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
 async fn longest_retention_of_running_relays_applies(db: TestDb) {
     fixtures::create_tables(&db).await;
     // A relay's retention applies only while its lease is valid.
@@ -245,7 +213,6 @@ async fn conflicting_retention_settings_are_rejected(db: TestDb) {
     let relay = || Relay::builder(db.conn.clone(), Recorder::new());
     let text = config_error(relay().retention(Retention::None).archive(NullSink)).await;
     assert!(text.contains("Retention::None") && text.contains("archive"), "{text}");
-    assert!(config_error(relay().retention(Retention::None).audit_publications(true)).await.contains("audited"));
     assert!(config_error(relay().retention(Retention::For(Duration::ZERO))).await.contains("Retention::None"));
     assert!(config_error(relay().archive(NullSink)).await.contains("Retention::For"));
     assert!(config_error(relay().retention(Retention::Forever).archive(NullSink)).await.contains("Retention::For"));

@@ -106,13 +106,9 @@ async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let config = CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0);
     let builder = || fast_relay(db, Recorder::new()).cleanup_config(config);
     save_orders(owner, 2, 2).await;
-    let relay = builder()
-        .retention(Retention::For(HOUR))
-        .audit_publications(true)
-        .archive(DiscardingSink)
-        .start()
-        .await
-        .unwrap();
+    // Late publications are recorded.
+    age(owner, "outbox_events", "recorded_at", 2, "1 = 1").await;
+    let relay = builder().retention(Retention::For(HOUR)).archive(DiscardingSink).start().await.unwrap();
     wait_for_relay(&relay, |status| status.published == 4).await;
     for (table, column) in [("outbox_events", "recorded_at"), ("outbox_published", "published_at")] {
         age(owner, table, column, 2, "1 = 1").await;
