@@ -445,7 +445,7 @@ impl Components {
             check_outbox(&db).await?;
             let schemas = pin_schemas(&db).await?;
             let owner = Uuid::now_v7().to_string();
-            let runner = retention.runner(&db, owner, DEFAULT_LEASE, ServiceError::InvalidConfig).await?;
+            let runner = retention.runner(&db, owner, DEFAULT_LEASE).await?;
             let task = RetentionTask::start(db, policy, runner).await?;
             let stop: Stop = Box::pin(async move {
                 task.stop().await;

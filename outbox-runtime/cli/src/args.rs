@@ -927,8 +927,7 @@ pub(super) struct RelayArgs {
     /// Log level: error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", env = "OUTBOX_LOG_LEVEL", default_value = "info")]
     pub(super) log_level: tracing::Level,
-    /// How long to keep published events: a duration such as 30d, `forever` or `delete-on-ack`; by default, this relay
-    /// deletes nothing
+    /// How long to keep published events: a duration such as 30d, or `forever`; by default, this relay deletes nothing
     #[arg(long, env = "OUTBOX_RETENTION", value_parser = parse_retention)]
     pub(super) retention: Option<Retention>,
     /// ID that is unique among running relays; defaults to a new UUID
@@ -990,9 +989,8 @@ pub(super) enum QuarantinePolicyArg {
 fn parse_retention(text: &str) -> Result<Retention, &'static str> {
     match (text, humantime::parse_duration(text)) {
         ("forever", _) => Ok(Retention::Forever),
-        ("delete-on-ack", _) => Ok(Retention::None),
         (_, Ok(duration)) if !duration.is_zero() => Ok(Retention::For(duration)),
-        _ => Err("expected a positive duration such as 30d, `forever` or `delete-on-ack`"),
+        _ => Err("expected a positive duration such as 30d, or `forever`"),
     }
 }
 

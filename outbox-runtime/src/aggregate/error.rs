@@ -43,8 +43,7 @@ pub enum SaveError {
     /// The transaction could not begin or commit.
     ///
     /// After [`TxError::Commit`] the outcome is unknown. Saving again returns [`SaveError::AlreadyCommitted`] if the
-    /// commit succeeded and its events are still in the log. With
-    /// [`Retention::None`](crate::retention::Retention::None), they remain only until they are published.
+    /// commit succeeded and its events are still in the log.
     #[error(transparent)]
     Tx(#[from] TxError),
     /// A root could not be loaded. This variant lets a `transact` closure use `?` on both loads and saves.

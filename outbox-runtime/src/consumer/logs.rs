@@ -77,10 +77,8 @@ impl Logs {
             }
             let expired = history::expired(db, range.map_or(start, |range| range.after.timestamp.max(start))).await?;
             // A manual `EventSet` may list no types.
-            let is_needed =
-                |name: &str| name == ANY_EVENT_TYPE || record.handles(name) || record.event_types.is_empty();
+            let is_needed = |name: &str| record.handles(name) || record.event_types.is_empty();
             if let Some(name) = expired.keys().find(|name| is_needed(name) && !record.accepts_partial_history) {
-                let events = if name == ANY_EVENT_TYPE { "events".to_owned() } else { format!("`{name}` events") };
                 let remedy = if record.is_projection {
                     "set `accept_partial_history` to continue without them"
                 } else if record.catch_up.is_repeated || range.is_some() {
@@ -88,7 +86,7 @@ impl Logs {
                 } else {
                     "choose a later start, or set `join_mid_stream` to continue without them"
                 };
-                record.waiting = Some(format!("{events} have expired from the log of `{id}`; {remedy}"));
+                record.waiting = Some(format!("`{name}` events have expired from the log of `{id}`; {remedy}"));
             } else if !expired.is_empty() {
                 record.join_mid_stream();
             }

@@ -2,10 +2,7 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -26,7 +23,6 @@ use crate::{
     fault::{FaultPoint, reach},
     retention::Retention,
     store::{
-        cleanup::log::begin_delete_on_ack,
         migrations::Schema,
         outbox::{
             completion::{self, LeasedEvent},
@@ -54,8 +50,6 @@ pub(super) struct Executor {
     destinations: Arc<Destinations>,
     /// When the database's settings last passed their check.
     settings_checked_at: Arc<Mutex<Option<Instant>>>,
-    /// Whether `outbox_expired` shows that this relay deletes events on acknowledgement.
-    has_recorded_expiry: Arc<AtomicBool>,
     /// A copy of this executor that uses a single connection.
     idle: Option<Arc<(IdleGate, Self)>>,
 }
@@ -70,17 +64,7 @@ impl Executor {
     ) -> Result<Self, StoreError> {
         let retention_ms = config.retention.policy.map(Retention::retention_ms);
         let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms)?;
-        Ok(Self {
-            db,
-            relay_id,
-            config,
-            lanes,
-            routes,
-            destinations,
-            settings_checked_at: Arc::default(),
-            has_recorded_expiry: Arc::default(),
-            idle: None,
-        })
+        Ok(Self { db, relay_id, config, lanes, routes, destinations, settings_checked_at: Arc::default(), idle: None })
     }
 
     /// Runs operations on `single` while the relay is idle.
@@ -227,21 +211,18 @@ impl Executor {
                 self.lanes.deregister().await?;
                 return Err(StoreError::Setting { problem, remedy });
             }
-            // Cleanup may have taken this relay for stopped during an outage.
-            self.has_recorded_expiry.store(false, Ordering::Relaxed);
             *checked_at() = Some(Instant::now());
         }
         Ok(LeaseRenewal { peers, owned: self.lanes.renew(leases).await? })
     }
 
     async fn complete(&self, events: &[LeasedEvent], has_large_backlog: bool) -> Result<Vec<i16>, StoreError> {
-        let may_be_late = events.iter().any(LeasedEvent::may_be_late);
-        let options = Retention::completion_options(self.config.retention.policy, may_be_late);
-        if self.config.retention.policy == Some(Retention::None) && !self.has_recorded_expiry.load(Ordering::Relaxed) {
-            begin_delete_on_ack(&self.db).boxed().await?;
-            self.has_recorded_expiry.store(true, Ordering::Relaxed);
-        }
-        let owned = completion::complete(&self.db, &self.relay_id, events, options, has_large_backlog).await?;
+        // Retention counts from a late publication, so those are recorded.
+        let retention_ms = match self.config.retention.policy {
+            Some(retention @ Retention::For(_)) => Some(retention.retention_ms()),
+            None | Some(Retention::Forever) => events.iter().any(LeasedEvent::may_be_late).then_some(0),
+        };
+        let owned = completion::complete(&self.db, &self.relay_id, events, retention_ms, has_large_backlog).await?;
         reach(FaultPoint::AfterCompletion).await?;
         Ok(owned)
     }

@@ -354,8 +354,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// other processes from doing so.
     ///
     /// Pending, held and quarantined events are never deleted. One relay at a time deletes expired events
-    /// in the background; see [`cleanup_config`](Self::cleanup_config) and [`RelayStatus::cleanup`]. With
-    /// [`Retention::None`], events are deleted on acknowledgement and cleanup removes any that were published earlier.
+    /// in the background; see [`cleanup_config`](Self::cleanup_config) and [`RelayStatus::cleanup`].
     ///
     /// Use the same retention for all relays of an outbox. If they differ, the longest retention of any live relay
     /// applies. A relay with no retention or [`Retention::Forever`] does not record late publications, so those events
@@ -368,7 +367,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Passes events to `sink` before cleanup deletes them. Requires [`Retention::For`].
     ///
     /// Starting the relay records in the database that the outbox is archived. From then on, cleanup without an archive
-    /// deletes nothing, and a relay with [`Retention::None`] does not start. To undo this, see
+    /// deletes nothing. To undo this, see
     /// [`Cleanup::stop_archiving`](crate::admin::Cleanup::stop_archiving).
     ///
     /// ```
@@ -467,7 +466,7 @@ impl<P: Publisher> RelayBuilder<P> {
             return Err(RelayError::OtherService(problem));
         }
         config.database = Box::pin(quiet(database::label(&db))).await?;
-        let cleanup = Box::pin(config.retention.runner(&db, id.clone(), lease, RelayError::InvalidConfig)).await?;
+        let cleanup = Box::pin(config.retention.runner(&db, id.clone(), lease)).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());
         #[cfg(feature = "postgres")]
         if let Some(direct) = self.listen {

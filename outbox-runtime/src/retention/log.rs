@@ -32,33 +32,27 @@ pub(crate) struct LogRetention {
 impl LogRetention {
     pub(crate) fn validate(&self) -> Result<(), String> {
         if self.policy == Some(Retention::For(Duration::ZERO)) {
-            Err("the retention must be greater than zero; use `Retention::None` to delete acknowledged events".into())
+            Err("the retention must be greater than zero".into())
         } else if self.archive.is_some() && !matches!(self.policy, Some(Retention::For(_))) {
-            Err("an archive requires `Retention::For`; `Retention::None` and unlimited retention archive nothing"
-                .into())
+            Err("an archive requires `Retention::For`; unlimited retention archives nothing".into())
         } else {
             Ok(())
         }
     }
 
     /// Returns the runner that deletes expired events, if the retention is finite, and records that they are archived.
-    pub(crate) async fn runner<E: From<StoreError>>(
+    pub(crate) async fn runner(
         &self,
         db: &DatabaseConnection,
         owner: String,
         lease: Duration,
-        invalid_config: fn(String) -> E,
-    ) -> Result<Option<CleanupRunner>, E> {
+    ) -> Result<Option<CleanupRunner>, StoreError> {
         let Some(retention_ms) = self.policy.map(Retention::retention_ms).filter(|ms| !is_forever(*ms)) else {
             return Ok(None);
         };
         let runner = CleanupRunner::log(db, owner, lease, retention_ms, self.archive.clone(), self.cleanup)?;
         if self.archive.is_some() {
             runner.require_archive(true).await?;
-        } else if self.policy == Some(Retention::None) && runner.lacks_archive().await? {
-            let problem = "`Retention::None` would bypass the archive that a service or relay was started with; use \
-                `Retention::For` and the archive, or run `outbox cleanup --older-than AGE --stop-archiving`";
-            return Err(invalid_config(problem.into()));
         }
         Ok(Some(runner.database_label(quiet(database::label(db)).await?)))
     }

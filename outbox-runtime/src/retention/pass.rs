@@ -67,7 +67,6 @@ pub(super) async fn run(
             quiet(Schema::Outbox.check(lease.db())).await?;
             // If the queue's rows were hidden, every event would appear to be published.
             quiet(Schema::Outbox.check_settings(lease.db())).await?;
-            quiet(log::end_delete_on_ack(lease.db())).await?;
             await_connector(lease, shutdown).await?
         }
         Target::Inbox => None,

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 
-use crate::{settings::Parser, store::outbox::completion::CompletionOptions};
+use crate::settings::Parser;
 
 /// Represents unlimited retention: a thousand years, which every database can still subtract from its clock.
 const FOREVER_MS: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
 
 /// How long published events stay in the log. Unpublished events are never deleted.
 ///
-/// Deserializes from a duration such as `"30d"`, from `"forever"`, or from `"delete-on-ack"` for [`None`](Self::None).
+/// Deserializes from a duration such as `"30d"`, or from `"forever"`.
 ///
 /// ```
 /// use std::time::Duration;
@@ -27,17 +27,13 @@ const FOREVER_MS: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
 #[non_exhaustive]
 #[doc(alias("TTL", "expiry"))]
 pub enum Retention {
-    /// Deletes each event once the broker has acknowledged it, so events cannot be replayed. With the database
-    /// transport, each cleanup pass deletes the events that every subscription has read.
-    ///
-    /// A `save` that is retried after a commit with an unknown outcome may then fail to detect that the first attempt
-    /// succeeded. If the database generates the primary key, it stores the row and its events twice. To prevent this,
-    /// use [`For`](Self::For) with a short duration such as an hour.
-    None,
     /// Keeps each event for this long after it was recorded, by the database clock.
     ///
     /// If more than half of the duration passes before a relay publishes an event, the event is late and the duration
     /// counts from its publication.
+    ///
+    /// Keep events for at least an hour or so. A `save` that is retried after a commit with an unknown outcome needs them
+    /// to detect that the first attempt succeeded.
     For(Duration),
     /// Keeps all events, and prevents other processes from deleting them while this service or relay is running.
     Forever,
@@ -46,21 +42,8 @@ pub enum Retention {
 impl Retention {
     pub(crate) fn retention_ms(self) -> i64 {
         match self {
-            Self::None => 0,
             Self::For(duration) => retention_millis(duration),
             Self::Forever => FOREVER_MS,
-        }
-    }
-
-    /// Returns the options for completing acknowledged events, or `None` if deleting their pending rows is enough.
-    pub(crate) fn completion_options(retention: Option<Self>, may_be_late: bool) -> Option<CompletionOptions> {
-        match retention {
-            None | Some(Self::Forever) => {
-                may_be_late.then_some(CompletionOptions { retention_ms: 0, delete_log: false })
-            }
-            Some(retention) => {
-                Some(CompletionOptions { retention_ms: retention.retention_ms(), delete_log: retention == Self::None })
-            }
         }
     }
 }
@@ -69,10 +52,9 @@ impl<'de> Deserialize<'de> for Retention {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // `none` and `0` are errors, because they could mean either "delete nothing" or "keep nothing".
         deserializer.deserialize_str(Parser {
-            expected: "a positive duration such as `30d`, `forever` or `delete-on-ack`",
+            expected: "a positive duration such as `30d`, or `forever`",
             parse: |text| match text {
                 "forever" => Some(Self::Forever),
-                "delete-on-ack" => Some(Self::None),
                 _ => humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero()).map(Self::For),
             },
         })

@@ -87,11 +87,6 @@ impl CleanupRunner {
         self.task.set_requires_archive(required).await
     }
 
-    /// Returns whether this runner is refused because it has no sink.
-    pub(crate) async fn lacks_archive(&self) -> Result<bool, StoreError> {
-        Ok(self.is_refused(&self.task.load_or_create().await?))
-    }
-
     fn is_refused(&self, state: &TaskState) -> bool {
         state.requires_archive && !self.ignores_archive && matches!(self.target, Target::Log { sink: None })
     }

@@ -19,8 +19,7 @@ pub struct CleanupReport {
 pub struct CleanupStatus {
     /// Number of passes that this relay has completed.
     pub passes: u64,
-    /// Number of events that this relay's passes have deleted. Excludes events deleted on acknowledgement under
-    /// [`Retention::None`](crate::retention::Retention::None).
+    /// Number of events that this relay's passes have deleted.
     pub deleted: u64,
     /// Number of expired events that the latest pass [kept](CleanupReport::kept).
     pub kept: u64,

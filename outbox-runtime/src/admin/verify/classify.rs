@@ -84,8 +84,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the time up to which a log may have deleted handled events, or `None` if it has recorded no deletion.
     pub(super) fn log_cutoff(&self, expired: &BTreeMap<String, DateTime<Utc>>) -> Option<DateTime<Utc>> {
-        let is_handled = |name: &str| name == ANY_EVENT_TYPE || self.record.handles(name);
-        expired.iter().map(|(name, until)| if is_handled(name) { *until } else { BEGINNING }).max()
+        expired.iter().map(|(name, until)| if self.record.handles(name) { *until } else { BEGINNING }).max()
     }
 
     /// Returns `None` if the event was applied or is not needed.

@@ -4,7 +4,6 @@
 //! The effective retention is `$1` milliseconds or the longest retention of a live process, whichever is greater. Each
 //! statement computes it again, so a process that starts during a pass is taken into account.
 
-use chrono::{TimeDelta, Utc};
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, ExprTrait as _,
     sea_query::{Expr, Query},
@@ -154,30 +153,6 @@ fn record_expiry(dialect: Dialect, events: &str) -> String {
         dialect.upsert("event_type", &["event_type"]),
         dialect.excluded("expired_until")
     )
-}
-
-/// Records that any event may be missing, including future ones, because a relay deletes them on acknowledgement.
-pub(crate) async fn begin_delete_on_ack(db: &DatabaseConnection) -> Result<(), StoreError> {
-    let dialect = Dialect::of(db)?;
-    let upsert = dialect.upsert("event_type", &["expired_until"]);
-    let sql = format!("INSERT INTO outbox_expired (event_type, expired_until) VALUES ('*', $1) {upsert}");
-    let statement = dialect.statement(sql, [dialect.timestamp(Utc::now() + TimeDelta::days(365_000))]);
-    autocommit::execute(db, &statement).await.map(drop)
-}
-
-/// Limits [`begin_delete_on_ack`] to the past, if all such relays have stopped or have had no heartbeat for an hour.
-pub(crate) async fn end_delete_on_ack(db: &DatabaseConnection) -> Result<(), StoreError> {
-    let dialect = Dialect::of(db)?;
-    let (now, hour_ago) = (dialect.now(), dialect.ago("3600000"));
-    let has_ended = format!(
-        "SELECT 1 FROM outbox_expired WHERE event_type = '*' AND expired_until > {now}
-           AND NOT EXISTS (SELECT 1 FROM outbox_relays WHERE retention_ms = 0 AND heartbeat_until > {hour_ago})"
-    );
-    if autocommit::query_one(db, &dialect.statement(has_ended, [])).await?.is_some() {
-        let sql = format!("UPDATE outbox_expired SET expired_until = {now} WHERE event_type = '*'");
-        autocommit::execute(db, &dialect.statement(sql, [])).await?;
-    }
-    Ok(())
 }
 
 async fn delete_postgres(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {

@@ -177,7 +177,6 @@ CREATE TABLE outbox_published (
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The greatest recorded_at of the deleted events of each type.
--- `*` stands for all types. Its time is in the future while relays delete events on acknowledgement.
 CREATE TABLE outbox_expired (
   event_type varchar(128) PRIMARY KEY NOT NULL,
   expired_until datetime(6) NOT NULL

@@ -37,23 +37,17 @@ impl LeasedEvent {
     }
 }
 
-/// Retention bookkeeping that commits together with the deletion of pending rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CompletionOptions {
-    /// This relay's retention. The longest retention of all live relays applies.
-    pub(crate) retention_ms: i64,
-    /// Deletes the log rows too, unless another live relay has a retention.
-    pub(crate) delete_log: bool,
-}
-
 /// Deletes the pending rows of `events` in the lanes that `relay` still owns, and returns those lanes.
+///
+/// With `retention_ms`, which is 0 if the relay deletes nothing, records the publications that are later than
+/// [`LATE_AFTER_MS`] or half the longest retention of all live relays.
 ///
 /// For `has_large_backlog`, see [`LARGE_BACKLOG`](super::pending::LARGE_BACKLOG).
 pub(crate) async fn complete(
     db: &DatabaseConnection,
     relay: &str,
     events: &[LeasedEvent],
-    options: Option<CompletionOptions>,
+    retention_ms: Option<i64>,
     has_large_backlog: bool,
 ) -> Result<Vec<i16>, StoreError> {
     let dialect = Dialect::of(db)?;
@@ -62,7 +56,7 @@ pub(crate) async fn complete(
         // A stale plan slows completion down, which makes the batches grow until they get a custom plan.
         let plan = if has_large_backlog || events.len() <= 64 { Plan::Cached(db) } else { Plan::Custom(db) };
         let statement = || {
-            let mut statement = postgres_statement(relay, &leases, events, options);
+            let mut statement = postgres_statement(relay, &leases, events, retention_ms);
             if has_large_backlog {
                 // Do not share a prepared statement, and its plan, with completions on a short queue.
                 statement.sql.insert_str(0, "/* large_backlog */ ");
@@ -71,7 +65,7 @@ pub(crate) async fn complete(
         };
         return Ok(autocommit::query_all(plan, statement).await?.decode()?);
     }
-    if dialect == Dialect::Sqlite && options.is_none() {
+    if dialect == Dialect::Sqlite && retention_ms.is_none() {
         // Usually every lease is valid, and one statement suffices.
         let sql = format!(
             "DELETE FROM outbox_pending WHERE event_id IN (SELECT value FROM json_each($4))
@@ -92,8 +86,8 @@ pub(crate) async fn complete(
         events.iter().filter(|event| owned.contains(&event.lease.lane)).map(|event| event.event_id).collect();
     if !ids.is_empty() {
         ids.sort_unstable();
-        if let Some(options) = options {
-            apply_retention(&tx, dialect, relay, &ids, options).await?;
+        if let Some(retention_ms) = retention_ms {
+            record_late(&tx, dialect, relay, &ids, retention_ms).await?;
         }
         tx.execute_raw(delete_by_id(dialect, "outbox_pending", &ids, "true")).await?;
     }
@@ -108,12 +102,7 @@ pub(crate) async fn complete_without_lease(db: &DatabaseConnection, event_id: Uu
     autocommit::execute(db, &statement).await.map(drop)
 }
 
-fn postgres_statement(
-    relay: &str,
-    leases: &[Lease],
-    events: &[LeasedEvent],
-    options: Option<CompletionOptions>,
-) -> Statement {
+fn postgres_statement(relay: &str, leases: &[Lease], events: &[LeasedEvent], retention_ms: Option<i64>) -> Statement {
     let dialect = Dialect::Postgres;
     // `IS TRUE` keeps the lane check a hash lookup; as a join it is a third slower. The subquery hides the array's
     // length, so that the planner uses the primary key.
@@ -124,18 +113,7 @@ fn postgres_statement(
         select_owned(dialect)
     );
     let values = lease_values(dialect, relay, leases).chain([dialect.list(events.iter().map(|event| event.event_id))]);
-    if let Some(CompletionOptions { retention_ms, delete_log }) = options {
-        // Only a relay that deletes log rows has the privilege to do so.
-        let delete_logged = if delete_log {
-            ", log AS (
-               DELETE FROM outbox_events WHERE event_id = ANY (ARRAY (SELECT event_id FROM completed))
-                 AND (SELECT retention FROM longest) = interval '0'
-               RETURNING event_id
-             ), repairs AS (
-               DELETE FROM outbox_repairs WHERE event_id = ANY (ARRAY (SELECT event_id FROM log)))"
-        } else {
-            ""
-        };
+    if let Some(retention_ms) = retention_ms {
         let longest = longest_retention(dialect);
         // With outdated statistics, a join would scan the whole log.
         let sql = format!(
@@ -145,58 +123,47 @@ fn postgres_statement(
              ), recorded AS (
                INSERT INTO outbox_published (event_id, published_at, relay)
                SELECT c.event_id, clock_timestamp(), $1 FROM completed c CROSS JOIN longest
-               WHERE (retention > interval '0' OR NOT $6)
-                 AND (SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = c.event_id) < clock_timestamp()
+               WHERE (SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = c.event_id) < clock_timestamp()
                    - LEAST(NULLIF(retention, interval '0') / 2, interval '{LATE_AFTER_MS} milliseconds')
                ON CONFLICT (event_id) DO UPDATE SET published_at = excluded.published_at, relay = excluded.relay
-             ){delete_logged}
+             )
              SELECT lane FROM owned"
         );
-        dialect.statement(sql, values.chain([retention_ms.into(), delete_log.into()]))
+        dialect.statement(sql, values.chain([retention_ms.into()]))
     } else {
         dialect.statement(format!("{delete}) SELECT lane FROM owned"), values)
     }
 }
 
-/// Records publications and deletes log rows on SQLite and MySQL. Must run before the pending rows are deleted.
-async fn apply_retention(
+/// Records late publications on SQLite and MySQL. Must run before the pending rows are deleted.
+async fn record_late(
     tx: &TransactionGuard,
     dialect: Dialect,
     relay: &str,
     ids: &[Uuid],
-    options: CompletionOptions,
+    retention_ms: i64,
 ) -> Result<(), DbErr> {
     // As a subquery of a write, this would lock every relay's row on MySQL.
     let now = dialect.now();
     let sql = format!("SELECT {}", longest_retention(dialect));
     let longest = tx.query_one_raw(dialect.statement(sql, [])).await?.decode::<i64>()?.unwrap_or(0);
-    let retention_ms = options.retention_ms.max(longest);
+    let retention_ms = retention_ms.max(longest);
 
     let (input, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
     let sql = format!(
         "INSERT INTO outbox_published (event_id, published_at, relay)
          SELECT e.event_id, {now}, $2 FROM {input} j
          {join} outbox_pending p ON p.event_id = j.event_id {join} outbox_events e ON e.event_id = p.event_id
-         WHERE $3 > 0 AND e.recorded_at < {} {}",
+         WHERE e.recorded_at < {} {}",
         dialect.ago("$3"),
         dialect.upsert("event_id", &["published_at", "relay"])
     );
     let late_after = match retention_ms {
-        0 if options.delete_log => 0,
         0 => LATE_AFTER_MS,
         _ => LATE_AFTER_MS.min((retention_ms + 1) / 2),
     };
     let values = [dialect.uuids(ids), relay.into(), late_after.into()];
-    tx.execute_raw(dialect.statement(sql, values)).await?;
-
-    if options.delete_log && retention_ms == 0 {
-        // A scalar subquery, because MySQL may turn `EXISTS` into a join that scans and locks the queue.
-        let is_pending = "(SELECT 1 FROM outbox_pending p WHERE p.event_id = t.event_id) = 1";
-        tx.execute_raw(delete_by_id(dialect, "outbox_events", ids, is_pending)).await?;
-        let is_orphaned = "NOT EXISTS (SELECT 1 FROM outbox_events e WHERE e.event_id = t.event_id)";
-        tx.execute_raw(delete_by_id(dialect, "outbox_repairs", ids, is_orphaned)).await?;
-    }
-    Ok(())
+    tx.execute_raw(dialect.statement(sql, values)).await.map(drop)
 }
 
 /// Deletes the rows of `table`, aliased as `t`, that have one of `ids` and satisfy `condition`.

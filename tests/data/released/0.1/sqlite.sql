@@ -161,7 +161,6 @@ CREATE TABLE outbox_published (
 );
 
 -- The greatest recorded_at of the deleted events of each type.
--- `*` stands for all types. Its time is in the future while relays delete events on acknowledgement.
 CREATE TABLE outbox_expired (
   event_type TEXT PRIMARY KEY NOT NULL,
   expired_until INTEGER NOT NULL

@@ -6,7 +6,6 @@ use outbox_runtime::{
         AdminError,
         repair::{self, Audit, RepairFilter, Replacement, Target},
     },
-    retention::Retention,
     transport::PublishError,
 };
 use serde_json::json;
@@ -16,6 +15,7 @@ use crate::{
     fixtures,
     fixtures::order::{OrderPlaced, OrderRaised},
     relay::{fast_relay, long_lease_relay, pending, save_orders},
+    retention::policy::{SHORTEST, relay_with_retention},
     support::{
         TestDb,
         publisher::{Failing, Recorder},
@@ -98,7 +98,7 @@ async fn audit_rows_outlive_the_event(db: TestDb) {
     fixtures::create_tables(&db).await;
     let id = save_orders(&db, 1, 16).await[0].to_string();
     let publisher = rejecting_publisher();
-    let relay = fast_relay(&db.conn, publisher.clone()).retention(Retention::None).start().await.unwrap();
+    let relay = relay_with_retention(&db, publisher.clone(), SHORTEST).start().await.unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
     repair::apply(

@@ -173,10 +173,10 @@ async fn webhook_format_and_retention_options_apply() {
     let (db, receiver) = (outbox_with(Kind::Sqlite, 1, 1).await, Receiver::start().await);
     let mut command = relay_command(&db, &receiver.url());
     command.env("OUTBOX_WEBHOOK_SECRET", secret).env("OUTBOX_STRUCTURED", "true").env("OUTBOX_SOURCE", "urn:ignored");
-    command.args(["--source", "urn:shop", "--retention", "delete-on-ack", "--log-level", "trace"]);
+    command.args(["--source", "urn:shop", "--retention", "1h", "--log-level", "trace"]);
     let relay = RelayProcess::start(&mut command).await;
     relay.wait_for("/metrics", 200, &sample("outbox_published_events_total", &db, 1)).await;
-    db.until("SELECT count(*) FROM outbox_events", 0).await;
+    db.until("SELECT count(*) FROM outbox_relays WHERE retention_ms = 3600000", 1).await;
     let log = relay.stop().await;
     assert!(!log.contains(secret) && !log.contains("token=secret"), "{log}");
 
@@ -321,7 +321,7 @@ async fn startup_errors_set_exit_code_and_omit_secrets() {
         (&["--http-address", &occupied], 1, "--http-address"),
         (&["--lease", "5s"], 2, "four fifths of the lease"),
         (&["--listen"], 2, "PostgreSQL"),
-        (&["--retention", "0s"], 2, "delete-on-ack"),
+        (&["--retention", "0s"], 2, "positive duration"),
         (&["--destination", "shop"], 2, "does not apply to a webhook"),
         (&["--webhook-secret", "hunter2!"], 2, "base64"),
         (&["--webhook-secret", "whsec_"], 2, "at least 24 bytes"),

@@ -200,7 +200,7 @@ async fn consumer_that_returns_from_a_broker_reads_the_relayed_events_from_the_l
     create_tables(&db).await;
     register(&db, "mail").await;
     // Events that expired before the move must not make the consumer wait.
-    db.run("INSERT INTO outbox_expired SELECT '*', created_at FROM outbox_subscriptions").await;
+    db.run("INSERT INTO outbox_expired SELECT 'tally.raised', created_at FROM outbox_subscriptions").await;
     let mut tally = open(&db, 1, 2).await;
     admin::close_feed(&db.conn, AUDIT).await.unwrap();
     publish_all(&db, Recorder::new()).await;

@@ -110,9 +110,8 @@ fn unknown_keys_and_ambiguous_values_are_errors() {
 }
 
 #[test]
-fn unlimited_and_immediate_retention_have_names() {
-    let retentions: [Retention; 2] = from_value(json!(["forever", "delete-on-ack"])).unwrap();
-    assert_eq!(retentions, [Retention::Forever, Retention::None]);
+fn unlimited_retention_has_a_name() {
+    assert_eq!(from_value::<Retention>(json!("forever")).unwrap(), Retention::Forever);
 }
 
 #[tokio::test]

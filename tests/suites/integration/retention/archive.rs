@@ -226,8 +226,6 @@ async fn cleanup_without_the_relays_archive_is_refused(db: TestDb) {
     let paused = status.wait_for(|status| status.cleanup.last_error.is_some()).await.unwrap().clone();
     assert!(paused.cleanup.last_error.unwrap().contains("archive"));
     relay.stop().await.unwrap();
-    let error = relay_with_retention(&db, Recorder::new(), Retention::None).start().await.unwrap_err();
-    assert!(error.to_string().contains("archive"), "{error}");
     assert_eq!(db.rows("outbox_events").await, 10);
 
     for (flag, is_refused_afterwards) in [("--without-archive", true), ("--stop-archiving", false)] {

@@ -1,12 +1,11 @@
 //! The record of the events that retention has deleted.
 
-use outbox_runtime::{admin::Cleanup, retention::Retention};
+use outbox_runtime::admin::Cleanup;
 
-use super::policy::{HOUR, age, fast_cleanup, wait_for_cleanup};
+use super::policy::{HOUR, age};
 use crate::{
-    bus::fixture::{create_tables, open, until_empty, within},
-    relay::long_lease_relay,
-    support::{TestDb, publisher::Recorder},
+    bus::fixture::{create_tables, open},
+    support::TestDb,
 };
 
 #[databases(sqlite, postgres, mariadb)]
@@ -29,25 +28,4 @@ async fn cleanup_records_the_latest_deleted_event_of_each_type(db: TestDb) {
         );
         assert_eq!((db.count(&matching).await, db.rows("outbox_expired").await), (types, types));
     }
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn all_types_expire_while_a_relay_deletes_on_acknowledgement(db: TestDb) {
-    create_tables(&db).await;
-    let relay = long_lease_relay(&db.conn, Recorder::new()).retention(Retention::None).cleanup_config(fast_cleanup());
-    let relay = relay.start().await.unwrap();
-    within(wait_for_cleanup(&mut relay.status())).await;
-    assert_eq!(db.rows("outbox_expired").await, 0);
-
-    let _ = open(&db, 1, 2).await;
-    until_empty(&db, "outbox_events").await;
-    within(wait_for_cleanup(&mut relay.status())).await;
-    relay.stop().await.unwrap();
-    let far_future = db.by_kind("16725225600000000", "'2500-01-01'", "'2500-01-01'");
-    let unbounded = format!("SELECT count(*) FROM outbox_expired WHERE expired_until > {far_future}");
-    assert_eq!(db.count(&unbounded).await, 1);
-
-    Cleanup::older_than(HOUR).run(&db.conn).await.unwrap();
-    assert_eq!(db.count(&unbounded).await, 0);
-    assert_eq!(db.texts("SELECT event_type FROM outbox_expired").await, ["*"]);
 }

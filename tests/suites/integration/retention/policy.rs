@@ -3,11 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    BoxError, Consumer, Delivery, Envelope, Relay, Tx,
+    BoxError, Consumer, Delivery, Relay, Tx,
     relay::{RelayBuilder, RelayError, RelayStatus},
     retention::{ArchiveSink, ArchivedEvent, CleanupConfig, Retention},
     testing::LocalBus,
-    transport::{PublishError, Publisher},
+    transport::Publisher,
 };
 use tokio::sync::watch;
 
@@ -15,13 +15,11 @@ use crate::{
     fixtures,
     fixtures::order::OrderEvent,
     relay::{fast_relay, pending, save_orders},
-    support::{
-        ConsumerBuilderExt as _, TestDb,
-        publisher::{Failing, Recorder},
-    },
+    support::{ConsumerBuilderExt as _, TestDb, publisher::Recorder},
 };
 
 pub const HOUR: Duration = Duration::from_hours(1);
+pub const SHORTEST: Retention = Retention::For(Duration::from_millis(1));
 
 /// Returns a configuration that runs cleanup passes almost continuously.
 pub fn fast_cleanup() -> CleanupConfig {
@@ -55,34 +53,7 @@ pub async fn wait_for_cleanup(status: &mut watch::Receiver<RelayStatus>) -> Rela
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn retention_none_deletes_events_on_acknowledgement(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let ids = save_orders(&db, 5, 3).await;
-    let bad = ids[0].to_string();
-    let publisher = Failing {
-        recorder: Recorder::new(),
-        decide: {
-            let bad = bad.clone();
-            move |event: &Envelope| {
-                if event.context.aggregate_id == bad { Err(PublishError::rejected("poison")) } else { Ok(()) }
-            }
-        },
-    };
-    let relay = relay_with_retention(&db, publisher, Retention::None)
-        .cleanup_config(CleanupConfig::default())
-        .start()
-        .await
-        .unwrap();
-    relay.status().wait_for(|status| status.published == 12 && status.quarantined == 1).await.unwrap();
-    relay.stop().await.unwrap();
-    // The quarantined event and the two events that it blocks remain.
-    assert_eq!((db.rows("outbox_events").await, pending(&db).await), (3, 3));
-    assert_eq!(db.count(&format!("SELECT count(*) FROM outbox_events WHERE aggregate_id = '{bad}'")).await, 3);
-    assert_eq!((db.rows("outbox_published").await, db.rows("outbox_sequences").await), (0, 5));
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn retention_none_deletes_repairs_and_previously_published_events(db: TestDb) {
+async fn short_retention_deletes_repairs_and_previously_published_events(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 2, 2).await;
     let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
@@ -96,9 +67,9 @@ async fn retention_none_deletes_repairs_and_previously_published_events(db: Test
         FROM outbox_events e JOIN outbox_pending p ON p.event_id = e.event_id",
     )
     .await;
-    let relay = relay_with_retention(&db, Recorder::new(), Retention::None).start().await.unwrap();
+    let relay = relay_with_retention(&db, Recorder::new(), SHORTEST).start().await.unwrap();
     let mut status = relay.status();
-    status.wait_for(|status| status.published == 1 && status.cleanup.deleted == 4).await.unwrap();
+    status.wait_for(|status| status.published == 1 && status.cleanup.deleted == 5).await.unwrap();
     relay.stop().await.unwrap();
     assert_eq!((db.rows("outbox_events").await, db.rows("outbox_repairs").await), (0, 0));
 }
@@ -165,25 +136,25 @@ async fn longest_retention_of_running_relays_applies(db: TestDb) {
     let forever =
         fast_relay(&db.conn, Recorder::new()).retention(Retention::Forever).lease(lease).start().await.unwrap();
     let day = relay_with_retention(&db, Recorder::new(), Retention::For(24 * HOUR)).lease(lease).start().await.unwrap();
-    let none = relay_with_retention(&db, Recorder::new(), Retention::None).start().await.unwrap();
+    let short = relay_with_retention(&db, Recorder::new(), SHORTEST).start().await.unwrap();
     save_orders(&db, 40, 1).await;
-    let [mut a, mut b, mut c] = [forever.status(), day.status(), none.status()];
+    let [mut a, mut b, mut c] = [forever.status(), day.status(), short.status()];
     while a.borrow().published + b.borrow().published + c.borrow().published < 40 {
         tokio::select! { _ = a.changed() => {}, _ = b.changed() => {}, _ = c.changed() => {} }
     }
     assert_eq!((db.rows("outbox_events").await, pending(&db).await), (40, 0), "all log rows should be kept");
     age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
-    for relay in [&day, &none] {
+    for relay in [&day, &short] {
         relay.status().wait_for(|status| status.cleanup.retained_forever).await.unwrap();
     }
     assert_eq!(db.rows("outbox_events").await, 40);
     forever.stop().await.unwrap();
-    let (mut first, mut second) = (day.status(), none.status());
+    let (mut first, mut second) = (day.status(), short.status());
     tokio::select! {
         _ = first.wait_for(|status| status.cleanup.deleted == 40) => {}
         _ = second.wait_for(|status| status.cleanup.deleted == 40) => {}
     }
-    // Events younger than a day are kept, although one of the relays uses `Retention::None`.
+    // Events younger than a day are kept, although one of the relays has a shorter retention.
     let before = second.borrow().published + first.borrow().published;
     save_orders(&db, 5, 1).await;
     while first.borrow().published + second.borrow().published < before + 5 {
@@ -193,7 +164,7 @@ async fn longest_retention_of_running_relays_applies(db: TestDb) {
     let before = second.borrow().cleanup.deleted;
     day.stop().await.unwrap();
     second.wait_for(|status| status.cleanup.deleted == before + 5).await.unwrap();
-    none.stop().await.unwrap();
+    short.stop().await.unwrap();
     assert_eq!(db.rows("outbox_events").await, 0);
 }
 
@@ -211,9 +182,7 @@ async fn conflicting_retention_settings_are_rejected(db: TestDb) {
         other => panic!("{other:?}"),
     };
     let relay = || Relay::builder(db.conn.clone(), Recorder::new());
-    let text = config_error(relay().retention(Retention::None).archive(NullSink)).await;
-    assert!(text.contains("Retention::None") && text.contains("archive"), "{text}");
-    assert!(config_error(relay().retention(Retention::For(Duration::ZERO))).await.contains("Retention::None"));
+    assert!(config_error(relay().retention(Retention::For(Duration::ZERO))).await.contains("greater than zero"));
     assert!(config_error(relay().archive(NullSink)).await.contains("Retention::For"));
     assert!(config_error(relay().retention(Retention::Forever).archive(NullSink)).await.contains("Retention::For"));
     relay().retention(Retention::For(Duration::MAX)).start().await.unwrap().stop().await.unwrap();

@@ -60,7 +60,7 @@ async fn events_are_kept_for_a_subscription_that_is_far_behind(db: TestDb) {
     let gauges = sampled_gauges(&db).await;
     assert!(gauges["outbox_unclaimed_lanes{}"] < 1.0, "the feed needs no relay");
 
-    let running = service(&db, Retention::None).start().await.unwrap();
+    let running = service(&db, Retention::For(Duration::from_millis(1))).start().await.unwrap();
     // The manual pass was the first, so an automatic one has ended when the third begins.
     db.until("SELECT count(*) FROM outbox_cleanup_leases WHERE fence >= 3", 1).await;
     assert_eq!(db.count(EVENTS).await, 3);
@@ -122,7 +122,6 @@ async fn service_archives_with_either_transport(db: TestDb) {
     assert_eq!(sink.batches().concat().len(), 4);
 
     for (builder, expected) in [
-        (service(&db, Retention::None), "bypass the archive"),
         (service(&db, Retention::For(Duration::ZERO)), "greater than zero"),
         (service(&db, Retention::Forever).archive(sink), "requires `Retention::For`"),
     ] {

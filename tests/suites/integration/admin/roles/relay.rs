@@ -100,15 +100,15 @@ impl ArchiveSink for DiscardingSink {
     }
 }
 
-/// Exercises deletion by age and deletion on acknowledgement.
+/// Exercises deletion by age.
 async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let owner = &fixture.db;
     let config = CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0);
-    let builder = || fast_relay(db, Recorder::new()).cleanup_config(config);
+    let builder = fast_relay(db, Recorder::new()).cleanup_config(config);
     save_orders(owner, 2, 2).await;
     // Late publications are recorded.
     age(owner, "outbox_events", "recorded_at", 2, "1 = 1").await;
-    let relay = builder().retention(Retention::For(HOUR)).archive(DiscardingSink).start().await.unwrap();
+    let relay = builder.retention(Retention::For(HOUR)).archive(DiscardingSink).start().await.unwrap();
     wait_for_relay(&relay, |status| status.published == 4).await;
     for (table, column) in [("outbox_events", "recorded_at"), ("outbox_published", "published_at")] {
         age(owner, table, column, 2, "1 = 1").await;
@@ -116,10 +116,6 @@ async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     owner.until("SELECT count(*) FROM outbox_events", 0).await;
     relay.stop().await.unwrap();
     outbox_runtime::admin::Cleanup::older_than(HOUR).stop_archiving().run(db).await.unwrap();
-    save_orders(owner, 2, 2).await;
-    let relay = builder().retention(Retention::None).start().await.unwrap();
-    wait_for_relay(&relay, |status| status.published == 4).await;
-    relay.stop().await.unwrap();
     assert_eq!((owner.rows("outbox_events").await, owner.rows("outbox_published").await), (0, 0));
 }
 
