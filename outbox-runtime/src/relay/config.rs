@@ -2,14 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{error::RelayError, quarantine::QuarantinePolicy, status::Quarantined};
+use super::{error::RelayError, quarantine::QuarantinePolicy};
 use crate::{backoff::RetryPolicy, db::Dialect, retention::LogRetention};
 
 const MAX_FETCH_SIZE: usize = 1_000_000;
 
-type QuarantineCallback = Arc<dyn Fn(&Quarantined) + Send + Sync>;
-
-#[derive(Clone, derive_more::Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct RelayConfig {
     pub(super) relay_id: Option<String>,
     pub(super) outbox_name: Option<String>,
@@ -26,8 +24,6 @@ pub(super) struct RelayConfig {
     pub(super) rejection_threshold: usize,
     pub(super) retries: RetryPolicy,
     pub(super) quarantine_policy: QuarantinePolicy,
-    #[debug(skip)]
-    pub(super) on_quarantine: Option<QuarantineCallback>,
     pub(super) retention: LogRetention,
     /// The `database` label of metrics. Set when the relay starts.
     pub(super) database: Arc<str>,
@@ -51,7 +47,6 @@ impl Default for RelayConfig {
             rejection_threshold: 50,
             retries: RetryPolicy::default(),
             quarantine_policy: QuarantinePolicy::default(),
-            on_quarantine: None,
             retention: LogRetention::default(),
             database: Arc::default(),
         }

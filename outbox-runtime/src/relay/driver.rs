@@ -95,7 +95,6 @@ impl Driver {
                         operations.push(started);
                     }
                     Command::Publish(batch) => in_flight.push(publish(publisher, batch, publish_timeout, &executor)),
-                    Command::ReportQuarantine(event) => self.executor.report_quarantine(&event),
                 }
                 now = Instant::now();
             }

@@ -15,7 +15,6 @@ use super::{
     destinations::Destinations,
     error::{SERVICE_REMEDY, TRANSPORT_REMEDY},
     idle::IdleGate,
-    status::Quarantined,
     types::{Batch, Confirmation, Input, LeaseRenewal, Operation, Routed},
 };
 use crate::{
@@ -33,7 +32,6 @@ use crate::{
             pending::{self, PendingRow},
             subscriptions,
         },
-        quarantine::redacted_error,
     },
     telemetry::{metrics, quiet, span},
     transport::{PublishError, Publisher, Routes, publish_with_timeout},
@@ -243,21 +241,6 @@ impl Executor {
             (item, route)
         };
         Page { rows: page.rows.into_iter().map(with_route).collect(), is_truncated: page.is_truncated }
-    }
-
-    pub(super) fn report_quarantine(&self, event: &Quarantined) {
-        let Quarantined { event_id, event_type, attempts, error, .. } = event;
-        let error = redacted_error(Some(event_type), error);
-        metrics::count_quarantined(&self.config.database, event_type);
-        tracing::error!(
-            relay = %self.relay_id, %event_id, ?event_type, attempts, ?error,
-            "event quarantined; later events of its aggregate are parked until it is repaired"
-        );
-        if let Some(callback) = &self.config.on_quarantine
-            && catch_unwind(AssertUnwindSafe(|| callback(event))).is_err()
-        {
-            tracing::error!(relay = %self.relay_id, "`on_quarantine` callback panicked");
-        }
     }
 }
 

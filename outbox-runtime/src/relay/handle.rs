@@ -20,7 +20,7 @@ use super::{
     quarantine::QuarantinePolicy,
     settings::RelaySettings,
     state::RelayState,
-    status::{Quarantined, RelayStatus},
+    status::RelayStatus,
 };
 use crate::{
     backoff::RetryPolicy,
@@ -338,15 +338,6 @@ impl<P: Publisher> RelayBuilder<P> {
     /// [`QuarantinePolicy::Quarantine`].
     pub fn quarantine_policy(mut self, policy: QuarantinePolicy) -> Self {
         self.config.quarantine_policy = policy;
-        self
-    }
-
-    /// Sets a callback that runs after this relay has quarantined an event.
-    ///
-    /// The callback runs on the relay's task and must not block. A panic is caught and logged. A crash can lose the
-    /// call, so also monitor the number of quarantined events.
-    pub fn on_quarantine(mut self, callback: impl Fn(&Quarantined) + Send + Sync + 'static) -> Self {
-        self.config.on_quarantine = Some(Arc::new(callback));
         self
     }
 

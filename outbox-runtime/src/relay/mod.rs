@@ -34,6 +34,6 @@ pub use error::RelayError;
 pub use handle::{Relay, RelayBuilder};
 pub use quarantine::QuarantinePolicy;
 pub use settings::RelaySettings;
-pub use status::{Quarantined, RelayStatus};
+pub use status::RelayStatus;
 
 pub use crate::store::{DEFAULT_LANES, MAX_LANES, lane_of};

@@ -26,7 +26,7 @@ use super::{
     quarantine::HoldDecision,
     scanner::{ScanProgress, Scanner, sort_sequences},
     standby::{MAX_PERIOD, Role, RouteHealth, Standby},
-    status::{Quarantined, RelayStatus},
+    status::RelayStatus,
     types::{
         Batch, BufferedEvent, Command, Confirmation, HoldInfo, HoldWrite, Input, LeaseRenewal, Operation, PendingHold,
         Prefetch, Routed, Scan,
@@ -955,8 +955,7 @@ impl RelayState {
         let queued = self.buffer.take_queue(key);
         self.scanner.on_evicted(key.lane, &queued.back().or(events.last()).unwrap_or(head).envelope.context);
         let HoldDecision { state, attempts, retry_after, skip_marker } = decision;
-        let quarantined = (state == HoldState::Quarantined)
-            .then(|| Quarantined::new(&head.envelope, attempts, error.clone().unwrap_or_default()));
+        let event_type = head.envelope.event_type.clone();
         let events: Vec<_> = events.iter().chain(&queued).map(BufferedEvent::id).collect();
         for event_id in &events {
             self.buffer.release_bytes(*event_id);
@@ -965,7 +964,7 @@ impl RelayState {
             error.is_some().then(|| content_hash(&head.envelope.payload, &head.envelope.context.headers));
         let (head, sequence) = (head.to_head(key, lease), head.sequence());
         let hold = NewHold { head, sequence, state, attempts, retry_after, error, content_hash, skip_marker, events };
-        self.holds.queue_write(PendingHold { hold, quarantined, is_isolated: false });
+        self.holds.queue_write(PendingHold { hold, event_type, is_isolated: false });
     }
 
     fn check_hold_result<T>(&mut self, operation: &str, result: Result<T, StoreError>, now: Instant) -> Option<T> {
@@ -980,7 +979,7 @@ impl RelayState {
         for event in write.blocked {
             self.check_ownership(event.lease, &owned);
         }
-        for PendingHold { hold, quarantined, .. } in write.holds {
+        for PendingHold { hold, event_type, .. } in write.holds {
             let Head { key, lease, event_id, .. } = hold.head;
             if !self.check_ownership(lease, &owned) {
                 continue;
@@ -993,9 +992,14 @@ impl RelayState {
                 .on_written(&key, if is_repaired { Some(now) } else { hold.retry_after.map(|delay| now + delay) });
             // The running read may predate the hold.
             self.scanner.invalidate(key);
-            if let Some(event) = quarantined.filter(|_| !is_repaired) {
+            if hold.state == HoldState::Quarantined && !is_repaired {
                 self.status.quarantined += 1;
-                self.commands.push_back(Command::ReportQuarantine(event));
+                metrics::count_quarantined(&self.config.database, &event_type);
+                let error = redacted_error(Some(&event_type), &hold.error.unwrap_or_default());
+                tracing::error!(
+                    relay = %self.id, %event_id, ?event_type, attempts = hold.attempts, ?error,
+                    "event quarantined; later events of its aggregate are parked until it is repaired"
+                );
             }
         }
     }

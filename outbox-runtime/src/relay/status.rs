@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use uuid::Uuid;
-
-use crate::{event::Envelope, notify::Notifications, retention::CleanupStatus, telemetry::Health};
+use crate::{notify::Notifications, retention::CleanupStatus, telemetry::Health};
 
 /// A snapshot of a relay's state, from [`Relay::status`](crate::Relay::status). Counters start at 0 with the relay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,40 +69,6 @@ impl RelayStatus {
             Health::not_ready("the broker is unavailable", error)
         } else {
             Health::healthy()
-        }
-    }
-}
-
-/// A quarantined event, as passed to [`RelayBuilder::on_quarantine`](crate::relay::RelayBuilder::on_quarantine).
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Quarantined {
-    /// The event's ID.
-    pub event_id: Uuid,
-    /// The event's type, such as `order.placed`.
-    pub event_type: String,
-    /// The aggregate's type, such as `order`.
-    pub aggregate_type: String,
-    /// The aggregate's ID.
-    pub aggregate_id: String,
-    /// The event's sequence number within its aggregate.
-    pub aggregate_sequence: i64,
-    /// The number of rejected attempts.
-    pub attempts: u32,
-    /// The publisher's last error and its causes.
-    pub error: String,
-}
-
-impl Quarantined {
-    pub(super) fn new(Envelope { context, event_type, .. }: &Envelope, attempts: u32, error: String) -> Self {
-        Self {
-            event_id: context.event_id,
-            event_type: event_type.clone(),
-            aggregate_type: context.aggregate_type.clone(),
-            aggregate_id: context.aggregate_id.clone(),
-            aggregate_sequence: context.aggregate_sequence,
-            attempts,
-            error,
         }
     }
 }

@@ -6,7 +6,6 @@ use chrono::{DateTime, Utc};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::status::Quarantined;
 use crate::{
     db::StoreError,
     event::Envelope,
@@ -27,8 +26,6 @@ pub(super) enum Command {
     Database(Operation),
     /// Must be answered with [`Input::Published`].
     Publish(Batch),
-    /// Calls the user's callback. Has no result.
-    ReportQuarantine(Quarantined),
 }
 
 /// A database operation. At most one lease operation, one read, one completion and one hold operation run at a time.
@@ -192,8 +189,8 @@ pub(super) struct HoldWrite {
 #[derive(Debug)]
 pub(super) struct PendingHold {
     pub(super) hold: NewHold,
-    /// Reported once the hold is durable.
-    pub(super) quarantined: Option<Quarantined>,
+    /// The head's type.
+    pub(super) event_type: String,
     /// Set after the hold failed on its own, so that it cannot fail a transaction with other holds.
     pub(super) is_isolated: bool,
 }

@@ -385,7 +385,6 @@ impl Simulation {
                     }
                     self.send(Action::Publish(relay, batch));
                 }
-                Command::ReportQuarantine(_) => {}
             }
         }
     }

@@ -82,14 +82,9 @@ async fn quarantined_event_is_pending_until_repaired(db: TestDb) {
         outbox_runtime::event::SKIPPED_EVENT => Ok(()),
         _ => Err(PublishError::rejected("too large")),
     };
-    let (quarantined_tx, mut quarantined_rx) = tokio::sync::mpsc::unbounded_channel();
-    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
-        .on_quarantine(move |event| quarantined_tx.send(event.event_id).unwrap())
-        .start()
-        .await
-        .unwrap();
+    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).start().await.unwrap();
     let event_id = place_order(&db).await;
-    assert_eq!(quarantined_rx.recv().await, Some(event_id));
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     assert_eq!(wait_for_publication(&db.conn, event_id, Duration::from_millis(50)).await.unwrap(), Pending);
     let audit = Audit::new("test", "too large");
     repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, audit).await.unwrap();

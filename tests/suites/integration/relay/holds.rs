@@ -16,7 +16,7 @@ use outbox_runtime::{
     relay::QuarantinePolicy,
     transport::{PublishError, Publisher},
 };
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{
@@ -59,16 +59,15 @@ async fn failing_event_is_quarantined_and_blocks_later_events(db: TestDb) {
     let bad = ids[0].to_string();
     let is_failing = Arc::new(AtomicBool::new(true));
     let publisher = rejecting(&bad, &is_failing, false);
-    let (alert_sender, mut alerts) = mpsc::unbounded_channel();
     let relay = fast_relay(&db.conn, publisher.clone())
         .retries(RetryPolicy::default().max_attempts(3).backoff(Duration::from_millis(5), Duration::from_millis(20)))
-        .on_quarantine(move |event| drop(alert_sender.send(event.clone())))
         .start()
         .await
         .unwrap();
-    let alert = alerts.recv().await.unwrap();
-    assert_eq!((alert.aggregate_id.as_str(), alert.aggregate_sequence, alert.attempts), (bad.as_str(), 1, 3));
-    assert!(alert.error.contains("poison"), "{alert:?}");
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    let hold = format!("sequence_id = '{bad}' AND aggregate_sequence = 1 AND attempt_count = 3");
+    let head = format!("SELECT CAST(event_id AS text) FROM outbox_holds WHERE {hold} AND last_error LIKE '%poison%'");
+    let event_id = db.texts(&head).await[0].parse().unwrap();
     publisher.recorder.wait_for(36).await;
     let mut status = relay.status();
     status.wait_for(|status| status.published == 36 && status.caught_up).await.unwrap();
@@ -87,13 +86,13 @@ async fn failing_event_is_quarantined_and_blocks_later_events(db: TestDb) {
     .unwrap();
     publisher.recorder.wait_for(37).await;
     is_failing.store(false, Ordering::SeqCst);
-    repair::apply(&db.conn, Target::Outbox, alert.event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
     publisher.recorder.wait_for(42).await;
     assert_eq!(publisher.recorder.sequences(&bad), [1, 2, 3, 4, 5]);
     status.wait_for(|status| status.published == 42).await.unwrap();
     relay.stop().await.unwrap();
     assert_eq!(pending(&db).await, 0);
-    assert!(alerts.try_recv().is_err(), "`on_quarantine` was called more than once");
+    assert_eq!(status.borrow().quarantined, 1);
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]

@@ -54,17 +54,12 @@ async fn publications_rejections_and_quarantines_are_counted() {
         Some(13) => Err(PublishError::rejected("poison")),
         _ => Ok(()),
     };
-    let (quarantined, mut seen) = tokio::sync::mpsc::unbounded_channel();
     let publisher = Failing { recorder: Recorder::new(), decide };
-    let relay = fast_relay(&db.conn, publisher.clone())
-        .on_quarantine(move |event| quarantined.send(event.event_id).unwrap())
-        .start()
-        .await
-        .unwrap();
+    let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
     for cents in [1, 13, 2] {
         Order::place(cents).save(&db.conn).await.unwrap();
     }
-    seen.recv().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     relay.status().wait_for(|status| status.published == 2).await.unwrap();
     relay.stop().await.unwrap();
 

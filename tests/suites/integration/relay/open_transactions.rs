@@ -16,7 +16,6 @@ use outbox_runtime::{
     transport::PublishError,
 };
 use sea_orm::{DatabaseTransaction, TransactionTrait as _};
-use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::{age, fast_relay, pending, save_orders};
@@ -70,26 +69,25 @@ async fn open_transaction_does_not_block_holds_repairs_or_handover(db: TestDb) {
     };
     // One transaction begins before the relay starts and one after the holds exist. Both write to held aggregates.
     let first = save_uncommitted(&db, ids[1]).await;
-    let (alert_sender, mut alerts) = mpsc::unbounded_channel();
     let relay = fast_relay(&db.conn, Failing { recorder: recorder.clone(), decide })
         .rejection_threshold(1_000)
         .retries(
             RetryPolicy::default().max_attempts(1_000).backoff(Duration::from_millis(10), Duration::from_millis(50)),
         )
-        .on_quarantine(move |event| drop(alert_sender.send(event.clone())))
         .start();
     let relay = with_timeout("start", relay).await.unwrap();
     with_timeout("healthy aggregates", recorder.wait_for(12)).await;
+    with_timeout("quarantine", relay.status().wait_for(|status| status.quarantined == 2)).await.unwrap();
     let mut events = Vec::new();
-    for _ in 0..2 {
-        let event = with_timeout("quarantine", alerts.recv()).await.unwrap();
-        events.push((event.aggregate_id.clone(), event.event_id));
+    for aggregate in [ids[2], ids[3]] {
+        let head = format!("SELECT CAST(event_id AS text) FROM outbox_holds WHERE sequence_id = '{aggregate}'");
+        events.push((aggregate, db.texts(&head).await[0].parse().unwrap()));
     }
     let second = save_uncommitted(&db, ids[2]).await;
     is_bad.store(false, Ordering::SeqCst);
     let audit = Audit::new("ada", "not wanted");
     for (aggregate, event) in events {
-        if aggregate == ids[3].to_string() {
+        if aggregate == ids[3] {
             with_timeout("skip", repair::apply(&db.conn, Target::Outbox, event, None, Change::Skip, audit))
                 .await
                 .unwrap();

@@ -222,13 +222,9 @@ async fn replay_reports_quarantined_aggregate_as_held(db: TestDb) {
         Some(13) => Err(PublishError::rejected("unlucky")),
         _ => Ok(()),
     };
-    let (quarantined_tx, mut quarantined_rx) = tokio::sync::mpsc::unbounded_channel();
-    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
-        .on_quarantine(move |event| quarantined_tx.send(event.event_id).unwrap())
-        .start()
-        .await
-        .unwrap();
-    let held = quarantined_rx.recv().await.unwrap();
+    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    let held = Uuid::parse_str(&db.texts("SELECT CAST(event_id AS text) FROM outbox_holds").await[0]).unwrap();
     assert_ne!(held, event_id);
     let recorder = Recorder::new();
     let outcome = Replay::publish(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
