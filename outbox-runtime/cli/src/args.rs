@@ -973,16 +973,6 @@ pub(super) struct RelayArgs {
     /// Maximum number of attempts for an event that the broker rejects; outages do not count
     #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_ATTEMPTS", default_value_t = 8)]
     pub(super) max_attempts: u32,
-    /// Policy for events that are rejected permanently or exhaust their attempts
-    #[arg(long, value_enum, value_name = "POLICY", env = "OUTBOX_QUARANTINE_POLICY", default_value_t = QuarantinePolicyArg::Quarantine)]
-    pub(super) quarantine_policy: QuarantinePolicyArg,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum QuarantinePolicyArg {
-    Quarantine,
-    RetryForever,
-    Skip,
 }
 
 /// Rejects `none` and `0`, which could mean either "delete nothing" or "keep nothing".

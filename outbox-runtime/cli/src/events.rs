@@ -26,9 +26,6 @@ use super::{
     output::{Output, escape, format_aggregate, format_elapsed, format_time, plural, table, truncate, with_fields},
 };
 
-/// Precedes the publisher's error in the reason of a repair.
-const AUTOMATIC_SKIP: &str = "skipped automatically: ";
-
 pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {
     match command {
         EventsCommand::List {
@@ -206,10 +203,7 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> R
     }
     let repair = stored.repair.as_ref().map(|repair| -> Result<Value, CliError> {
         let repaired_at = format_time(repair.repaired_at);
-        let reason = match repair.reason.strip_prefix(AUTOMATIC_SKIP) {
-            Some(error) => format!("{AUTOMATIC_SKIP}{}", visible_error(&event.event_type, error, display)?),
-            None => repair.reason.clone(),
-        };
+        let reason = &repair.reason;
         line("repaired", &format_args!("{} by {}, {repaired_at}: {reason}", repair.kind, repair.actor));
         let version = repair.schema_version.and_then(|version| u16::try_from(version).ok()).unwrap_or(0);
         let payload = repair.payload.as_ref().filter(|_| repair.kind == "replace");

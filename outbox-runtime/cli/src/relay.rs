@@ -7,16 +7,14 @@ use futures_util::{
     future::{BoxFuture, Shared, try_join_all},
 };
 use outbox_runtime::{
-    Relay, RetryPolicy, Service, ServiceBuilder, ServiceError,
-    admin::Sampler,
-    relay::{QuarantinePolicy, RelayError},
+    Relay, RetryPolicy, Service, ServiceBuilder, ServiceError, admin::Sampler, relay::RelayError,
     transport::BoxPublisher,
 };
 use sea_orm::DatabaseConnection;
 use tokio::sync::watch;
 
 use super::{
-    args::{LogFormat, QuarantinePolicyArg, RelayArgs},
+    args::{LogFormat, RelayArgs},
     broker::{self, Connect},
     databases::Shard,
     error::{CliError, error_chain},
@@ -132,12 +130,7 @@ async fn start(db: &DatabaseConnection, args: &RelayArgs, publisher: BoxPublishe
         .fetch_size(args.fetch_size)
         .max_buffer_bytes(args.max_buffer_bytes)
         .max_in_flight(args.max_in_flight)
-        .retries(RetryPolicy::default().max_attempts(args.max_attempts))
-        .quarantine_policy(match args.quarantine_policy {
-            QuarantinePolicyArg::Quarantine => QuarantinePolicy::Quarantine,
-            QuarantinePolicyArg::RetryForever => QuarantinePolicy::RetryForever,
-            QuarantinePolicyArg::Skip => QuarantinePolicy::Skip,
-        });
+        .retries(RetryPolicy::default().max_attempts(args.max_attempts));
     if let Some(id) = &args.relay_id {
         relay = relay.relay_id(id);
     }

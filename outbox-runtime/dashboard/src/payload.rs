@@ -127,8 +127,7 @@ pub(super) fn event_error(context: &Context, event_type: &str, error: &str, visi
 
 /// Renders a library message. Any error that it quotes is a [`stored_error`] that must be revealed.
 pub(super) fn library_message(context: &Context, text: &str, visibility: Visibility) -> Markup {
-    const PRECEDE_AN_ERROR: [&str; 7] = [
-        "skipped automatically:",
+    const PRECEDE_AN_ERROR: [&str; 6] = [
         "cannot publish:",
         "lanes to others:",
         "cannot be read:",

@@ -255,15 +255,6 @@ impl Envelope {
         let headers: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
         size_of::<Self>() + names + headers + heap_size(&self.payload)
     }
-
-    /// Returns the payload of the [`SKIPPED_EVENT`] marker that replaces this event.
-    pub(crate) fn skip_marker_payload(&self, reason: &str) -> serde_json::Value {
-        serde_json::json!({
-            "event_type": self.event_type,
-            "schema_version": self.schema_version,
-            "reason": reason,
-        })
-    }
 }
 
 fn heap_size(value: &serde_json::Value) -> usize {

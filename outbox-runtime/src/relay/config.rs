@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{error::RelayError, quarantine::QuarantinePolicy};
+use super::error::RelayError;
 use crate::{backoff::RetryPolicy, db::Dialect, retention::LogRetention};
 
 const MAX_FETCH_SIZE: usize = 1_000_000;
@@ -23,7 +23,6 @@ pub(super) struct RelayConfig {
     pub(super) backoff_max: Duration,
     pub(super) rejection_threshold: usize,
     pub(super) retries: RetryPolicy,
-    pub(super) quarantine_policy: QuarantinePolicy,
     pub(super) retention: LogRetention,
     /// The `database` label of metrics. Set when the relay starts.
     pub(super) database: Arc<str>,
@@ -46,7 +45,6 @@ impl Default for RelayConfig {
             backoff_max: Duration::from_secs(30),
             rejection_threshold: 50,
             retries: RetryPolicy::default(),
-            quarantine_policy: QuarantinePolicy::default(),
             retention: LogRetention::default(),
             database: Arc::default(),
         }

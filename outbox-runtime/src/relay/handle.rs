@@ -17,7 +17,6 @@ use super::{
     driver::{Driver, Signals},
     error::RelayError,
     executor::Executor,
-    quarantine::QuarantinePolicy,
     settings::RelaySettings,
     state::RelayState,
     status::RelayStatus,
@@ -203,7 +202,6 @@ impl<P: Publisher> RelayBuilder<P> {
                 max_buffer_bytes,
                 max_in_flight,
                 rejection_threshold,
-                quarantine_policy,
                 retention
             ]
         );
@@ -328,16 +326,12 @@ impl<P: Publisher> RelayBuilder<P> {
 
     /// Sets the retry policy for rejected events. Defaults to 8 attempts, with delays from 1 second to 5 minutes.
     ///
-    /// Attempts and retry times are stored in the database, so they survive restarts and handovers.
+    /// Attempts and retry times are stored in the database, so they survive restarts and handovers. After a permanent
+    /// rejection or the last attempt, the event is quarantined until an operator [repairs](crate::admin::repair) it. Later
+    /// events of the same aggregate wait, and other aggregates are unaffected.
+    #[doc(alias("dead letter", "DLQ", "poison message", "quarantine"))]
     pub fn retries(mut self, retries: RetryPolicy) -> Self {
         self.config.retries = retries;
-        self
-    }
-
-    /// Sets the policy for events that are rejected permanently or exhaust their retries. Defaults to
-    /// [`QuarantinePolicy::Quarantine`].
-    pub fn quarantine_policy(mut self, policy: QuarantinePolicy) -> Self {
-        self.config.quarantine_policy = policy;
         self
     }
 

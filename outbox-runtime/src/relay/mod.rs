@@ -32,7 +32,6 @@ mod types;
 
 pub use error::RelayError;
 pub use handle::{Relay, RelayBuilder};
-pub use quarantine::QuarantinePolicy;
 pub use settings::RelaySettings;
 pub use status::RelayStatus;
 

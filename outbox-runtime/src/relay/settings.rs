@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::quarantine::QuarantinePolicy;
 use crate::{
     backoff::RetrySettings,
     retention::{CleanupSettings, Retention},
@@ -22,7 +21,6 @@ use crate::{
 ///     "lease": "30s",
 ///     "poll": { "max": "500ms" },
 ///     "retries": { "max_attempts": 5 },
-///     "quarantine_policy": "retry-forever",
 ///     "retention": "30d",
 /// }))?;
 /// # Ok::<(), serde_json::Error>(())
@@ -43,7 +41,6 @@ pub struct RelaySettings {
     pub(super) max_in_flight: Option<usize>,
     pub(super) rejection_threshold: Option<usize>,
     pub(super) retries: Option<RetrySettings>,
-    pub(super) quarantine_policy: Option<QuarantinePolicy>,
     pub(super) retention: Option<Retention>,
     pub(super) cleanup_config: Option<CleanupSettings>,
     pub(super) poll: Bounds,

@@ -890,8 +890,7 @@ impl RelayState {
         tracing::warn!(relay = %self.id, %event_id, attempt, error = shown, "event rejected; parking it");
         self.status.rejected += 1;
         metrics::count_in(&self.config.database, metrics::REJECTED, 1);
-        let decision =
-            self.config.quarantine_policy.decide(&self.config.retries, &head.envelope, attempt, error, &text);
+        let decision = HoldDecision::after_rejection(&self.config.retries, attempt, error);
         self.hold(key, failed, decision, Some(text));
     }
 
@@ -954,7 +953,7 @@ impl RelayState {
         let (Some(head), Some(lease)) = (events.first(), self.leases.get(key.lane)) else { return };
         let queued = self.buffer.take_queue(key);
         self.scanner.on_evicted(key.lane, &queued.back().or(events.last()).unwrap_or(head).envelope.context);
-        let HoldDecision { state, attempts, retry_after, skip_marker } = decision;
+        let HoldDecision { state, attempts, retry_after } = decision;
         let event_type = head.envelope.event_type.clone();
         let events: Vec<_> = events.iter().chain(&queued).map(BufferedEvent::id).collect();
         for event_id in &events {
@@ -963,7 +962,7 @@ impl RelayState {
         let content_hash =
             error.is_some().then(|| content_hash(&head.envelope.payload, &head.envelope.context.headers));
         let (head, sequence) = (head.to_head(key, lease), head.sequence());
-        let hold = NewHold { head, sequence, state, attempts, retry_after, error, content_hash, skip_marker, events };
+        let hold = NewHold { head, sequence, state, attempts, retry_after, error, content_hash, events };
         self.holds.queue_write(PendingHold { hold, event_type, is_isolated: false });
     }
 

@@ -392,17 +392,16 @@ impl Database {
         let mut repaired = Vec::new();
         for new in holds().filter(|hold| owned.contains(&hold.head.lease.lane)) {
             let head = index(new.head.event_id);
-            let event = &mut self.events[head];
+            let event = &self.events[head];
             if let Some(stored) = self.holds.get(&event.aggregate)
                 && stored.head == head
                 && Some(stored.retry_at) != new.head.version
             {
                 repaired.extend((!new.matches_earlier_write(stored.state)).then_some(new.head.event_id));
             } else if event.is_pending {
-                let gives_up = new.state == HoldState::Quarantined || new.skip_marker.is_some();
+                let gives_up = new.state == HoldState::Quarantined;
                 let was_tried = event.attempted_revision == Some(event.revision);
                 assert!(was_tried || !gives_up, "INV-6: repair was never attempted: {event:?}");
-                event.revision += u64::from(new.skip_marker.is_some());
                 let retry_at = self.now + new.retry_after.unwrap_or_default();
                 let hold = Hold { head, state: new.state, attempts: new.attempts, retry_at, released_through: 0 };
                 self.holds.insert(event.aggregate, hold);

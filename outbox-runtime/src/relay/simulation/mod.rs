@@ -25,7 +25,6 @@ use tokio::time::Instant;
 
 use super::{
     config::{RelayConfig, Topology},
-    quarantine::QuarantinePolicy,
     state::RelayState,
     types::{Batch, Command, Input, Operation},
 };
@@ -119,13 +118,7 @@ impl Simulation {
             poll_max: LEASE,
             backoff_min: LEASE / 50,
             backoff_max: LEASE / 2,
-
             retries: RetryPolicy::default().max_attempts(pick([1, 2, 5])).backoff(LEASE / 100, LEASE / 2),
-            quarantine_policy: pick([
-                QuarantinePolicy::Quarantine,
-                QuarantinePolicy::RetryForever,
-                QuarantinePolicy::Skip,
-            ]),
             ..RelayConfig::default()
         };
         let topology = Topology {

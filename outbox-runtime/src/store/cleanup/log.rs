@@ -5,7 +5,7 @@
 //! statement computes it again, so a process that starts during a pass is taken into account.
 
 use sea_orm::{
-    ConnectionTrait as _, DatabaseConnection, ExprTrait as _,
+    ConnectionTrait as _, ExprTrait as _,
     sea_query::{Expr, Query},
 };
 use uuid::Uuid;

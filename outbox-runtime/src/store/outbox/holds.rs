@@ -23,7 +23,6 @@ use super::{
     lanes::{Lease, lock_owned},
     payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::{BLOCKS, PendingRow, SAME_SEQUENCE, pending_row},
-    repair::{self, Repair, SKIP_MARKER_VERSION},
 };
 use crate::{
     db::{
@@ -97,8 +96,6 @@ pub(crate) struct NewHold {
     pub(crate) error: Option<String>,
     /// The [`content_hash`] of the copy that `error` may quote.
     pub(crate) content_hash: Option<u64>,
-    /// The payload of a skip marker to publish in place of the head.
-    pub(crate) skip_marker: Option<serde_json::Value>,
     /// The events to flag: the head and its successors in the relay's buffer.
     pub(crate) events: Vec<Uuid>,
 }
@@ -190,7 +187,7 @@ pub(crate) async fn write(
                 repaired.push(hold.head.event_id);
             }
         } else {
-            write_failure(&tx, dialect, relay, hold).await?;
+            write_failure(&tx, dialect, hold).await?;
         }
     }
     // Waiting for an application's transaction would delay every other hold. A later scan flags the skipped events.
@@ -243,21 +240,9 @@ async fn was_erased(tx: &TransactionGuard, dialect: Dialect, hold: &NewHold) -> 
     Ok(content_hash(&payload, &payloads::headers(&row, 1, SKIPPED_EVENT)?) != sent)
 }
 
-async fn write_failure(tx: &TransactionGuard, dialect: Dialect, relay: &str, hold: &NewHold) -> Result<(), DbErr> {
+async fn write_failure(tx: &TransactionGuard, dialect: Dialect, hold: &NewHold) -> Result<(), DbErr> {
     let Head { ref key, event_id, .. } = hold.head;
-    let (mut error, mut skip_marker) = (hold.error.as_deref(), hold.skip_marker.clone());
-    if Box::pin(was_erased(tx, dialect, hold)).await? {
-        error = Some(ERASED_TEXT);
-        if let Some(reason) = skip_marker.as_mut().and_then(|marker| marker.get_mut("reason")) {
-            *reason = ERASED_TEXT.into();
-        }
-    }
-    if let Some(payload) = &skip_marker {
-        let reason = &format!("skipped automatically: {}", error.unwrap_or_default());
-        let skip =
-            Repair { event_id, kind: "skip", payload, schema_version: SKIP_MARKER_VERSION, actor: relay, reason };
-        repair::record(tx, dialect, &skip).await?;
-    }
+    let error = if Box::pin(was_erased(tx, dialect, hold)).await? { Some(ERASED_TEXT) } else { hold.error.as_deref() };
     let upsert = Insert::new(dialect, "outbox_holds")
         .value("sequence_name", &*key.name)
         .value("sequence_id", &*key.id)
@@ -577,7 +562,6 @@ mod tests {
             retry_after: (state == HoldState::Retrying).then_some(Duration::ZERO),
             error: None,
             content_hash: None,
-            skip_marker: None,
             events: (sequence.into()..=3).map(Uuid::from_u128).collect(),
         }
     }

@@ -110,7 +110,7 @@ pub(crate) struct Repair<'a> {
 }
 
 /// Stores `repair`, overwriting any earlier repair of the event, and appends an audit entry.
-pub(crate) async fn record(tx: &impl ConnectionTrait, dialect: Dialect, repair: &Repair<'_>) -> Result<(), DbErr> {
+async fn record(tx: &impl ConnectionTrait, dialect: Dialect, repair: &Repair<'_>) -> Result<(), DbErr> {
     let Repair { event_id, kind, payload, schema_version, actor, reason } = *repair;
     let now = dialect.now();
     let upsert = dialect.upsert("event_id", &["kind", "payload", "schema_version", "actor", "reason"]);

@@ -7,13 +7,14 @@ use outbox_runtime::{
     Envelope,
     admin::{
         self, AdminError, Cleanup, CleanupError, Publication, Schema, debezium,
+        repair::{self, Change, Target},
         unstable::{
             Severity, SlotState,
             events::{self, EventFilter, EventState},
         },
     },
     event::SKIPPED_EVENT,
-    relay::{QuarantinePolicy, lane_of},
+    relay::lane_of,
     testing::advance_clock,
     transport::PublishError,
 };
@@ -28,7 +29,7 @@ use crate::{
     },
     relay::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders},
     support::{
-        Kind, TestDb,
+        Kind, RETRY, TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -93,9 +94,10 @@ async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     save_orders(&db, 1, 1).await;
     let decide =
         |event: &Envelope| if event.event_type == SKIPPED_EVENT { Ok(()) } else { Err(PublishError::rejected("no")) };
-    let relay =
-        fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).quarantine_policy(QuarantinePolicy::Skip);
-    let relay = relay.start().await.unwrap();
+    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).start().await.unwrap();
+    relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+    let event_id = db.log().await[0].event_id.parse().unwrap();
+    repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, RETRY).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
     assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(AdminError::RepairedEvents)));

@@ -18,7 +18,6 @@ use outbox_runtime::{
     consumer::{OrderPolicy, effects::CallError, permanent},
     event::Erased,
     prelude::*,
-    relay::QuarantinePolicy,
     replay::{Replay, Selection},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, IsolationLevel, TransactionTrait as _};
@@ -476,7 +475,10 @@ async fn held_repaired_and_skipped_events_are_cleared(db: TestDb) {
             .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
     };
     admit(&db, 1, &[1]).await;
-    let relay = Box::pin(rejecting().quarantine_policy(QuarantinePolicy::Skip).start()).await.unwrap();
+    let relay = Box::pin(rejecting().start()).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 1).await;
+    let id = db.log().await[0].event_id.parse().unwrap();
+    Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, Change::Skip, QUOTING_AUDIT)).await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
     admit(&db, 2, &[1, 1]).await;
@@ -585,88 +587,72 @@ impl outbox_runtime::transport::Publisher for Quoting {
 #[databases(sqlite, postgres, mariadb)]
 async fn rejection_of_an_original_that_a_relay_has_buffered_is_not_stored(kind: Kind) {
     let quarantined = "SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'";
-    for is_skipped in [false, true] {
-        let (db, gate) = (TestDb::new(kind).await, Gated::new());
-        admit(&db, 1, &[1]).await;
-        let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
-            .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
-            .quarantine_policy(if is_skipped { QuarantinePolicy::Skip } else { QuarantinePolicy::Quarantine });
-        let relay = Box::pin(relay.start()).await.unwrap();
-        within(gate.wait_for_arrivals(1)).await;
-        erase(&db.conn, 1).await.unwrap();
-        gate.let_through(100);
-        if is_skipped {
-            db.until("SELECT count(*) FROM outbox_pending", 0).await;
-            assert!(!json!(gate.recorder.log()[1..]).to_string().contains(SECRET));
-        } else {
-            db.until(quarantined, 1).await;
-            assert_eq!(db.texts("SELECT last_error FROM outbox_holds").await, ["[erased]"]);
+    let (db, gate) = (TestDb::new(kind).await, Gated::new());
+    admit(&db, 1, &[1]).await;
+    let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
+        .retries(outbox_runtime::RetryPolicy::default().max_attempts(1));
+    let relay = Box::pin(relay.start()).await.unwrap();
+    within(gate.wait_for_arrivals(1)).await;
+    erase(&db.conn, 1).await.unwrap();
+    gate.let_through(100);
+    db.until(quarantined, 1).await;
+    assert_eq!(db.texts("SELECT last_error FROM outbox_holds").await, ["[erased]"]);
 
-            // The rejection of the erased event is kept, so that an operator can find its cause.
-            let id = db.log().await[0].event_id.parse().unwrap();
-            Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, Change::Retry, AUDIT)).await.unwrap();
-            db.until(&format!("{quarantined} AND last_error LIKE '%invalid: %'"), 1).await;
-        }
-        relay.stop().await.unwrap();
-        assert_eq!(leaks(&db).await, NOWHERE);
-    }
+    // The rejection of the erased event is kept, so that an operator can find its cause.
+    let id = db.log().await[0].event_id.parse().unwrap();
+    Box::pin(repair::apply(&db.conn, Target::Outbox, id, None, Change::Retry, AUDIT)).await.unwrap();
+    db.until(&format!("{quarantined} AND last_error LIKE '%invalid: %'"), 1).await;
+    relay.stop().await.unwrap();
+    assert_eq!(leaks(&db).await, NOWHERE);
 }
 
 /// SQLite allows one writer at a time.
 #[databases(postgres, mariadb)]
 async fn rejection_during_an_open_erasure_is_recorded_at_once_without_its_text(kind: Kind) {
-    let cases = [(QuarantinePolicy::Quarantine, "outbox_holds"), (QuarantinePolicy::Skip, "outbox_repairs")];
-    for (policy, table) in cases {
-        let (db, gate) = (TestDb::new(kind).await, Gated::new());
-        admit(&db, 1, &[1]).await;
-        let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
-            .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
-            .quarantine_policy(policy);
-        let relay = Box::pin(relay.start()).await.unwrap();
-        within(gate.wait_for_arrivals(1)).await;
-        let (eraser, recorded) = (db.connect().await, format!("SELECT count(*) FROM {table}"));
-        let erasing = transact(&eraser, TxPolicy::default(), async |tx: &Tx| {
-            Patient::erase(tx, 1_i64).await?;
-            gate.let_through(100);
-            db.until(&recorded, 1).await;
-            Ok::<(), Failed>(())
-        });
-        Box::pin(erasing).await.unwrap();
-        relay.stop().await.unwrap();
-        assert_eq!(leaks(&db).await, NOWHERE);
-    }
+    let (db, gate) = (TestDb::new(kind).await, Gated::new());
+    admit(&db, 1, &[1]).await;
+    let relay = long_lease_relay(&db.conn, Quoting(gate.clone()))
+        .retries(outbox_runtime::RetryPolicy::default().max_attempts(1));
+    let relay = Box::pin(relay.start()).await.unwrap();
+    within(gate.wait_for_arrivals(1)).await;
+    let (eraser, recorded) = (db.connect().await, "SELECT count(*) FROM outbox_holds");
+    let erasing = transact(&eraser, TxPolicy::default(), async |tx: &Tx| {
+        Patient::erase(tx, 1_i64).await?;
+        gate.let_through(100);
+        db.until(recorded, 1).await;
+        Ok::<(), Failed>(())
+    });
+    Box::pin(erasing).await.unwrap();
+    relay.stop().await.unwrap();
+    assert_eq!(leaks(&db).await, NOWHERE);
 }
 
 /// SQLite allows one writer at a time.
 #[databases(postgres, mariadb)]
 async fn rejection_that_is_newer_than_the_snapshot_of_an_erasure_is_not_missed(kind: Kind) {
-    let cases = [(QuarantinePolicy::Quarantine, "outbox_holds"), (QuarantinePolicy::Skip, "outbox_repairs")];
-    for (policy, table) in cases {
-        let db = TestDb::new(kind).await;
-        admit(&db, 1, &[1]).await;
-        let eraser = db.connect().await;
-        let tx = eraser.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
-        tx.execute_unprepared("SELECT count(*) FROM outbox_sequences").await.unwrap();
-        let gate = Gated::new();
-        gate.let_through(100);
-        let relay = long_lease_relay(&db.conn, Quoting(gate))
-            .retries(outbox_runtime::RetryPolicy::default().max_attempts(1))
-            .quarantine_policy(policy);
-        let relay = Box::pin(relay.start()).await.unwrap();
-        db.until(&format!("SELECT count(*) FROM {table}"), 1).await;
-        relay.stop().await.unwrap();
+    let db = TestDb::new(kind).await;
+    admit(&db, 1, &[1]).await;
+    let eraser = db.connect().await;
+    let tx = eraser.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
+    tx.execute_unprepared("SELECT count(*) FROM outbox_sequences").await.unwrap();
+    let gate = Gated::new();
+    gate.let_through(100);
+    let relay =
+        long_lease_relay(&db.conn, Quoting(gate)).retries(outbox_runtime::RetryPolicy::default().max_attempts(1));
+    let relay = Box::pin(relay.start()).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_holds", 1).await;
+    relay.stop().await.unwrap();
 
-        let erased = Patient::erase(&NotCancelSafe(&tx), 1_i64).await;
-        if kind == Kind::Postgres {
-            assert!(erased.unwrap_err().to_string().contains("READ COMMITTED"));
-            tx.rollback().await.unwrap();
-            erase(&db.conn, 1).await.unwrap();
-        } else {
-            erased.unwrap();
-            tx.commit().await.unwrap();
-        }
-        assert_eq!(leaks(&db).await, NOWHERE);
+    let erased = Patient::erase(&NotCancelSafe(&tx), 1_i64).await;
+    if kind == Kind::Postgres {
+        assert!(erased.unwrap_err().to_string().contains("READ COMMITTED"));
+        tx.rollback().await.unwrap();
+        erase(&db.conn, 1).await.unwrap();
+    } else {
+        erased.unwrap();
+        tx.commit().await.unwrap();
     }
+    assert_eq!(leaks(&db).await, NOWHERE);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

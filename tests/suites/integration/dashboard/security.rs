@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use outbox_runtime::{relay::QuarantinePolicy, transport::PublishError};
+use outbox_runtime::transport::PublishError;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use super::*;
@@ -176,25 +176,17 @@ async fn publisher_errors_are_hidden_until_a_permitted_user_reveals_them() {
     let db = TestDb::new(Kind::Sqlite).await;
     crate::fixtures::create_tables(&db).await;
     save_orders(&db, 1, 2).await;
-    let decide = |event: &Envelope| match &*event.event_type {
-        "order.placed" => Err(PublishError::rejected(SECRET)),
-        "order.raised" => Err(PublishError::unavailable(SECRET)),
-        _ => Ok(()),
-    };
-    let relay =
-        fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).quarantine_policy(QuarantinePolicy::Skip);
+    let decide = |_: &Envelope| Err(PublishError::unavailable(SECRET));
+    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide });
     let (_relay, site) = (relay.start().await.unwrap(), Site::start(&db.conn).await);
-    let id = db.texts("SELECT event_id FROM outbox_events ORDER BY aggregate_sequence").await.remove(0);
-    for path in ["audit?", &format!("event?id={id}&"), "overview?"] {
-        let (revealed, hidden) = (format!("{path}reveal=true"), format!("{path}reveal=false"));
-        while !site.get("admin", &revealed).await.body.contains(SECRET) {
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        }
-        site.get("operator", &revealed).await.assert(403, "");
-        site.get("admin", &hidden).await.assert(200, "Reveal redacted fields");
-        for user in ["operator", "admin"] {
-            let page = site.get(user, &hidden).await;
-            assert!(!page.body.contains(SECRET), "{page:?}");
-        }
+    let (revealed, hidden) = ("overview?reveal=true", "overview?reveal=false");
+    while !site.get("admin", revealed).await.body.contains(SECRET) {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    site.get("operator", revealed).await.assert(403, "");
+    site.get("admin", hidden).await.assert(200, "Reveal redacted fields");
+    for user in ["operator", "admin"] {
+        let page = site.get(user, hidden).await;
+        assert!(!page.body.contains(SECRET), "{page:?}");
     }
 }

@@ -3,12 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    Envelope, RetryPolicy,
+    Envelope,
     admin::{
         AdminError,
         repair::{self, Audit, Change, Target},
     },
-    relay::QuarantinePolicy,
     testing::fault::{Fault, FaultPoint, arm},
     transport::{PublishError, Publisher},
 };
@@ -132,36 +131,6 @@ async fn replacement_is_published_after_original_is_rejected(db: TestDb) {
     assert_eq!(relay.status().borrow().quarantined, 1);
     relay.stop().await.unwrap();
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn skip_policy_does_not_override_concurrent_replacement(db: TestDb) {
-    let event_id = save_poison_event(&db).await;
-    let (publisher, responder) = ScriptedPublisher::new();
-    let retries = RetryPolicy::default().max_attempts(2).backoff(Duration::from_millis(5), Duration::from_millis(5));
-    let relay = long_lease_relay(&db.conn, publisher.clone())
-        .quarantine_policy(QuarantinePolicy::Skip)
-        .retries(retries)
-        .start()
-        .await
-        .unwrap();
-    responder.send(Err(PublishError::rejected_retryable("later"))).unwrap();
-    publisher.wait_for_attempts(2).await;
-    repair::apply(
-        &db.conn,
-        Target::Outbox,
-        event_id,
-        None,
-        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
-        AUDIT,
-    )
-    .await
-    .unwrap();
-    responder.send(rejected()).unwrap();
-    publisher.recorder.wait_for(3).await;
-    assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
-    relay.stop().await.unwrap();
-    assert_eq!(db.texts("SELECT actor FROM outbox_repairs WHERE kind = 'replace'").await, ["ada"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

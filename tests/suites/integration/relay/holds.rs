@@ -12,8 +12,6 @@ use std::{
 use outbox_runtime::{
     Envelope, RetryPolicy,
     admin::repair::{self, Change, Target},
-    event::SKIPPED_EVENT,
-    relay::QuarantinePolicy,
     transport::{PublishError, Publisher},
 };
 use tokio::sync::watch;
@@ -126,57 +124,6 @@ async fn attempt_count_survives_relay_restarts(db: TestDb) {
     assert_eq!(event_states(&db, &bad).await, ["quarantined", "parked"]);
     assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM outbox_holds").await, 6);
     drop(relays);
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn skip_policy_publishes_marker_and_continues(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let id = save_orders(&db, 1, 3).await[0].to_string();
-    let publisher = Failing {
-        recorder: Recorder::new(),
-        decide: |event: &Envelope| match event.context.aggregate_sequence {
-            2 if event.event_type != SKIPPED_EVENT => Err(PublishError::rejected("too large")),
-            _ => Ok(()),
-        },
-    };
-    let relay =
-        long_lease_relay(&db.conn, publisher.clone()).quarantine_policy(QuarantinePolicy::Skip).start().await.unwrap();
-    publisher.recorder.wait_for(3).await;
-    relay.stop().await.unwrap();
-    let log = publisher.recorder.log();
-    assert_eq!(publisher.recorder.sequences(&id), [1, 2, 3]);
-    assert_eq!(log[1].event_type, SKIPPED_EVENT);
-    assert_eq!(log[1].payload["event_type"], "order.raised");
-    assert!(log[1].payload["reason"].as_str().unwrap().contains("too large"));
-    let stored = db.texts("SELECT event_type FROM outbox_events WHERE aggregate_sequence = 2").await;
-    assert_eq!(stored, ["order.raised"], "the log must keep the original event");
-    assert_eq!(db.texts("SELECT kind FROM outbox_repairs").await, ["skip"]);
-    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn retry_forever_policy_never_quarantines(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let id = save_orders(&db, 1, 2).await[0].to_string();
-    let attempts = Arc::new(Mutex::new(0));
-    let publisher = Failing {
-        recorder: Recorder::new(),
-        decide: move |_: &Envelope| {
-            let mut attempts = attempts.lock().unwrap();
-            *attempts += 1;
-            if *attempts < 12 { Err(PublishError::rejected("no")) } else { Ok(()) }
-        },
-    };
-    let relay = fast_relay(&db.conn, publisher.clone())
-        .retries(RetryPolicy::default().max_attempts(2).backoff(Duration::from_millis(5), Duration::from_millis(20)))
-        .quarantine_policy(QuarantinePolicy::RetryForever)
-        .start()
-        .await
-        .unwrap();
-    publisher.recorder.wait_for(2).await;
-    assert_eq!(publisher.recorder.sequences(&id), [1, 2]);
-    assert_eq!(relay.status().borrow().quarantined, 0);
-    relay.stop().await.unwrap();
 }
 
 #[databases(sqlite, postgres, mariadb)]

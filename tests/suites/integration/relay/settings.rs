@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Relay, RetryPolicy,
-    relay::{QuarantinePolicy, RelayBuilder, RelaySettings},
+    relay::{RelayBuilder, RelaySettings},
     retention::{CleanupConfig, Retention},
     transport::{BoxPublisher, Publisher as _},
 };
@@ -37,7 +37,6 @@ fn every_key_has_the_effect_of_its_method() {
         .backoff(seconds(9), seconds(10))
         .rejection_threshold(11)
         .retries(RetryPolicy::default().max_attempts(12).backoff(seconds(13), seconds(14)))
-        .quarantine_policy(QuarantinePolicy::RetryForever)
         .retention(Retention::For(seconds(15)))
         .cleanup_config(CleanupConfig::default().interval(seconds(16)).delete_batch_size(17).pause_factor(18))
         .listen(true);
@@ -54,7 +53,6 @@ fn every_key_has_the_effect_of_its_method() {
         "backoff": { "min": "9s", "max": "10s" },
         "rejection_threshold": 11,
         "retries": { "max_attempts": 12, "backoff": { "min": "13s", "max": "14s" } },
-        "quarantine_policy": "retry-forever",
         "retention": "15s",
         "cleanup_config": { "interval": "16s", "delete_batch_size": 17, "pause_factor": 18 },
         "listen": true,

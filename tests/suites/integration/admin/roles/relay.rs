@@ -16,7 +16,7 @@ use outbox_runtime::{
         repair::{self, RepairFilter, Target},
     },
     notify::Notifications,
-    relay::{QuarantinePolicy, RelayStatus},
+    relay::RelayStatus,
     retention::{ArchiveSink, ArchivedEvent, CleanupConfig, Retention},
     transport::PublishError,
 };
@@ -119,16 +119,6 @@ async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     assert_eq!((owner.rows("outbox_events").await, owner.rows("outbox_published").await), (0, 0));
 }
 
-/// Exercises `QuarantinePolicy::Skip`.
-async fn skip_poison_event(fixture: &RoleFixture, Client { db, .. }: &Client) {
-    save_orders(&fixture.db, 1, 15).await;
-    let publisher = rejecting_publisher(&Arc::new(AtomicBool::new(true)));
-    let relay = fast_relay(db, publisher).quarantine_policy(QuarantinePolicy::Skip).start().await.unwrap();
-    wait_for_relay(&relay, |status| status.published == 15).await;
-    relay.stop().await.unwrap();
-    assert_eq!(fixture.db.rows("outbox_repairs").await, 1);
-}
-
 #[stage(extended)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
@@ -142,7 +132,6 @@ async fn relay_privileges_are_sufficient_and_minimal() {
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
         publish_events(fixture, client).await;
         run_cleanup(fixture, client).await;
-        skip_poison_event(fixture, client).await;
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",
