@@ -122,7 +122,7 @@ impl Service {
     /// To combine components that have no transport in common, start with [`ServiceBuilder::default`].
     pub fn builder<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
         let publishing = match transport.publisher() {
-            Ok(publisher) if publisher.routes().is_database() => Publishing::Feed,
+            Ok(publisher) if publisher.destination().is_database() => Publishing::Feed,
             Ok(publisher) => Publishing::Relay(Box::new(Relay::builder(db.clone(), Publisher::boxed(publisher)))),
             Err(error) => Publishing::Failed(ServiceError::Transport(error)),
         };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use outbox_runtime::{prelude::*, testing::LocalBus, transport::Routes};
+use outbox_runtime::{prelude::*, testing::LocalBus, transport::Destination};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Fault {
@@ -29,8 +29,8 @@ impl Publisher for Broker {
         Some(32)
     }
 
-    fn routes(&self) -> Routes {
-        self.bus.routes()
+    fn destination(&self) -> Destination {
+        self.bus.destination()
     }
 
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {

@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use outbox_runtime::{
     BoxError, Envelope,
     event::{CloudEventMessage, CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher, Routes},
+    transport::{Destination, PublishError, Publisher},
 };
 use reqwest::{
     Certificate, Client, ClientBuilder, Identity, Response, StatusCode,
@@ -16,7 +16,7 @@ use reqwest::{
 use standardwebhooks::{HEADER_WEBHOOK_ID, HEADER_WEBHOOK_SIGNATURE, HEADER_WEBHOOK_TIMESTAMP, Webhook};
 
 use super::{
-    destination::Destination,
+    address::Address,
     error::BrokerError,
     percent,
     tls::{TlsConfig, ensure_crypto_provider, require_scheme},
@@ -52,7 +52,7 @@ const MIN_KEY_BYTES: usize = 24;
 #[doc(alias = "webhook")]
 pub struct HttpPublisher {
     client: Client,
-    url: Destination,
+    url: Address,
     headers: HeaderMap,
     signer: Option<Arc<Webhook>>,
     format: CloudEvents,
@@ -92,13 +92,13 @@ impl HttpPublisher {
         let _ = reqwest::Url::parse(&url).map_err(client_error)?;
         ensure_crypto_provider();
         let client = client.timeout(TIMEOUT).redirect(Policy::none()).build().map_err(client_error)?;
-        let url = Destination::Fixed(url.into());
+        let url = Address::Fixed(url.into());
         Ok(Self { client, url, headers: HeaderMap::new(), signer: None, format: CloudEvents::default() })
     }
 
     /// Sets a function that selects the URL by ordering key, replacing the URL passed to [`new`](Self::new).
     pub fn url(mut self, url: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
-        self.url = Destination::per_key(url);
+        self.url = Address::per_key(url);
         self
     }
 
@@ -177,8 +177,8 @@ impl Publisher for HttpPublisher {
         Some(TIMEOUT)
     }
 
-    fn routes(&self) -> Routes {
-        Routes::broker("HTTP", None)
+    fn destination(&self) -> Destination {
+        Destination::broker("HTTP", None)
     }
 }
 

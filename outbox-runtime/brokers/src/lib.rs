@@ -13,12 +13,12 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(feature, values("_source", "_tls")))))]
 
+#[cfg(any(feature = "_source", feature = "http"))]
+mod address;
 #[cfg(feature = "_source")]
 mod attribute;
 #[cfg(feature = "aws")]
 mod aws;
-#[cfg(any(feature = "_source", feature = "http"))]
-mod destination;
 mod error;
 #[cfg(any(feature = "_source", feature = "aws"))]
 mod group;

@@ -148,9 +148,7 @@ fn explain(state: EventState, is_projection: bool) -> &'static str {
              --reason TEXT` after a producer's restore"
         }
         EventState::Pending => "unpublished, parked or possibly in transit. Check `outbox doctor`, and verify again",
-        EventState::Unknown => {
-            "no evidence remains. Use --acknowledge --reason TEXT, or --aggregate-type with several destinations"
-        }
+        EventState::Unknown => "no evidence remains. Use --acknowledge --reason TEXT",
         _ => "",
     }
 }

@@ -5,7 +5,7 @@ use sea_orm::DatabaseConnection;
 use super::{error::AdminError, repair::Audit};
 use crate::store::outbox::owner::delete_owner;
 
-/// Forgets the outbox's name and destinations, and records this in the audit log. Does nothing if none are recorded.
+/// Forgets the outbox's name and destination, and records this in the audit log. Does nothing if none are recorded.
 ///
 /// The next relay that starts, or that has found an unknown broker, records its own. Use this to switch brokers, or to
 /// accept one that has lost its data. First stop the relays that use any other broker. This requires `DELETE` on

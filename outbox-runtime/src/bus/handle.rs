@@ -9,7 +9,7 @@ use crate::{
     event::{BoxError, Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
     notify::signal,
     store::outbox::{feed, log::event_exists},
-    transport::{PublishError, Publisher, Routes, Transport},
+    transport::{Destination, PublishError, Publisher, Transport},
 };
 
 const MAX_DURATION: Duration = Duration::from_hours(24);
@@ -145,8 +145,8 @@ impl Publisher for DatabaseBus {
         })
     }
 
-    fn routes(&self) -> Routes {
-        Routes::database()
+    fn destination(&self) -> Destination {
+        Destination::database()
     }
 }
 

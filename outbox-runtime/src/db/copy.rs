@@ -38,7 +38,7 @@ pub(crate) fn check_mark(is_copy: bool) -> Result<(), StoreError> {
 /// Fails unless this process may use a transport outside the database.
 pub(crate) fn check_transport(is_broker: bool) -> Result<(), StoreError> {
     let (problem, remedy) = match &*MODE {
-        Some(_) if !is_broker => ("a copy cannot publish to webhooks or undescribed routes", "remove those publishers"),
+        Some(_) if !is_broker => ("a copy cannot publish to webhooks or unknown destinations", "remove that publisher"),
         Some(mode) if mode != "own-broker" => (
             "an offline copy can only use the database transport",
             "if production does not use this broker, set `OUTBOX_COPY=own-broker`",

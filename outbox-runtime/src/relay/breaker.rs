@@ -1,6 +1,6 @@
-//! A circuit breaker for each of the publisher's routes.
+//! The publisher's circuit breaker.
 //!
-//! `Unavailable` opens the route's circuit. After a backoff, a single batch is sent as a probe, and any success closes
+//! `Unavailable` opens the circuit. After a backoff, a single batch is sent as a probe, and any success closes
 //! the circuit. Probes rotate through aggregate types and aggregates, so that a missing topic or one bad event is not
 //! mistaken for an outage. An event that keeps failing while others succeed is isolated in a hold.
 //!
@@ -38,7 +38,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
 pub(super) enum Failure {
     /// The event is at fault, and the attempt counts.
     Rejected,
-    /// The route works for other events. Retry this one after the delay without counting the attempt.
+    /// The broker works for other events. Retry this one after the delay without counting the attempt.
     Isolated(Duration),
     Outage(Outage),
 }
@@ -122,14 +122,14 @@ impl Breaker {
         self.open.as_ref().filter(|open| open.probe.is_none()).map(|open| open.probe_at)
     }
 
-    /// Cuts the current backoff short, because there is evidence that the route has recovered.
+    /// Cuts the current backoff short, because there is evidence that the broker has recovered.
     pub(super) fn probe_early(&mut self) {
         if let Some(open) = &mut self.open {
             open.probe_at = open.earliest_probe_at;
         }
     }
 
-    /// Returns when the route last failed, unless the circuit is closed.
+    /// Returns when the broker last failed, unless the circuit is closed.
     pub(super) fn failed_at(&self) -> Option<Instant> {
         self.open.as_ref().map(|open| open.failed_at)
     }

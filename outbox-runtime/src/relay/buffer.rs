@@ -25,12 +25,11 @@ pub(super) struct Buffer {
     queue_capacity: usize,
     max_batch_size: usize,
     queues: HashMap<SequenceKey, AggregateQueue>,
-    /// Indexed by route.
-    ready: Vec<ReadyList>,
+    ready: ReadyList,
     /// Each event that is queued, in flight, or waiting for its result to be stored.
     known: HashMap<Uuid, KnownEvent>,
-    /// The size of the events that are queued or in flight. Indexed by route.
-    bytes: Vec<usize>,
+    /// The size of the events that are queued or in flight.
+    bytes: usize,
     lanes: HashMap<i16, LaneLoad>,
     /// Events that the running read may return although they are finished.
     removed_since_read: HashSet<Uuid>,
@@ -44,25 +43,20 @@ pub(super) struct Buffer {
 #[derive(Debug)]
 struct KnownEvent {
     lane: i16,
-    route: usize,
     /// Zero once only the ID is in memory.
     bytes: usize,
 }
 
 impl KnownEvent {
-    /// Adds the event's size to its route's entry in `totals`.
-    fn charge(lane: i16, event: &BufferedEvent, totals: &mut [usize]) -> Self {
-        let (route, bytes) = (event.route(), event.envelope.memory_size());
-        if let Some(total) = totals.get_mut(route) {
-            *total += bytes;
-        }
-        Self { lane, route, bytes }
+    /// Adds the event's size to `total`.
+    fn charge(lane: i16, event: &BufferedEvent, total: &mut usize) -> Self {
+        let bytes = event.envelope.memory_size();
+        *total += bytes;
+        Self { lane, bytes }
     }
 
-    fn release(&mut self, totals: &mut [usize]) {
-        if let Some(total) = totals.get_mut(self.route) {
-            *total = total.saturating_sub(std::mem::take(&mut self.bytes));
-        }
+    fn release(&mut self, total: &mut usize) {
+        *total = total.saturating_sub(std::mem::take(&mut self.bytes));
     }
 }
 
@@ -99,25 +93,23 @@ struct LaneLoad {
 pub(super) struct QueueInfo {
     pub(super) is_full: bool,
     pub(super) is_truncated: bool,
-    pub(super) is_in_flight: bool,
-    /// The route of the first queued event.
-    pub(super) route: Option<usize>,
+    /// Whether an event of the aggregate is queued or in flight.
+    pub(super) is_active: bool,
 }
 
 impl Buffer {
-    pub(super) fn new(queue_capacity: usize, routes: usize, max_batch_size: usize) -> Self {
-        let ready = (0..routes).map(|_| ReadyList::default()).collect();
+    pub(super) fn new(queue_capacity: usize, max_batch_size: usize) -> Self {
         let (queue_capacity, max_batch_size) = (queue_capacity.max(1), max_batch_size.max(1));
-        Self { queue_capacity, max_batch_size, ready, bytes: vec![0; routes], ..Self::default() }
+        Self { queue_capacity, max_batch_size, ..Self::default() }
     }
 
     pub(super) fn len(&self) -> usize {
         self.known.len()
     }
 
-    /// Returns the size of the route's events that are queued or in flight.
-    pub(super) fn bytes(&self, route: usize) -> usize {
-        self.bytes.get(route).copied().unwrap_or(0)
+    /// Returns the size of the events that are queued or in flight.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(super) fn contains(&self, event_id: &Uuid) -> bool {
@@ -142,12 +134,9 @@ impl Buffer {
         self.lanes.iter().filter(|(_, load)| load.batches_in_flight > 0).map(|(lane, _)| *lane)
     }
 
-    /// Returns the key and length of each queue whose first event takes `route`, in arbitrary order.
-    pub(super) fn waiting_for(&self, route: usize) -> impl Iterator<Item = (&SequenceKey, usize)> {
-        self.queues
-            .iter()
-            .filter(move |(_, queue)| queue.route() == Some(route))
-            .map(|(key, queue)| (key, queue.events.len()))
+    /// Returns the key of each queue that has events, in arbitrary order.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = &SequenceKey> {
+        self.queues.iter().filter(|(_, queue)| !queue.events.is_empty()).map(|(key, _)| key)
     }
 
     /// Returns the lanes in which a queued event matches `predicate`.
@@ -159,8 +148,7 @@ impl Buffer {
         self.queues.get(key).map_or_else(QueueInfo::default, |queue| QueueInfo {
             is_full: queue.events.len() >= if queue.is_truncated { 1 } else { self.queue_capacity },
             is_truncated: queue.is_truncated,
-            is_in_flight: queue.is_in_flight,
-            route: queue.route(),
+            is_active: queue.is_in_flight || !queue.events.is_empty(),
         })
     }
 
@@ -185,7 +173,6 @@ impl Buffer {
     pub(super) fn replace(&mut self, key: SequenceKey, event: BufferedEvent) {
         let Some(queue) = self.queues.get_mut(&key) else { return };
         if let Some(queued) = queue.events.iter_mut().find(|queued| queued.id() == event.id()) {
-            queue.is_listed &= queued.route() == event.route();
             if let Some(known) = self.known.get_mut(&event.id()) {
                 known.release(&mut self.bytes);
                 *known = KnownEvent::charge(key.lane, &event, &mut self.bytes);
@@ -195,37 +182,30 @@ impl Buffer {
         }
     }
 
-    /// Takes the next batch for `route` from a lane that `may_publish` accepts.
+    /// Takes the next batch from a lane that `may_publish` accepts.
     ///
     /// Lanes take turns. If the batch is a probe, the aggregate with the lowest `probe_rank` is chosen instead.
     pub(super) fn next(
         &mut self,
-        route: usize,
         may_publish: impl Fn(i16) -> bool,
         probe_rank: Option<&impl Fn(&SequenceKey) -> (u64, u64)>,
     ) -> Option<(SequenceKey, Vec<BufferedEvent>)> {
         loop {
-            let ready = self.ready.get_mut(route)?;
             let key = match probe_rank {
-                None => ready.pop(&may_publish)?,
-                Some(rank) => ready.pop_min(|key| {
+                None => self.ready.pop(&may_publish)?,
+                Some(rank) => self.ready.pop_min(|key| {
                     let queue = self.queues.get(key).filter(|queue| !queue.is_in_flight && may_publish(key.lane))?;
-                    let first = queue.events.front()?;
-                    // A queue whose route changed comes first, so that it moves to the right list.
-                    Some(((first.route() == route).then(|| rank(key)), first.hold.is_some()))
+                    Some((rank(key), queue.events.front()?.hold.is_some()))
                 })?,
             };
             let Some(queue) = self.queues.get_mut(&key) else { continue };
             queue.is_listed = false;
-            let Some(first) = queue.events.front().filter(|first| first.route() == route && !queue.is_in_flight) else {
-                queue.list(key, &mut self.ready);
-                continue;
-            };
-            let limit = if first.is_batchable() { self.max_batch_size } else { 1 };
+            let Some(first) = queue.events.front().filter(|_| !queue.is_in_flight) else { continue };
+            let limit = if first.hold.is_none() { self.max_batch_size } else { 1 };
             let mut bytes = if limit > 1 && queue.events.len() > 1 { first.envelope.memory_size() } else { 0 };
             let can_follow = |event: &&BufferedEvent| {
                 bytes += event.envelope.memory_size();
-                event.is_batchable() && event.route() == route && bytes <= MAX_BATCH_BYTES
+                event.hold.is_none() && bytes <= MAX_BATCH_BYTES
             };
             let count = 1 + queue.events.iter().take(limit).skip(1).take_while(can_follow).count();
             queue.is_in_flight = true;
@@ -245,22 +225,20 @@ impl Buffer {
         for event in failed.into_iter().rev().filter(|event| self.known.contains_key(&event.id())) {
             queue.events.push_front(event);
         }
-        match queue.route().and_then(|route| self.ready.get_mut(route)) {
-            None => drop(self.queues.remove(&key)),
-            Some(ready) if has_failed && !queue.is_listed => {
-                queue.is_listed = true;
-                ready.failed.push_back(key);
-            }
-            Some(_) => queue.list(key, &mut self.ready),
+        if queue.events.is_empty() {
+            self.queues.remove(&key);
+        } else if has_failed && !queue.is_listed {
+            queue.is_listed = true;
+            self.ready.failed.push_back(key);
+        } else {
+            queue.list(key, &mut self.ready);
         }
     }
 
-    /// Restores the normal priority of the aggregates that failed during an outage of `route`.
-    pub(super) fn on_route_recovered(&mut self, route: usize) {
-        if let Some(ready) = self.ready.get_mut(route) {
-            for key in std::mem::take(&mut ready.failed) {
-                ready.push(key);
-            }
+    /// Restores the normal priority of the aggregates that failed during an outage.
+    pub(super) fn on_recovered(&mut self) {
+        for key in std::mem::take(&mut self.ready.failed) {
+            self.ready.push(key);
         }
     }
 
@@ -288,23 +266,21 @@ impl Buffer {
         evicted.pop_back()
     }
 
-    /// Shrinks the queues that wait for an unavailable `route` if they exceed `max_bytes`. Keeps the first events of
+    /// Shrinks the queues that wait for an unavailable broker if they exceed `max_bytes`. Keeps the first events of
     /// those with the lowest `probe_rank`, and at least one. Returns the last evicted event of each aggregate.
     pub(super) fn trim(
         &mut self,
-        route: usize,
         max_bytes: usize,
         probe_rank: impl Fn(&SequenceKey) -> (u64, u64),
     ) -> Vec<(SequenceKey, BufferedEvent)> {
         let size = |event: &BufferedEvent| self.known.get(&event.id()).map_or(0, |known| known.bytes);
-        let waiting = || self.queues.iter().filter(|(_, queue)| queue.route() == Some(route));
-        if self.bytes.iter().sum::<usize>() <= max_bytes
-            || waiting().flat_map(|(_, queue)| &queue.events).map(size).sum::<usize>() <= max_bytes
+        if self.bytes <= max_bytes
+            || self.queues.values().flat_map(|queue| &queue.events).map(size).sum::<usize>() <= max_bytes
         {
             return Vec::new();
         }
         let mut heads = Vec::new();
-        for (key, queue) in waiting() {
+        for (key, queue) in &self.queues {
             if let Some(first) = queue.events.front() {
                 heads.push(((queue.is_in_flight, probe_rank(key), first.id()), size(first), key.clone()));
             }
@@ -324,9 +300,7 @@ impl Buffer {
             };
             evicted.extend(last.map(|last| (key, last)));
         }
-        if let Some(ready) = self.ready.get_mut(route) {
-            ready.retain(|key| self.queues.contains_key(key));
-        }
+        self.ready.retain(|key| self.queues.contains_key(key));
         evicted
     }
 
@@ -364,9 +338,7 @@ impl Buffer {
         for event_id in evicted {
             self.forget(event_id);
         }
-        for ready in &mut self.ready {
-            ready.remove_lane(lane);
-        }
+        self.ready.remove_lane(lane);
         self.prefetches.retain(|key| key.lane != lane);
         self.drained.retain(|key, _| key.lane != lane);
         self.gaps.retain(|key| key.lane != lane);
@@ -477,23 +449,16 @@ impl Buffer {
 }
 
 impl AggregateQueue {
-    fn route(&self) -> Option<usize> {
-        self.events.front().map(BufferedEvent::route)
-    }
-
-    /// Adds the queue to its route's ready list if it can publish.
-    fn list(&mut self, key: SequenceKey, ready: &mut [ReadyList]) {
-        if !self.is_listed
-            && !self.is_in_flight
-            && let Some(ready) = self.route().and_then(|route| ready.get_mut(route))
-        {
+    /// Adds the queue to the ready list if it can publish.
+    fn list(&mut self, key: SequenceKey, ready: &mut ReadyList) {
+        if !self.is_listed && !self.is_in_flight && !self.events.is_empty() {
             self.is_listed = true;
             ready.push(key);
         }
     }
 }
 
-/// The aggregates that can publish on one route. Entries may be stale, so [`Buffer::next`] checks each again.
+/// The aggregates that can publish. Entries may be stale, so [`Buffer::next`] checks each again.
 #[derive(Debug, Default)]
 struct ReadyList {
     lanes: BTreeMap<i16, VecDeque<SequenceKey>>,

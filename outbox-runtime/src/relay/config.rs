@@ -104,7 +104,5 @@ impl RelayConfig {
 pub(super) struct Topology {
     pub(super) dialect: Dialect,
     pub(super) lanes: u16,
-    /// At least 1.
-    pub(super) routes: usize,
     pub(super) max_batch_size: usize,
 }

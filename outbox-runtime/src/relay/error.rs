@@ -6,7 +6,7 @@ pub(super) const TRANSPORT_REMEDY: &str =
     "that transport needs no relay. To move to a broker, run `outbox subscriptions close --reason TEXT` first";
 
 pub(super) const SERVICE_REMEDY: &str = "relays divide the events among themselves, so they must all use the same \
-    brokers and `outbox_name`. To switch, or to accept a broker that has lost its data, stop the relays that use \
+    broker and `outbox_name`. To switch, or to accept a broker that has lost its data, stop the relays that use \
     another one, run `outbox reset-owner --reason TEXT`, and then recover lost events with \
     `outbox verify --consumer NAME --repair --reason TEXT`";
 
@@ -23,7 +23,7 @@ pub enum RelayError {
     /// [`close_feed`](crate::admin::close_feed).
     #[error("{0}; {TRANSPORT_REMEDY}")]
     OtherTransport(String),
-    /// The outbox has another name or other destinations, so events would reach the wrong broker. See
+    /// The outbox has another name or another destination, so events would reach the wrong broker. See
     /// [`RelayBuilder::outbox_name`](crate::relay::RelayBuilder::outbox_name).
     #[error("{0}; {SERVICE_REMEDY}")]
     OtherService(String),

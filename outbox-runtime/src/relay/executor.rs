@@ -1,7 +1,6 @@
 //! Executes the state machine's commands against the database and the publisher.
 
 use std::{
-    panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -12,10 +11,10 @@ use tracing::{Instrument as _, Span};
 
 use super::{
     config::RelayConfig,
-    destinations::Destinations,
     error::{SERVICE_REMEDY, TRANSPORT_REMEDY},
+    identity::IdentityCheck,
     idle::IdleGate,
-    types::{Batch, Confirmation, Input, LeaseRenewal, Operation, Routed},
+    types::{Batch, Confirmation, Input, LeaseRenewal, Operation},
 };
 use crate::{
     db::{StoreError, pool::close_idle_connections, with_timeout},
@@ -28,13 +27,11 @@ use crate::{
             firing,
             holds::{self, Head},
             lanes::{Lanes, Lease, RelayReport},
-            payloads::Page,
-            pending::{self, PendingRow},
-            subscriptions,
+            pending, subscriptions,
         },
     },
     telemetry::{metrics, quiet, span},
-    transport::{PublishError, Publisher, Routes, publish_with_timeout},
+    transport::{PublishError, Publisher, publish_with_timeout},
 };
 
 /// The database side of a relay. It is not generic over the publisher, so it is compiled once.
@@ -44,8 +41,7 @@ pub(super) struct Executor {
     relay_id: String,
     config: RelayConfig,
     lanes: Lanes,
-    routes: Routes,
-    destinations: Arc<Destinations>,
+    identity: Arc<IdentityCheck>,
     /// When the database's settings last passed their check.
     settings_checked_at: Arc<Mutex<Option<Instant>>>,
     /// A copy of this executor that uses a single connection.
@@ -57,12 +53,11 @@ impl Executor {
         db: DatabaseConnection,
         relay_id: String,
         config: RelayConfig,
-        routes: Routes,
-        destinations: Arc<Destinations>,
+        identity: Arc<IdentityCheck>,
     ) -> Result<Self, StoreError> {
         let retention_ms = config.retention.policy.map(Retention::retention_ms);
         let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms)?;
-        Ok(Self { db, relay_id, config, lanes, routes, destinations, settings_checked_at: Arc::default(), idle: None })
+        Ok(Self { db, relay_id, config, lanes, identity, settings_checked_at: Arc::default(), idle: None })
     }
 
     /// Runs operations on `single` while the relay is idle.
@@ -148,7 +143,7 @@ impl Executor {
             }
             Operation::Scan(scan) => {
                 let rows = run_query(timeout, pending::scan(db, &scan.query).boxed()).await;
-                Input::Scanned(scan, rows.map(|rows| self.with_routes(rows, |row| Some(row))))
+                Input::Scanned(scan, rows)
             }
             Operation::CheckPredecessors(scan, rows, checks) => {
                 let result = run_query(timeout, pending::pending_predecessors(db, &checks).boxed()).await;
@@ -156,7 +151,7 @@ impl Executor {
             }
             Operation::Prefetch(prefetch) => {
                 let rows = run_query(timeout, pending::prefetch(db, &prefetch.query).boxed()).await;
-                Input::Prefetched(prefetch, rows.map(|rows| self.with_routes(rows, |row| Some(row))))
+                Input::Prefetched(prefetch, rows)
             }
             Operation::Complete { events, has_large_backlog } => {
                 let result = run_query(timeout, self.complete(&events, has_large_backlog).boxed()).await;
@@ -182,7 +177,7 @@ impl Executor {
             }
             Operation::PollHolds { leases, limit, max_bytes, after } => {
                 let page = run_query(timeout, holds::due(db, &leases, limit, max_bytes, after).boxed()).await;
-                Input::HoldsPolled(leases, page.map(|page| self.with_routes(page, |hold| hold.head.as_ref())))
+                Input::HoldsPolled(leases, page)
             }
         }
     }
@@ -203,7 +198,7 @@ impl Executor {
             }
             let conflict = match feed.find_conflict() {
                 Some(problem) => Some((problem, TRANSPORT_REMEDY)),
-                None => self.destinations.profile().compare(&self.db).await?.map(|problem| (problem, SERVICE_REMEDY)),
+                None => self.identity.profile().compare(&self.db).await?.map(|problem| (problem, SERVICE_REMEDY)),
             };
             if let Some((problem, remedy)) = conflict {
                 self.lanes.deregister().await?;
@@ -232,16 +227,6 @@ impl Executor {
         }
         Ok(())
     }
-
-    fn with_routes<T>(&self, page: Page<T>, row: impl Fn(&T) -> Option<&PendingRow>) -> Page<Routed<T>> {
-        let with_route = |item| {
-            let envelope = row(&item).filter(|row| !row.is_held).and_then(|row| row.event.as_ref().ok());
-            let route =
-                envelope.and_then(|envelope| catch_unwind(AssertUnwindSafe(|| self.routes.index_of(envelope))).ok());
-            (item, route)
-        };
-        Page { rows: page.rows.into_iter().map(with_route).collect(), is_truncated: page.is_truncated }
-    }
 }
 
 async fn run_query<T>(timeout: Duration, query: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
@@ -250,8 +235,8 @@ async fn run_query<T>(timeout: Duration, query: BoxFuture<'_, Result<T, StoreErr
 
 /// Publishes a batch. After a timeout, the whole batch counts as unacknowledged.
 pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: Duration, executor: &Executor) -> Input {
-    let (database, destinations) = (executor.database(), &executor.destinations);
-    if let Err(error) = destinations.check(batch.route, timeout).await {
+    let (database, identity) = (executor.database(), &executor.identity);
+    if let Err(error) = identity.check(timeout).await {
         return Input::Published(batch, 0, Err(error));
     }
     // Each event belongs to its own trace. The publisher's spans become children of the first.
@@ -282,7 +267,7 @@ pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: D
         );
     }
     if result.is_err() {
-        destinations.invalidate(batch.route);
+        identity.invalidate();
     }
     metrics::record_duration_in(database, metrics::PUBLISH_SECONDS, batch.started_at.elapsed());
     for event in batch.events.iter().take(acknowledged) {

@@ -13,10 +13,10 @@ use uuid::Uuid;
 
 use super::{
     config::{RelayConfig, Topology},
-    destinations::Destinations,
     driver::{Driver, Signals},
     error::RelayError,
     executor::Executor,
+    identity::IdentityCheck,
     settings::RelaySettings,
     state::RelayState,
     status::RelayStatus,
@@ -226,8 +226,8 @@ impl<P: Publisher> RelayBuilder<P> {
 
     /// Names the outbox after its service and environment, such as `shop-staging`. Defaults to none.
     ///
-    /// The first relay records its name and destinations in `outbox_owner`. Another relay starts only if it has the
-    /// same name and one of those destinations. A Kafka or Redis broker must also have the recorded identity, or it
+    /// The first relay records its name and destination in `outbox_owner`. Another relay starts only if it has the
+    /// same name and destination. A Kafka or Redis broker must also have the recorded identity, or it
     /// counts as unavailable. NATS, RabbitMQ and webhooks have no stable identity, so read the name from the same
     /// configuration as their address.
     ///
@@ -287,9 +287,6 @@ impl<P: Publisher> RelayBuilder<P> {
 
     /// Sets the maximum number of concurrent publishes, each for a different aggregate. Defaults to 256; 0 is treated
     /// as 1. A lower [`Publisher::max_in_flight`] takes precedence.
-    ///
-    /// One route of a [`Router`](crate::transport::Router) uses at most three quarters, so a hanging broker cannot
-    /// block the others.
     pub fn max_in_flight(mut self, events: usize) -> Self {
         self.config.max_in_flight = events.max(1);
         self
@@ -309,7 +306,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Sets the range of the exponential backoff for an unavailable broker. Defaults to 100 milliseconds and 30
     /// seconds.
     ///
-    /// The relay pauses the route and sends one probe after each delay. These failures do not count towards
+    /// The relay pauses publishing and sends one probe after each delay. These failures do not count towards
     /// [`retries`](Self::retries), so an outage never quarantines events.
     pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
         self.config.backoff_min = min;
@@ -436,18 +433,17 @@ impl<P: Publisher> RelayBuilder<P> {
         let RelayPool { db, single, in_use, closed: pool_closed } = RelayPool::new(&self.db);
         let lanes = Box::pin(check_outbox(&db)).await?;
         let schemas = Box::pin(quiet(pin_schemas(&db))).await?;
-        let routes = publisher.routes();
-        if routes.has_database() {
-            let problem = "the database transport needs no relay and cannot be combined with a broker; start only its \
-                           consumers, or publish only to brokers";
+        let destination = publisher.destination();
+        if destination.is_database() {
+            let problem = "the database transport needs no relay; start only its consumers";
             return Err(RelayError::InvalidConfig(problem.into()));
         }
-        copy::check_transport(routes.has_only_brokers())?;
+        copy::check_transport(destination.is_broker())?;
         if let Some(problem) = Box::pin(feed_state(&db)).await?.find_conflict() {
             return Err(RelayError::OtherTransport(problem));
         }
-        let destinations = Arc::new(Destinations::new(db.clone(), config.outbox_name.clone(), &routes));
-        if let Some(problem) = Box::pin(destinations.profile().claim_outbox(&db)).await? {
+        let identity = Arc::new(IdentityCheck::new(db.clone(), config.outbox_name.clone(), destination));
+        if let Some(problem) = Box::pin(identity.profile().claim_outbox(&db)).await? {
             return Err(RelayError::OtherService(problem));
         }
         config.database = Box::pin(quiet(database::label(&db))).await?;
@@ -461,9 +457,9 @@ impl<P: Publisher> RelayBuilder<P> {
         drop(listener);
 
         let max_batch_size = publisher.max_batch_size();
-        let topology = Topology { dialect: Dialect::of(&db)?, lanes, routes: routes.count(), max_batch_size };
+        let topology = Topology { dialect: Dialect::of(&db)?, lanes, max_batch_size };
         let state = RelayState::new(id.clone(), config.clone(), topology, Instant::now());
-        let executor = Executor::new(db.clone(), id.clone(), config.clone(), routes, Arc::clone(&destinations))?;
+        let executor = Executor::new(db.clone(), id.clone(), config.clone(), Arc::clone(&identity))?;
         let executor = Arc::new(executor.with_idle_pool(single));
         let (sender, status) = watch::channel(state.status(Instant::now()));
         let driver = Box::pin(Driver::register(state, Arc::clone(&executor), sender.clone(), gate.is_some())).await?;
@@ -473,7 +469,7 @@ impl<P: Publisher> RelayBuilder<P> {
         let signals = Signals::new(shutdown.clone(), notifications);
         let timers = TimerTask::spawn(db, shutdown.child_token(), move || Box::pin(Arc::clone(&executor).next_timer()));
         let task = tokio::spawn(async move {
-            let first_check = AbortOnDropHandle::new(tokio::spawn(destinations.check_all(publish_timeout)));
+            let first_check = AbortOnDropHandle::new(tokio::spawn(identity.check_at_startup(publish_timeout)));
             let _guards = (in_use, schemas, first_check);
             let result = driver.run(&publisher, publish_timeout, gate, signals).await;
             timers.stop().await;

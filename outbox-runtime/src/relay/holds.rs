@@ -13,7 +13,7 @@ use hashbrown::{HashMap, HashSet};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::types::{HoldWrite, Operation, PendingHold, Routed};
+use super::types::{HoldWrite, Operation, PendingHold};
 use crate::{
     backoff::FailureBackoff,
     store::outbox::{
@@ -286,8 +286,8 @@ impl Holds {
     }
 
     /// Requests the next page if this one was full.
-    pub(super) fn on_polled(&mut self, page: &Page<Routed<DueHold>>, now: Instant) {
-        if let Some((last, _)) = page.rows.last().filter(|_| page.is_truncated || page.rows.len() >= MAX_BATCH) {
+    pub(super) fn on_polled(&mut self, page: &Page<DueHold>, now: Instant) {
+        if let Some(last) = page.rows.last().filter(|_| page.is_truncated || page.rows.len() >= MAX_BATCH) {
             self.poll_cursor = Some((last.retry_at, last.event_id));
             self.request_poll(now);
         }

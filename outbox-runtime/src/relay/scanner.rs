@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::{
     config::RelayConfig,
     sequence_cache::LastSequenceCache,
-    types::{Prefetch, Routed, Scan},
+    types::{Prefetch, Scan},
 };
 use crate::{
     backoff::{Backoff, FailureBackoff},
@@ -222,11 +222,11 @@ impl Scanner {
     }
 
     /// Returns the lanes in which `page` may lack a pending predecessor of one of its events.
-    fn incomplete_lanes(&self, scan: &Scan, page: &Page<Routed<PendingRow>>) -> HashSet<i16> {
+    fn incomplete_lanes(&self, scan: &Scan, page: &Page<PendingRow>) -> HashSet<i16> {
         let mut lanes = HashSet::new();
         let mut counts = HashMap::<i16, usize>::new();
         let has_lane_limit = !scan.query.is_short && !self.has_shared_cursor();
-        for (row, _) in &page.rows {
+        for row in &page.rows {
             let count = counts.entry(row.lane).or_default();
             *count += 1;
             // A corrupt row could be the predecessor of any other.
@@ -241,11 +241,11 @@ impl Scanner {
 
     /// Returns the scanned events whose predecessor could be pending without having been read. The rows must be in
     /// [sequence order](sort_sequences).
-    pub(super) fn predecessor_checks(&self, scan: &Scan, page: &Page<Routed<PendingRow>>) -> Vec<PredecessorCheck> {
+    pub(super) fn predecessor_checks(&self, scan: &Scan, page: &Page<PendingRow>) -> Vec<PredecessorCheck> {
         let lanes = self.incomplete_lanes(scan, page);
         let mut last_scanned = HashMap::new();
         let mut checks = Vec::new();
-        for (row, _) in page.rows.iter().filter(|(row, _)| !row.is_held && lanes.contains(&row.lane)) {
+        for row in page.rows.iter().filter(|row| !row.is_held && lanes.contains(&row.lane)) {
             let Ok(envelope) = &row.event else { continue };
             let event = &envelope.context;
             let predecessor = event.aggregate_sequence - 1;
@@ -267,14 +267,14 @@ impl Scanner {
     }
 
     /// Advances the cursors past `page`, and removes the rows of lanes that were reset during the scan.
-    pub(super) fn advance(&mut self, scan: &Scan, page: &mut Page<Routed<PendingRow>>, now: Instant) -> ScanProgress {
+    pub(super) fn advance(&mut self, scan: &Scan, page: &mut Page<PendingRow>, now: Instant) -> ScanProgress {
         let hit_limit = has_hit_limit(scan, page);
         if page.is_truncated {
             self.read_size = (self.read_size / 2).max(page.rows.len() * 2).clamp(1, self.read_size);
         }
         let rows = &mut page.rows;
         let mut found = HashMap::<i16, (usize, i64)>::new();
-        for (row, _) in &*rows {
+        for row in &*rows {
             let (count, position) = found.entry(row.lane).or_default();
             *count += 1;
             *position = row.position.max(*position);
@@ -295,7 +295,7 @@ impl Scanner {
         let mut has_more = false;
         for (range, generation) in scan.query.lanes.iter().zip(&scan.generations) {
             if self.generation(range.lane) != *generation {
-                rows.retain(|(row, _)| row.lane != range.lane);
+                rows.retain(|row| row.lane != range.lane);
                 continue;
             }
             self.last_pass_id += 1;
@@ -339,7 +339,7 @@ impl Scanner {
         }
     }
 
-    /// Records that a row was skipped because its route is unavailable.
+    /// Records that a row was skipped because the broker is unavailable.
     pub(super) fn on_unavailable_row(&mut self, lane: i16) {
         if let Some(pass) = self.passes.get_mut(&lane) {
             pass.has_unavailable_rows = true;
@@ -370,21 +370,21 @@ impl Scanner {
     }
 }
 
-fn has_hit_limit(scan: &Scan, page: &Page<Routed<PendingRow>>) -> bool {
+fn has_hit_limit(scan: &Scan, page: &Page<PendingRow>) -> bool {
     page.is_truncated || page.rows.len() >= scan.query.limit
 }
 
 /// Puts the rows of each sequence in order. Usually they already are, and then the oldest rows stay first.
-pub(super) fn sort_sequences(rows: &mut [Routed<PendingRow>]) {
+pub(super) fn sort_sequences(rows: &mut [PendingRow]) {
     let is_sorted = {
         let mut last = HashMap::with_capacity(rows.len());
-        rows.iter().filter_map(|(row, _)| row.event.as_ref().ok()).all(|event| {
+        rows.iter().filter_map(|row| row.event.as_ref().ok()).all(|event| {
             let (key, sequence) = (event.context.ordering_key(), event.context.aggregate_sequence);
             last.insert((key.name, key.id), sequence) < Some(sequence)
         })
     };
     if !is_sorted {
-        rows.sort_by_key(|(row, _)| row.event.as_ref().map_or(0, |event| event.context.aggregate_sequence));
+        rows.sort_by_key(|row| row.event.as_ref().map_or(0, |event| event.context.aggregate_sequence));
     }
 }
 
@@ -417,7 +417,7 @@ struct Pass {
 }
 
 impl Pass {
-    /// Keeps the cursor at the end of the lane for a while if the pass skipped the backlog of an unavailable route.
+    /// Keeps the cursor at the end of the lane for a while if the pass skipped a backlog that cannot be published.
     /// Otherwise every commit would cause a scan of that backlog. A late commit waits at most a minute as a result.
     fn try_linger(&mut self, now: Instant) -> bool {
         let duration = (self.scan_time * 4).min(Duration::from_mins(1));
@@ -495,7 +495,7 @@ mod tests {
             let context = order(7, sequence);
             let event_id = context.event_id;
             let event = Ok(Envelope { context, event_type: "paid".into(), schema_version: 1, payload: ().into() });
-            (PendingRow { lane: 3, position, event_id, event, is_held: false, omitted_bytes: None }, None)
+            PendingRow { lane: 3, position, event_id, event, is_held: false, omitted_bytes: None }
         };
         let checked = |dialect, cursor, batch, is_truncated| {
             let now = Instant::now();

@@ -22,14 +22,14 @@ use super::{
     config::{RelayConfig, Topology},
     holds::Holds,
     leases::Leases,
-    limits::{Limits, PROBE_SEARCH_READS, Quota, RESERVED_HEADS, RouteCapacity},
+    limits::{Limits, OutageQuota, PROBE_SEARCH_READS},
     quarantine::HoldDecision,
     scanner::{ScanProgress, Scanner, sort_sequences},
-    standby::{MAX_PERIOD, Role, RouteHealth, Standby},
+    standby::{BrokerHealth, MAX_PERIOD, Role, Standby},
     status::RelayStatus,
     types::{
         Batch, BufferedEvent, Command, Confirmation, HoldInfo, HoldWrite, Input, LeaseRenewal, Operation, PendingHold,
-        Prefetch, Routed, Scan,
+        Prefetch, Scan,
     },
 };
 use crate::{
@@ -61,22 +61,20 @@ pub(super) struct RelayState {
     standby: Standby,
     scanner: Scanner,
     buffer: Buffer,
-    /// Indexed by route.
-    breakers: Vec<Breaker>,
+    breaker: Breaker,
     completions: Completions,
     holds: Holds,
 
     /// Commands that follow directly from an input.
     commands: VecDeque<Command>,
-    next_route: usize,
-    /// The remaining reads that may run while every circuit is open.
+    /// The remaining reads that may run while the circuit is open.
     probe_search_reads: u32,
-    /// Whether events were evicted because of their size since a route last recovered.
+    /// Whether events were evicted because of their size since the broker last recovered.
     has_trimmed: bool,
     /// When a graceful shutdown stops waiting for outstanding work.
     shutdown_deadline: Option<Instant>,
     fatal_error: Option<StoreError>,
-    /// The latest error that opened a circuit or kept it open.
+    /// The latest error that opened the circuit or kept it open.
     outage_error: Option<Arc<str>>,
 
     /// The counters and flags that cannot be derived from the components.
@@ -94,25 +92,24 @@ struct Admission {
 
 impl RelayState {
     pub(super) fn new(id: String, config: RelayConfig, topology: Topology, now: Instant) -> Self {
-        let Topology { dialect, lanes, routes, max_batch_size } = topology;
+        let Topology { dialect, lanes, max_batch_size } = topology;
         Self {
             id,
-            limits: Limits { fetch_size: config.fetch_size, bytes: config.max_buffer_bytes, routes },
+            limits: Limits { fetch_size: config.fetch_size, bytes: config.max_buffer_bytes },
             leases: Leases::new(&config, lanes, now),
             standby: Standby::new(config.lease),
             scanner: Scanner::new(&config, dialect, now),
-            buffer: Buffer::new(config.fetch_size / 4, routes, max_batch_size),
-            breakers: (0..routes).map(|_| Breaker::default()).collect(),
+            buffer: Buffer::new(config.fetch_size / 4, max_batch_size),
+            breaker: Breaker::default(),
             completions: Completions::new(config.fetch_size),
             holds: Holds::new(config.read_bytes(), now),
             commands: VecDeque::new(),
-            next_route: 0,
             probe_search_reads: 0,
             has_trimmed: false,
             shutdown_deadline: None,
             fatal_error: None,
             outage_error: None,
-            status: RelayStatus { running: true, routes, ..RelayStatus::default() },
+            status: RelayStatus { running: true, ..RelayStatus::default() },
             logged_corrupt: HashSet::new(),
             config,
         }
@@ -135,10 +132,10 @@ impl RelayState {
             self.holds.deadline(self.may_poll_holds(), now).filter(|_| self.may_update_holds()),
             self.may_read().then(|| self.scanner.scan_at()),
             self.shutdown_deadline,
+            // An overdue probe is waiting for an event to send.
+            self.breaker.probe_at().filter(|at| *at > now),
         ];
-        // An overdue probe is waiting for an event to send.
-        let probes = self.breakers.iter().filter_map(Breaker::probe_at).filter(|at| *at > now);
-        timers.into_iter().flatten().chain(probes).fold(now + self.config.lease, Instant::min)
+        timers.into_iter().flatten().fold(now + self.config.lease, Instant::min)
     }
 
     pub(super) fn handle(&mut self, mut input: Input, now: Instant) {
@@ -220,7 +217,7 @@ impl RelayState {
             lanes: self.leases.len(),
             in_memory: self.buffered_events(),
             failing: backoffs.iter().any(|backoff| backoff.is_retrying(self.config.lease, now)),
-            paused_routes: self.open_circuits(),
+            broker_unavailable: self.breaker.is_open(),
             standby,
             caught_up: self.status.caught_up
                 && !standby
@@ -238,7 +235,7 @@ impl RelayState {
 
     #[cfg(test)]
     pub(super) fn buffered_bytes(&self) -> usize {
-        (0..self.breakers.len()).map(|route| self.buffer.bytes(route)).sum()
+        self.buffer.bytes()
     }
 
     fn next_operation(&mut self, now: Instant) -> Option<Operation> {
@@ -256,7 +253,7 @@ impl RelayState {
     }
 
     fn is_idle(&self) -> bool {
-        self.publishes_in_flight() == 0 && !self.scanner.is_in_flight() && self.is_flushed()
+        self.breaker.in_flight() == 0 && !self.scanner.is_in_flight() && self.is_flushed()
     }
 
     fn is_flushed(&self) -> bool {
@@ -337,39 +334,41 @@ impl RelayState {
         self.leases.next_release(is_drained, now)
     }
 
-    fn route_health(&self, now: Instant) -> RouteHealth {
-        let mut health = RouteHealth::default();
-        for (route, breaker) in self.breakers.iter().enumerate() {
-            let Some(failed_at) = breaker.failed_at() else { continue };
-            // After a failure, the waiting events may briefly be out of the buffer.
-            let is_stalled = now < failed_at + self.config.lease / 3
-                || breaker.in_flight() > 0
-                || self.buffer.waiting_for(route).next().is_some();
-            health.unavailable += i64::from(is_stalled || now < failed_at + self.config.lease * MAX_PERIOD);
-            health.stalled += i64::from(is_stalled);
-            health.persistent += i64::from(is_stalled && breaker.is_persistent(&self.config, now));
+    fn broker_health(&self, now: Instant) -> BrokerHealth {
+        let Some(failed_at) = self.breaker.failed_at() else { return BrokerHealth::Available };
+        // After a failure, the waiting events may briefly be out of the buffer.
+        let is_stalled = now < failed_at + self.config.lease / 3
+            || self.breaker.in_flight() > 0
+            || self.buffer.waiting().next().is_some();
+        if is_stalled && self.breaker.is_persistent(&self.config, now) {
+            BrokerHealth::Persistent
+        } else if is_stalled {
+            BrokerHealth::Stalled
+        } else if now < failed_at + self.config.lease * MAX_PERIOD {
+            BrokerHealth::Unavailable
+        } else {
+            BrokerHealth::Available
         }
-        health
     }
 
     fn report(&self, now: Instant) -> RelayReport {
-        let (health, status) = (self.route_health(now), self.status(now));
-        let error = if health.stalled > 0 || status.standby {
+        let (health, status) = (self.broker_health(now), self.status(now));
+        let error = if health >= BrokerHealth::Stalled || status.standby {
             self.outage_error.as_deref()
         } else {
             status.last_error.as_deref().filter(|_| status.failing)
         };
         let error = error.map(str::to_owned);
-        RelayReport { is_standby: self.is_standby(), unavailable_routes: health.unavailable, error }
+        RelayReport { is_standby: self.is_standby(), is_broker_unavailable: health > BrokerHealth::Available, error }
     }
 
-    fn update_role(&mut self, best_peer: Option<i64>, now: Instant) {
-        let (previous, health) = (self.standby.role(), self.route_health(now));
-        self.standby.on_renewed(health, best_peer, now);
+    fn update_role(&mut self, has_healthy_peer: bool, now: Instant) {
+        let (previous, health) = (self.standby.role(), self.broker_health(now));
+        self.standby.on_renewed(health, has_healthy_peer, now);
         match (previous, self.standby.role()) {
             // The other relay may only have been the first to notice the end of an outage.
-            (Role::Active, Role::Suspect) => self.breakers.iter_mut().for_each(Breaker::probe_early),
-            (Role::Suspect, Role::Standby { until, .. }) => {
+            (Role::Active, Role::Suspect) => self.breaker.probe_early(),
+            (Role::Suspect, Role::Standby { until }) => {
                 let (error, retry_in) = (self.outage_error.as_deref(), until - now);
                 tracing::warn!(relay = %self.id, error, ?retry_in, "cannot publish; leaving lanes to other relays");
             }
@@ -389,7 +388,7 @@ impl RelayState {
         // A relay without lanes has only recovered once a claim succeeds.
         self.status.database_unavailable &= self.leases.len() == 0;
         self.status.live_relays = renewal.peers.live.cast_unsigned() + 1;
-        self.update_role(renewal.peers.min_unavailable_routes, now);
+        self.update_role(renewal.peers.healthy > 0, now);
         let was_draining: Vec<_> = self.leases.draining().collect();
         let is_standby = self.is_standby();
         self.leases.on_renewed(&renewal, is_standby, now);
@@ -448,9 +447,7 @@ impl RelayState {
         self.buffer.remove_lane(lane);
         self.completions.remove_lane(lane);
         self.holds.remove_lane(lane);
-        for breaker in &mut self.breakers {
-            breaker.remove_lane(lane);
-        }
+        self.breaker.remove_lane(lane);
     }
 
     /// Reads events again that have been queued for long, because they may have been erased meanwhile.
@@ -481,16 +478,8 @@ impl RelayState {
         self.scanner.wake(now);
     }
 
-    fn open_circuits(&self) -> usize {
-        self.breakers.iter().filter(|breaker| breaker.is_open()).count()
-    }
-
     fn high_watermark(&self) -> usize {
-        self.limits.high_watermark(self.leases.len(), self.open_circuits())
-    }
-
-    fn probe_candidates(&self, breaker: &Breaker) -> usize {
-        self.limits.probe_candidates(breaker.failing_aggregates())
+        self.limits.high_watermark(self.leases.len())
     }
 
     /// Returns whether the buffer has space, and further events could be published or used as probes.
@@ -500,21 +489,16 @@ impl RelayState {
         !self.is_stopping()
             && self.leases.active().next().is_some()
             && self.buffer.len().saturating_sub(acknowledged) <= self.high_watermark()
-            && self.available_bytes() <= self.limits.byte_watermark()
-            && (self.open_circuits() < self.breakers.len()
-                || self.probe_search_reads > 0
-                || self.buffer.len() < self.wanted_probe_candidates())
+            && if self.breaker.is_open() {
+                self.probe_search_reads > 0 || self.buffer.len() < self.wanted_probe_candidates()
+            } else {
+                self.buffer.bytes() <= self.limits.byte_watermark()
+            }
     }
 
-    /// Returns the size of the buffered events whose routes are available.
-    fn available_bytes(&self) -> usize {
-        let available = self.breakers.iter().enumerate().filter(|(_, breaker)| !breaker.is_open());
-        available.map(|(route, _)| self.buffer.bytes(route)).sum()
-    }
-
-    /// Returns how many events to buffer while every circuit is open. Further large events would only be evicted.
+    /// Returns how many events to buffer while the circuit is open. Further large events would only be evicted.
     fn wanted_probe_candidates(&self) -> usize {
-        if self.has_trimmed { 1 } else { self.breakers.iter().map(|breaker| self.probe_candidates(breaker)).sum() }
+        if self.has_trimmed { 1 } else { self.limits.probe_candidates(self.breaker.failing_aggregates()) }
     }
 
     fn may_read(&self) -> bool {
@@ -546,7 +530,7 @@ impl RelayState {
         self.report_database_error("read pending events", error);
     }
 
-    fn on_scanned(&mut self, scan: Scan, mut page: Page<Routed<PendingRow>>, now: Instant) {
+    fn on_scanned(&mut self, scan: Scan, mut page: Page<PendingRow>, now: Instant) {
         sort_sequences(&mut page.rows);
         let checks = self.scanner.predecessor_checks(&scan, &page);
         // Shutdown resets every lane, so none of the rows will be admitted.
@@ -560,7 +544,7 @@ impl RelayState {
     fn admit_scan(
         &mut self,
         scan: &Scan,
-        mut page: Page<Routed<PendingRow>>,
+        mut page: Page<PendingRow>,
         pending_predecessors: Vec<(Uuid, Uuid)>,
         now: Instant,
     ) {
@@ -582,7 +566,7 @@ impl RelayState {
         }
     }
 
-    fn on_prefetched(&mut self, prefetch: &Prefetch, page: Page<Routed<PendingRow>>, now: Instant) {
+    fn on_prefetched(&mut self, prefetch: &Prefetch, page: Page<PendingRow>, now: Instant) {
         let Prefetch { query, key, generation } = prefetch;
         if self.scanner.generation(key.lane) != *generation || !self.is_active(key.lane) {
             return self.scanner.finish_prefetch(key.lane, 0);
@@ -590,7 +574,7 @@ impl RelayState {
         let Page { mut rows, is_truncated } = page;
         let limit = if is_truncated { rows.len() } else { query.limit };
         // Only an unbroken continuation of the queue is safe without predecessor checks.
-        let consecutive = rows.iter().zip(query.after + 1..).take_while(|((row, _), sequence)| {
+        let consecutive = rows.iter().zip(query.after + 1..).take_while(|(row, sequence)| {
             !row.is_held && row.event.as_ref().is_ok_and(|event| event.context.aggregate_sequence == *sequence)
         });
         rows.truncate(consecutive.count());
@@ -604,11 +588,11 @@ impl RelayState {
     }
 
     /// Buffers the rows of one read. Once a row is deferred, so are the later rows of its aggregate.
-    fn admit(&mut self, rows: Vec<Routed<PendingRow>>, out_of_order: &HashSet<Uuid>, now: Instant) -> Admission {
-        let mut capacities = self.route_capacities();
+    fn admit(&mut self, rows: Vec<PendingRow>, out_of_order: &HashSet<Uuid>, now: Instant) -> Admission {
+        let mut quota = self.outage_quota();
         let mut admission = Admission::default();
         let mut deferred = HashSet::new();
-        for (PendingRow { lane, event_id, event, is_held, .. }, route) in rows {
+        for PendingRow { lane, event_id, event, is_held, .. } in rows {
             if self.buffer.is_duplicate(&event_id) {
                 continue;
             }
@@ -621,16 +605,16 @@ impl RelayState {
                 }
             };
             let key = SequenceKey::of(lane, &envelope.context);
-            let event = BufferedEvent { envelope, route, hold: None, read_at: now };
+            let event = BufferedEvent { envelope, hold: None, read_at: now };
             let is_out_of_order = out_of_order.contains(&event_id);
-            if is_out_of_order && !self.is_unavailable(event.route()) {
+            if is_out_of_order && !self.breaker.is_open() {
                 self.buffer.record_gap(&key);
             }
             let is_blocked = is_out_of_order
                 || deferred.contains(&key)
                 || self.holds.is_unwritten(&key)
                 || self.scanner.is_invalidated(&key);
-            if !is_held && self.try_make_space(&mut capacities, &key, event.route(), is_blocked) {
+            if !is_held && self.try_make_space(quota.as_mut(), &key, is_blocked) {
                 self.scanner.on_admitted(lane, &event.envelope.context);
                 self.buffer.insert(key, event);
                 admission.admitted += 1;
@@ -642,25 +626,22 @@ impl RelayState {
                 admission.deferred += 1;
             }
         }
-        let evicted = self.trim_unavailable_routes();
+        let evicted = self.trim_buffer();
         Admission { admitted: admission.admitted.saturating_sub(evicted), deferred: admission.deferred + evicted }
     }
 
-    fn is_unavailable(&self, route: usize) -> bool {
-        self.breakers.get(route).is_some_and(Breaker::is_open)
-    }
-
-    /// Limits each unavailable route to its share of the byte budget. Returns the number of evicted events.
+    /// Limits the size of the buffer while the circuit is open. Returns the number of evicted events.
     ///
     /// Events are admitted first and trimmed afterwards, so that better probe candidates replace those that failed.
-    fn trim_unavailable_routes(&mut self) -> usize {
+    fn trim_buffer(&mut self) -> usize {
+        if !self.breaker.is_open() {
+            return 0;
+        }
         let before = self.buffer.len();
-        for (route, breaker) in self.breakers.iter().enumerate().filter(|(_, breaker)| breaker.is_open()) {
-            for (key, last) in self.buffer.trim(route, self.limits.unavailable_bytes(), |key| breaker.probe_rank(key)) {
-                self.scanner.on_evicted(key.lane, &last.envelope.context);
-                self.scanner.on_unavailable_row(key.lane);
-                self.scanner.invalidate(key);
-            }
+        for (key, last) in self.buffer.trim(self.limits.unavailable_bytes(), |key| self.breaker.probe_rank(key)) {
+            self.scanner.on_evicted(key.lane, &last.envelope.context);
+            self.scanner.on_unavailable_row(key.lane);
+            self.scanner.invalidate(key);
         }
         let evicted = before - self.buffer.len();
         if evicted > 0 {
@@ -670,14 +651,8 @@ impl RelayState {
         evicted
     }
 
-    /// Reserves space for an event in its queue and on its route, or records why there is none.
-    fn try_make_space(
-        &mut self,
-        capacities: &mut [RouteCapacity],
-        key: &SequenceKey,
-        route: usize,
-        is_blocked: bool,
-    ) -> bool {
+    /// Reserves space for an event in its queue and in the quota, or records why there is none.
+    fn try_make_space(&mut self, quota: Option<&mut OutageQuota>, key: &SequenceKey, is_blocked: bool) -> bool {
         let queue = self.buffer.queue_info(key);
         if queue.is_truncated {
             self.scanner.on_unavailable_row(key.lane);
@@ -688,92 +663,49 @@ impl RelayState {
         if queue.is_full || is_blocked {
             return false;
         }
-        let is_stuck =
-            queue.route.and_then(|route| capacities.get(route)).is_some_and(RouteCapacity::is_limited_to_heads);
-        let has_space =
-            !is_stuck && self.try_reserve(capacities, key, route, queue.route.is_none() && !queue.is_in_flight);
+        let has_space = self.try_reserve(quota, key, !queue.is_active);
         if !has_space {
             self.scanner.on_unavailable_row(key.lane);
         }
         has_space
     }
 
-    fn try_reserve(&self, capacities: &mut [RouteCapacity], key: &SequenceKey, route: usize, is_head: bool) -> bool {
-        let is_failing_type = self.breakers.get(route).is_some_and(|breaker| breaker.is_failing_type(key));
-        capacities.get_mut(route).is_none_or(|capacity| capacity.try_reserve(&key.name, is_failing_type, is_head))
+    fn try_reserve(&self, quota: Option<&mut OutageQuota>, key: &SequenceKey, is_head: bool) -> bool {
+        quota.is_none_or(|quota| quota.try_reserve(&key.name, self.breaker.is_failing_type(key), is_head))
     }
 
-    fn route_capacities(&self) -> Vec<RouteCapacity> {
-        let capacity = |(route, breaker): (usize, &Breaker)| {
-            if !breaker.is_open() {
-                return RouteCapacity::new(Quota::Unlimited, HashSet::new());
-            }
-            let waiting = || self.buffer.waiting_for(route);
-            let quota = if self.breakers.len() == 1 {
-                Quota::Events(self.config.fetch_size.saturating_sub(self.buffer.len()))
-            } else {
-                Quota::Heads((self.probe_candidates(breaker) + RESERVED_HEADS).saturating_sub(waiting().count()))
-            };
-            RouteCapacity::new(quota, waiting().map(|(key, _)| Arc::clone(&key.name)).collect())
-        };
-        self.breakers.iter().enumerate().map(capacity).collect()
-    }
-
-    /// Returns whether the events of an unavailable route occupy space that other events need.
-    fn must_evict(&self, route: usize, outage: Outage) -> bool {
-        let Some(breaker) = self.breakers.get(route) else { return false };
-        let waiting = || self.buffer.waiting_for(route);
-        if self.breakers.len() == 1 {
-            // Keep the buffer through a short outage. Evict it once no buffered type is left to probe with.
-            return outage == Outage::ProbeFailed
-                && self.buffer.len() > self.high_watermark()
-                && waiting().all(|(key, _)| breaker.is_failing_type(key));
-        }
-        outage == Outage::Started
-            || (self.buffer.len() > self.config.fetch_size / 2 && waiting().any(|(_, length)| length > 1))
-            || waiting().count() > self.probe_candidates(breaker) + RESERVED_HEADS
+    /// Returns `None` while the circuit is closed.
+    fn outage_quota(&self) -> Option<OutageQuota> {
+        self.breaker.is_open().then(|| {
+            let types = self.buffer.waiting().map(|key| Arc::clone(&key.name)).collect();
+            OutageQuota::new(self.config.fetch_size.saturating_sub(self.buffer.len()), types)
+        })
     }
 }
 
 /// Publishing.
 impl RelayState {
-    fn publishes_in_flight(&self) -> usize {
-        self.breakers.iter().map(Breaker::in_flight).sum()
-    }
-
     fn next_batch(&mut self, now: Instant) -> Option<Batch> {
-        if self.is_stopping() {
-            return None;
-        }
-        let free = self.config.max_in_flight.saturating_sub(self.publishes_in_flight());
-        (0..self.breakers.len()).find_map(|_| {
-            let route = self.next_route;
-            self.next_route = (route + 1) % self.breakers.len();
-            self.next_batch_on(route, free, now)
-        })
-    }
-
-    fn next_batch_on(&mut self, route: usize, free_slots: usize, now: Instant) -> Option<Batch> {
-        let breaker = self.breakers.get_mut(route)?;
-        if !breaker.permits_publish(now) || !self.limits.has_publish_slot(breaker.in_flight(), free_slots) {
+        let (is_stopping, breaker) = (self.is_stopping(), &mut self.breaker);
+        if is_stopping || !breaker.permits_publish(now) || breaker.in_flight() >= self.config.max_in_flight {
             return None;
         }
         let probe_rank = breaker.is_open().then_some(|key: &SequenceKey| breaker.probe_rank(key));
-        let (key, events) = self.buffer.next(route, |lane| self.leases.may_publish(lane, now), probe_rank.as_ref())?;
+        let (key, events) = self.buffer.next(|lane| self.leases.may_publish(lane, now), probe_rank.as_ref())?;
         let lease = self.leases.get(key.lane)?;
         breaker.on_started(&key);
         if is_mutated(Mutation::CompleteBeforePublish) {
             self.acknowledge(&key, lease, &events, now);
         }
-        Some(Batch { key, lease, route, events, started_at: now })
+        Some(Batch { key, lease, events, started_at: now })
     }
 
     fn on_published(&mut self, batch: Batch, acknowledged: usize, result: Result<(), PublishError>, now: Instant) {
-        let Batch { key, lease, route, mut events, started_at } = batch;
+        let Batch { key, lease, mut events, started_at } = batch;
         let failed = events.split_off(acknowledged.min(events.len()));
 
-        // The result shows the state of the route even if the lease is stale.
-        let Some(breaker) = self.breakers.get_mut(route) else { return };
+        // The result shows the state of the broker even if the lease is stale.
+        let breaker = &mut self.breaker;
         let has_recovered = breaker.is_open() && acknowledged > 0;
         breaker.on_finished();
         if acknowledged > 0 {
@@ -782,12 +714,12 @@ impl RelayState {
         let failure =
             result.err().map(|error| (breaker.record_failure(&self.config, &key, &error, started_at, now), error));
         if has_recovered {
-            tracing::info!(relay = %self.id, route, "broker is available again");
-            self.buffer.on_route_recovered(route);
+            tracing::info!(relay = %self.id, "broker is available again");
+            self.buffer.on_recovered();
             if std::mem::take(&mut self.has_trimmed) {
                 self.holds.request_poll(now);
             }
-            self.standby.on_route_recovered();
+            self.standby.on_recovered();
             for lease in self.leases.active() {
                 self.scanner.rescan(lease.lane, now);
             }
@@ -798,7 +730,7 @@ impl RelayState {
             self.acknowledge(&key, lease, &events, now);
         }
         match failure {
-            Some((Failure::Outage(outage), error)) => return self.on_outage(key, route, failed, outage, &error, now),
+            Some((Failure::Outage(outage), error)) => return self.on_outage(key, failed, outage, &error, now),
             _ if !is_current => {}
             Some((Failure::Rejected, error)) => self.on_rejected(&key, &failed, &error),
             Some((Failure::Isolated(delay), error)) => self.on_isolated(&key, &failed, &error, delay),
@@ -809,12 +741,7 @@ impl RelayState {
                 }
             }
         }
-        let is_stuck = self.open_circuits() > 0
-            && self.buffer.queue_info(&key).route.is_some_and(|next| self.is_unavailable(next));
         self.buffer.finish_batch(key, Vec::new());
-        if is_stuck {
-            self.trim_unavailable_routes();
-        }
     }
 
     fn acknowledge(&mut self, key: &SequenceKey, lease: Lease, events: &[BufferedEvent], now: Instant) {
@@ -831,7 +758,6 @@ impl RelayState {
     fn on_outage(
         &mut self,
         key: SequenceKey,
-        route: usize,
         failed: Vec<BufferedEvent>,
         outage: Outage,
         error: &PublishError,
@@ -851,12 +777,12 @@ impl RelayState {
         };
         self.outage_error.clone_from(&self.status.last_error);
         if outage != Outage::AlreadyKnown {
-            tracing::warn!(relay = %self.id, route, reason, error, "publishing paused; retrying with backoff");
+            tracing::warn!(relay = %self.id, reason, error, "publishing paused; retrying with backoff");
             self.probe_search_reads = PROBE_SEARCH_READS;
         }
         if self.is_active(key.lane)
             && let Some(head) = failed.first()
-            && self.breakers.get_mut(route).is_some_and(|breaker| breaker.record_suspect(&self.config, &key, now))
+            && self.breaker.record_suspect(&self.config, &key, now)
         {
             let event_id = head.id();
             tracing::warn!(relay = %self.id, %event_id, error, "publish keeps failing; storing the event's error");
@@ -875,12 +801,15 @@ impl RelayState {
         if outage == Outage::ProbeFailed {
             // A slow probe can be in flight at every renewal.
             self.evict_expired(now);
+            // Keep the buffer through a short outage. Evict it once no buffered type is left to probe with.
+            if self.buffer.len() > self.high_watermark()
+                && self.buffer.waiting().all(|key| self.breaker.is_failing_type(key))
+            {
+                self.evict_lanes(self.buffer.waiting().map(|key| key.lane).collect::<BTreeSet<_>>(), now);
+                self.scanner.wake(now);
+            }
         }
-        if self.must_evict(route, outage) {
-            self.evict_lanes(self.buffer.waiting_for(route).map(|(key, _)| key.lane).collect::<BTreeSet<_>>(), now);
-            self.scanner.wake(now);
-        }
-        self.trim_unavailable_routes();
+        self.trim_buffer();
     }
 
     fn on_rejected(&mut self, key: &SequenceKey, failed: &[BufferedEvent], error: &PublishError) {
@@ -1003,12 +932,12 @@ impl RelayState {
         }
     }
 
-    fn on_holds_polled(&mut self, leases: &[Lease], result: Result<Page<Routed<DueHold>>, StoreError>, now: Instant) {
+    fn on_holds_polled(&mut self, leases: &[Lease], result: Result<Page<DueHold>, StoreError>, now: Instant) {
         let Some(page) = self.check_hold_result("read parked events", result, now) else { return };
         self.probe_search_reads = self.probe_search_reads.saturating_sub(1);
         self.holds.on_polled(&page, now);
-        let mut capacities = self.route_capacities();
-        for (due, route) in page.rows {
+        let mut quota = self.outage_quota();
+        for due in page.rows {
             let Some(&lease) = leases.iter().find(|lease| lease.lane == due.key.lane && self.is_active(lease.lane))
             else {
                 continue;
@@ -1021,20 +950,19 @@ impl RelayState {
                 Some(Err(corrupt)) => self.report_corrupt_event(event_id, &corrupt.problem),
                 Some(Ok(envelope)) => {
                     let hold = Some(HoldInfo { attempts, version: retry_at });
-                    let event = BufferedEvent { envelope, route, hold, read_at: now };
-                    let is_next_probe = event.envelope.event_type == SKIPPED_EVENT
-                        && self.breakers.get_mut(event.route()).is_some_and(|breaker| breaker.record_skip(&key));
+                    let event = BufferedEvent { envelope, hold, read_at: now };
+                    let is_next_probe = event.envelope.event_type == SKIPPED_EVENT && self.breaker.record_skip(&key);
                     if self.buffer.contains(&event_id) {
                         self.holds.track_head(event_id, key.clone());
                         self.buffer.replace(key, event);
-                    } else if is_next_probe || self.try_reserve(&mut capacities, &key, event.route(), true) {
+                    } else if is_next_probe || self.try_reserve(quota.as_mut(), &key, true) {
                         self.holds.track_head(event_id, key.clone());
                         self.buffer.insert(key, event);
                     }
                 }
             }
         }
-        self.trim_unavailable_routes();
+        self.trim_buffer();
     }
 
     fn on_heads_confirmed(&mut self, heads: Vec<(Head, Confirmation)>, result: Result<(), StoreError>, now: Instant) {
@@ -1100,11 +1028,11 @@ mod tests {
     #[test]
     fn queued_events_expire_even_while_the_database_is_unavailable() {
         let read_at = Instant::now();
-        let topology = Topology { dialect: Dialect::MySql, lanes: 1, routes: 1, max_batch_size: 1 };
+        let topology = Topology { dialect: Dialect::MySql, lanes: 1, max_batch_size: 1 };
         let mut state = RelayState::new("relay".into(), RelayConfig::default(), topology, read_at);
         let envelope = Envelope::new("card.charged", 1, serde_json::json!({}));
         let key = SequenceKey::of(0, &envelope.context);
-        state.buffer.insert(key, BufferedEvent { envelope, route: Some(0), hold: None, read_at });
+        state.buffer.insert(key, BufferedEvent { envelope, hold: None, read_at });
         for (age, expected) in [(MAX_BUFFER_AGE / 2, 1), (MAX_BUFFER_AGE, 0)] {
             state.handle(Input::Renewed(Err(StoreError::TimedOut(Duration::ZERO))), read_at + age);
             assert_eq!(state.buffered_events(), expected);
@@ -1114,7 +1042,7 @@ mod tests {
     #[test]
     fn hold_operations_wait_for_the_retry_of_a_failed_renewal() {
         let start = Instant::now();
-        let topology = Topology { dialect: Dialect::MySql, lanes: 1, routes: 1, max_batch_size: 1 };
+        let topology = Topology { dialect: Dialect::MySql, lanes: 1, max_batch_size: 1 };
         let mut state = RelayState::new("relay".into(), RelayConfig::default(), topology, start);
         // Handles an input, and returns whether a hold operation starts within the next second.
         let mut starts_hold_operation = |seconds, input| {

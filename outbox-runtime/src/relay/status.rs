@@ -23,11 +23,9 @@ pub struct RelayStatus {
     pub database_unavailable: bool,
     /// Whether the relay is retrying a failed read of pending events, or a failed write of publish results.
     pub failing: bool,
-    /// The publisher's number of routes. This is 1 unless it is a [`Router`](crate::transport::Router).
-    pub routes: usize,
-    /// The number of routes whose circuit breaker is open because the broker is unavailable.
-    pub paused_routes: usize,
-    /// Whether the relay leaves its lanes to relays that can reach more routes. It claims lanes again after 4 to 32
+    /// Whether publishing is paused because the broker is unavailable. The relay sends probes with backoff.
+    pub broker_unavailable: bool,
+    /// Whether the relay leaves its lanes to relays that can reach the broker. It claims lanes again after 4 to 32
     /// lease durations, or as soon as those relays fail too.
     pub standby: bool,
     /// The number of rejected publish attempts.
@@ -52,7 +50,7 @@ impl RelayStatus {
     /// Returns the result for liveness and readiness probes.
     ///
     /// A running relay is live. It is not ready during shutdown, while database operations fail, while it is on
-    /// [`standby`](Self::standby), or while events are waiting and every route is unavailable.
+    /// [`standby`](Self::standby), or while events are waiting and the broker is unavailable.
     pub fn health(&self) -> Health {
         let error = self.last_error.as_deref();
         if !self.running {
@@ -65,7 +63,7 @@ impl RelayStatus {
             Health::not_ready("database operations are failing", error)
         } else if self.standby {
             Health::not_ready("the relay has left its lanes to others", error)
-        } else if self.paused_routes > 0 && self.paused_routes == self.routes && self.in_memory > 0 {
+        } else if self.broker_unavailable && self.in_memory > 0 {
             Health::not_ready("the broker is unavailable", error)
         } else {
             Health::healthy()

@@ -40,7 +40,7 @@ pub(super) enum Operation {
     ReleaseLanes(Vec<Lease>),
 
     Scan(Scan),
-    CheckPredecessors(Scan, Page<Routed<PendingRow>>, Vec<PredecessorCheck>),
+    CheckPredecessors(Scan, Page<PendingRow>, Vec<PredecessorCheck>),
     Prefetch(Prefetch),
 
     Complete {
@@ -78,10 +78,10 @@ pub(super) enum Input {
     Claimed(Result<Vec<Lease>, StoreError>),
     LanesReleased(Vec<Lease>, Result<(), StoreError>),
 
-    Scanned(Scan, Result<Page<Routed<PendingRow>>, StoreError>),
+    Scanned(Scan, Result<Page<PendingRow>, StoreError>),
     /// Contains the `(event, predecessor)` pairs whose predecessor is pending.
-    PredecessorsChecked(Scan, Page<Routed<PendingRow>>, Result<Vec<(Uuid, Uuid)>, StoreError>),
-    Prefetched(Prefetch, Result<Page<Routed<PendingRow>>, StoreError>),
+    PredecessorsChecked(Scan, Page<PendingRow>, Result<Vec<(Uuid, Uuid)>, StoreError>),
+    Prefetched(Prefetch, Result<Page<PendingRow>, StoreError>),
 
     /// Contains the lanes that were still owned.
     Completed(Vec<LeasedEvent>, Result<Vec<i16>, StoreError>),
@@ -91,12 +91,8 @@ pub(super) enum Input {
     /// The lease is `None` once it is known to be stale.
     HoldReleased(Option<Lease>, SequenceKey, Result<ReleaseProgress, StoreError>),
     Swept(Vec<Lease>, Result<u64, StoreError>),
-    HoldsPolled(Vec<Lease>, Result<Page<Routed<DueHold>>, StoreError>),
+    HoldsPolled(Vec<Lease>, Result<Page<DueHold>, StoreError>),
 }
-
-/// A row and the publisher's route for its event. The route is `None` if routing panicked or the row has no event to
-/// publish.
-pub(super) type Routed<T> = (T, Option<usize>);
 
 #[derive(Debug)]
 pub(super) struct LeaseRenewal {
@@ -109,8 +105,6 @@ pub(super) struct LeaseRenewal {
 #[derive(Debug)]
 pub(super) struct BufferedEvent {
     pub(super) envelope: Envelope,
-    /// `None` if routing panicked. Publishing then panics too, which counts as a rejection.
-    pub(super) route: Option<usize>,
     /// Set if the event is the head of a hold.
     pub(super) hold: Option<HoldInfo>,
     pub(super) read_at: Instant,
@@ -125,17 +119,9 @@ impl BufferedEvent {
         self.envelope.context.aggregate_sequence
     }
 
-    pub(super) fn route(&self) -> usize {
-        self.route.unwrap_or(0)
-    }
-
     /// Returns the number of earlier attempts that were rejected.
     pub(super) fn attempts(&self) -> u32 {
         self.hold.map_or(0, |hold| hold.attempts)
-    }
-
-    pub(super) fn is_batchable(&self) -> bool {
-        self.hold.is_none() && self.route.is_some()
     }
 
     pub(super) fn to_head(&self, key: &SequenceKey, lease: Lease) -> Head {
@@ -150,12 +136,11 @@ pub(super) struct HoldInfo {
     pub(super) version: DateTime<Utc>,
 }
 
-/// Events of one aggregate that take the same route, in sequence order.
+/// Events of one aggregate, in sequence order.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) key: SequenceKey,
     pub(super) lease: Lease,
-    pub(super) route: usize,
     pub(super) events: Vec<BufferedEvent>,
     pub(super) started_at: Instant,
 }

@@ -155,8 +155,8 @@ impl<P: Publisher> Replay<P> {
             return Err(ReplayError::InvalidConfig("the publish timeout must be greater than zero".into()));
         }
         check_outbox(&db).await?;
-        if !publisher.routes().is_database() {
-            copy::check_transport(publisher.routes().has_only_brokers())?;
+        if !publisher.destination().is_database() {
+            copy::check_transport(publisher.destination().is_broker())?;
         }
         Schema::Outbox.check_settings(&db).await?;
         let point = match start {

@@ -106,9 +106,8 @@ pub(crate) fn handler_error(text: String, safe: Option<&str>) -> String {
 
 /// Recognizes the library's explanations. One that is missing here is merely hidden.
 fn is_library_error(error: &str) -> bool {
-    const STARTS: [&str; 10] = [
+    const STARTS: [&str; 9] = [
         "a procedure committed the handler's transaction",
-        "an earlier event is missing, and `Router",
         "event was not produced by an outbox",
         "received sequence ",
         "the consumer does not accept producer `",

@@ -31,8 +31,7 @@ pub trait Transport: Send {
     /// Returns an error if the configuration or the name is invalid.
     fn source(&self, consumer: &str) -> Result<Self::Source, BoxError>;
 
-    /// Applies `map` to the publisher, to set its options or to wrap it, for example in a
-    /// [`Router`](crate::transport::Router).
+    /// Applies `map` to the publisher, to set its options or to wrap it.
     fn map_publisher<P, F>(self, map: F) -> impl Transport<Publisher = P, Source = Self::Source>
     where
         Self: Sized,

@@ -4,22 +4,18 @@
 // The `transport` feature compiles this module without a database, so its code may import only `event`.
 
 mod decode;
+mod destination;
 mod error;
 mod factory;
 mod publisher;
-mod router;
-mod routes;
 mod source;
 mod timeout;
 
 pub use decode::decode_message;
+pub use destination::Destination;
 pub use error::{PublishError, SourceError};
 pub use factory::Transport;
 pub use publisher::{BoxPublisher, Publisher};
-pub use router::Router;
-#[cfg(feature = "_database")]
-pub(crate) use routes::Destination;
-pub use routes::Routes;
 pub use source::{ConsumerInfo, Incoming, Lag, LagFuture, Source, StartFrom};
 pub(crate) use timeout::publish_with_timeout;
 

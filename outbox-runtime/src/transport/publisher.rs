@@ -4,7 +4,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 
-use super::{error::PublishError, routes::Routes};
+use super::{destination::Destination, error::PublishError};
 use crate::event::Envelope;
 
 /// Publishes events to a broker.
@@ -79,14 +79,12 @@ pub trait Publisher: Send + Sync + 'static {
         1
     }
 
-    /// Returns the destinations that can fail independently. Defaults to a single one. An adapter can describe it
-    /// with [`Routes::broker`].
+    /// Describes where the events go. Defaults to an unknown destination; an adapter should use [`Destination::broker`].
     ///
-    /// A wrapper should forward this, in case it contains a [`Router`](crate::transport::Router). Otherwise every event
-    /// still reaches the right broker, but an outage of one broker can delay the others. A wrapper of the
-    /// database transport must forward it, or a service takes it for a broker and starts a relay.
-    fn routes(&self) -> Routes {
-        Routes::single()
+    /// A wrapper should forward this. A wrapper of the database transport must forward it, or a service takes it for a
+    /// broker and starts a relay.
+    fn destination(&self) -> Destination {
+        Destination::default()
     }
 
     /// Returns the client's own timeout for a publish, if it has one.
@@ -132,7 +130,7 @@ trait DynPublisher: Send + Sync {
     fn publish<'p>(&'p self, event: &'p Envelope) -> BoxFuture<'p, Result<(), PublishError>>;
     fn publish_batch<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)>;
     fn max_batch_size(&self) -> usize;
-    fn routes(&self) -> Routes;
+    fn destination(&self) -> Destination;
     fn client_timeout(&self) -> Option<Duration>;
     fn max_in_flight(&self) -> Option<usize>;
 }
@@ -147,8 +145,8 @@ impl<P: Publisher> DynPublisher for P {
     fn max_batch_size(&self) -> usize {
         Publisher::max_batch_size(self)
     }
-    fn routes(&self) -> Routes {
-        Publisher::routes(self)
+    fn destination(&self) -> Destination {
+        Publisher::destination(self)
     }
     fn client_timeout(&self) -> Option<Duration> {
         Publisher::client_timeout(self)
@@ -168,8 +166,8 @@ impl Publisher for BoxPublisher {
     fn max_batch_size(&self) -> usize {
         self.0.max_batch_size()
     }
-    fn routes(&self) -> Routes {
-        self.0.routes()
+    fn destination(&self) -> Destination {
+        self.0.destination()
     }
     fn client_timeout(&self) -> Option<Duration> {
         self.0.client_timeout()
@@ -192,8 +190,8 @@ impl<P: Publisher> Publisher for Arc<P> {
     fn max_batch_size(&self) -> usize {
         P::max_batch_size(self)
     }
-    fn routes(&self) -> Routes {
-        P::routes(self)
+    fn destination(&self) -> Destination {
+        P::destination(self)
     }
     fn client_timeout(&self) -> Option<Duration> {
         P::client_timeout(self)

@@ -8,7 +8,7 @@ use aws_sdk_sqs::types::SendMessageBatchRequestEntry;
 use outbox_runtime::{
     BoxError, Envelope,
     event::CloudEvents,
-    transport::{PublishError, Publisher, Routes},
+    transport::{Destination, PublishError, Publisher},
 };
 use tokio::{
     sync::{Mutex, oneshot},
@@ -186,8 +186,8 @@ impl Publisher for AwsPublisher {
         Some(TIMEOUT)
     }
 
-    fn routes(&self) -> Routes {
-        Routes::broker(if self.resource.is_topic() { "SNS" } else { "SQS" }, Some(&self.resource.to_string()))
+    fn destination(&self) -> Destination {
+        Destination::broker(if self.resource.is_topic() { "SNS" } else { "SQS" }, Some(&self.resource.to_string()))
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 use outbox_runtime::{
     Envelope,
     event::{CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher, Routes},
+    transport::{Destination, PublishError, Publisher},
 };
 use rdkafka::{
     ClientConfig,
@@ -21,7 +21,7 @@ use rdkafka::{
 use tokio::sync::oneshot;
 
 use super::topics::Topics;
-use crate::{destination::Destination, error::BrokerError};
+use crate::{address::Address, error::BrokerError};
 
 /// Must be shorter than the relay's default publish timeout of 10 seconds.
 const DEFAULT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -61,7 +61,7 @@ pub struct KafkaPublisher {
     /// Sends one message per batch, within half of the timeout. Its client is created on first use.
     unbatched: ReplaceableProducer,
     timeout: Duration,
-    topic: Destination,
+    topic: Address,
     topics: Topics,
     format: CloudEvents,
 }
@@ -120,7 +120,7 @@ impl KafkaPublisher {
             batching,
             unbatched: ReplaceableProducer::new(unbatched),
             timeout,
-            topic: Destination::default(),
+            topic: Address::default(),
             topics,
             format: CloudEvents::default(),
         })
@@ -128,14 +128,14 @@ impl KafkaPublisher {
 
     /// Sets a function that selects the topic by ordering key. Defaults to `outbox` for all events.
     pub fn topic(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
-        self.topic = Destination::per_key(name);
+        self.topic = Address::per_key(name);
         self
     }
 
     /// Sets one topic for all events. Unlike with [`topic`](Self::topic), a relay can then detect another
     /// service that publishes the same outbox under a different name.
     pub fn fixed_topic(mut self, name: impl Into<String>) -> Self {
-        self.topic = Destination::fixed(name.into());
+        self.topic = Address::fixed(name.into());
         self
     }
 
@@ -246,9 +246,9 @@ impl Publisher for KafkaPublisher {
         Some(self.timeout)
     }
 
-    fn routes(&self) -> Routes {
+    fn destination(&self) -> Destination {
         let (producer, timeout) = (Arc::clone(&self.batching), self.timeout / 2);
-        Routes::broker("Kafka", self.topic.fixed_name()).identified_by(move || cluster_id(producer.get(), timeout))
+        Destination::broker("Kafka", self.topic.fixed_name()).identified_by(move || cluster_id(producer.get(), timeout))
     }
 }
 

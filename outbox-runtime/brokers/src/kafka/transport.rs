@@ -6,7 +6,7 @@ use outbox_runtime::{BoxError, transport::Transport};
 use rdkafka::ClientConfig;
 
 use super::{publisher::KafkaPublisher, source::KafkaSource};
-use crate::destination::DEFAULT_DESTINATION;
+use crate::address::DEFAULT_DESTINATION;
 
 /// Creates the [`KafkaPublisher`] and the [`KafkaSource`]s of a service.
 #[derive(Clone)]

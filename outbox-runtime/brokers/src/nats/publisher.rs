@@ -15,11 +15,11 @@ use async_nats::{
 use outbox_runtime::{
     Envelope,
     event::{CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher, Routes},
+    transport::{Destination, PublishError, Publisher},
 };
 
 use super::stream::{CREATE_TIMEOUT, LazyStream};
-use crate::{destination::Destination, partition::partition_of, percent};
+use crate::{address::Address, partition::partition_of, percent};
 
 /// Applies separately to the send and the acknowledgement. The sum must be shorter than the relay's default publish
 /// timeout of 10 seconds.
@@ -56,7 +56,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub struct NatsPublisher {
     client: Client,
     context: Context,
-    subject: Destination,
+    subject: Address,
     format: CloudEvents,
     lazy_stream: Option<Arc<LazyStream>>,
 }
@@ -65,13 +65,13 @@ impl NatsPublisher {
     /// Creates a publisher that uses `client`. The client reconnects automatically.
     pub fn new(client: Client) -> Self {
         let context = ContextBuilder::new().timeout(TIMEOUT).build(client.clone());
-        Self { client, context, subject: Destination::default(), format: CloudEvents::default(), lazy_stream: None }
+        Self { client, context, subject: Address::default(), format: CloudEvents::default(), lazy_stream: None }
     }
 
     /// Sets one subject prefix for all events. Unlike with [`subject`](Self::subject), a relay can then detect another
     /// service that publishes the same outbox under a different name.
     pub fn fixed_subject(mut self, name: impl Into<String>) -> Self {
-        self.subject = Destination::fixed(name.into());
+        self.subject = Address::fixed(name.into());
         self
     }
 
@@ -82,7 +82,7 @@ impl NatsPublisher {
 
     /// Sets a function that selects the subject prefix by ordering key. Defaults to `outbox` for all events.
     pub fn subject(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
-        self.subject = Destination::per_key(name);
+        self.subject = Address::per_key(name);
         self
     }
 
@@ -125,8 +125,8 @@ impl Publisher for NatsPublisher {
         Some(2 * TIMEOUT + if self.lazy_stream.is_some() { CREATE_TIMEOUT } else { Duration::ZERO })
     }
 
-    fn routes(&self) -> Routes {
-        Routes::broker("NATS", self.subject.fixed_name())
+    fn destination(&self) -> Destination {
+        Destination::broker("NATS", self.subject.fixed_name())
     }
 }
 

@@ -39,7 +39,7 @@ use super::{
     stream::LazyStream,
 };
 use crate::{
-    attribute::attribute_name, destination::DEFAULT_DESTINATION, group::Group, partition::PARTITIONS, percent,
+    address::DEFAULT_DESTINATION, attribute::attribute_name, group::Group, partition::PARTITIONS, percent,
     resumable::ResumableFuture,
 };
 

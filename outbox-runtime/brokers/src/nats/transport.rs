@@ -6,7 +6,7 @@ use async_nats::{Client, ConnectError, ConnectOptions, jetstream::stream::Config
 use outbox_runtime::{BoxError, transport::Transport};
 
 use super::{connection::connect_nats, publisher::NatsPublisher, source::NatsSource, stream::LazyStream};
-use crate::destination::DEFAULT_DESTINATION;
+use crate::address::DEFAULT_DESTINATION;
 
 /// Creates the [`NatsPublisher`] and the [`NatsSource`]s of a service.
 ///

@@ -16,11 +16,11 @@ use lapin::{
 use outbox_runtime::{
     BoxError, Envelope,
     event::{CloudEventMessage, CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher, Routes},
+    transport::{Destination, PublishError, Publisher},
 };
 
 use super::connection::{RabbitConnector, is_precondition_failed};
-use crate::{destination::Destination, partition::partition_of};
+use crate::{address::Address, partition::partition_of};
 
 /// The AMQP delivery mode that makes durable queues write a message to disk.
 const PERSISTENT: u8 = 2;
@@ -49,7 +49,7 @@ const MAX_CHANNELS: usize = 256;
 #[doc(alias("AMQP", "RabbitMQ"))]
 pub struct RabbitPublisher {
     connector: RabbitConnector,
-    exchange: Destination,
+    exchange: Address,
     format: CloudEvents,
     max_message_size: usize,
     pool: tokio::sync::Mutex<Option<Arc<ChannelPool>>>,
@@ -111,7 +111,7 @@ impl Drop for PublishGuard<'_> {
 impl RabbitPublisher {
     /// Creates a publisher. Connects on the first publish.
     pub fn new(connector: RabbitConnector) -> Self {
-        let (exchange, format, pool) = (Destination::default(), CloudEvents::default(), tokio::sync::Mutex::default());
+        let (exchange, format, pool) = (Address::default(), CloudEvents::default(), tokio::sync::Mutex::default());
         Self { connector, exchange, format, max_message_size: DEFAULT_MAX_MESSAGE_SIZE, pool }
     }
 
@@ -119,14 +119,14 @@ impl RabbitPublisher {
     ///
     /// Each exchange is declared as durable and direct, and its name is limited to 255 bytes.
     pub fn exchange(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
-        self.exchange = Destination::per_key(name);
+        self.exchange = Address::per_key(name);
         self
     }
 
     /// Sets one exchange for all events. Unlike with [`exchange`](Self::exchange), a relay can then detect another
     /// service that publishes the same outbox under a different name.
     pub fn fixed_exchange(mut self, name: impl Into<String>) -> Self {
-        self.exchange = Destination::fixed(name.into());
+        self.exchange = Address::fixed(name.into());
         self
     }
 
@@ -235,8 +235,8 @@ impl Publisher for RabbitPublisher {
         Some(MAX_CHANNELS)
     }
 
-    fn routes(&self) -> Routes {
-        Routes::broker("RabbitMQ", self.exchange.fixed_name())
+    fn destination(&self) -> Destination {
+        Destination::broker("RabbitMQ", self.exchange.fixed_name())
     }
 }
 

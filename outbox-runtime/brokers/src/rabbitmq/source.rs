@@ -29,8 +29,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::connection::{RabbitConnector, is_access_refused, is_precondition_failed, with_timeout};
 use crate::{
-    attribute::attribute_name, destination::DEFAULT_DESTINATION, error::BrokerError, group::Group,
-    partition::PARTITIONS, resumable::ResumableFuture,
+    address::DEFAULT_DESTINATION, attribute::attribute_name, error::BrokerError, group::Group, partition::PARTITIONS,
+    resumable::ResumableFuture,
 };
 
 /// Receives events from RabbitMQ. The instances of a consumer form a [group](Self::group) and share a set of

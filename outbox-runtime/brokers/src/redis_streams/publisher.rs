@@ -9,7 +9,7 @@ use std::{
 use outbox_runtime::{
     BoxError, Envelope,
     event::{CloudEvents, OrderingKey},
-    transport::{PublishError, Publisher, Routes},
+    transport::{Destination, PublishError, Publisher},
 };
 use redis::{Cmd, RedisError, RedisResult};
 use tokio::sync::OnceCell;
@@ -19,7 +19,7 @@ use super::{
     connection::{Connection, RedisConnector},
     keys::{identity_key, stream_key},
 };
-use crate::{destination::Destination, partition::partition_of};
+use crate::{address::Address, partition::partition_of};
 
 /// Applies separately to connecting and to the response. The sum must be shorter than the relay's default publish
 /// timeout of 10 seconds.
@@ -54,7 +54,7 @@ const DEFAULT_MAX_MESSAGE_SIZE: usize = 512 << 20;
 pub struct RedisPublisher {
     connector: RedisConnector,
     connection: Arc<Mutex<Arc<LazyConnection>>>,
-    stream: Destination,
+    stream: Address,
     format: CloudEvents,
     max_len: Option<usize>,
     min_replicas: usize,
@@ -69,7 +69,7 @@ impl RedisPublisher {
         Self {
             connector: connector.into(),
             connection: Arc::default(),
-            stream: Destination::default(),
+            stream: Address::default(),
             format: CloudEvents::default(),
             max_len: None,
             min_replicas: 0,
@@ -103,14 +103,14 @@ impl RedisPublisher {
     /// Sets a function that selects the stream name by ordering key, without braces or partition. Defaults to `outbox`
     /// for all events.
     pub fn stream(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
-        self.stream = Destination::per_key(name);
+        self.stream = Address::per_key(name);
         self
     }
 
     /// Sets one stream name for all events. Unlike with [`stream`](Self::stream), a relay can then detect another
     /// service that publishes the same outbox under a different name.
     pub fn fixed_stream(mut self, name: impl Into<String>) -> Self {
-        self.stream = Destination::fixed(name.into());
+        self.stream = Address::fixed(name.into());
         self
     }
 
@@ -287,9 +287,9 @@ impl Publisher for RedisPublisher {
         (self.min_replicas > 0).then_some(16)
     }
 
-    fn routes(&self) -> Routes {
+    fn destination(&self) -> Destination {
         let publisher = self.clone();
-        Routes::broker("Redis", self.stream.fixed_name()).identified_by(move || publisher.clone().identify())
+        Destination::broker("Redis", self.stream.fixed_name()).identified_by(move || publisher.clone().identify())
     }
 }
 

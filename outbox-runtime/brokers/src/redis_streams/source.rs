@@ -19,7 +19,7 @@ use super::{
     keys::GroupKeys,
     reader::{Entry, Reader, leave_group},
 };
-use crate::{attribute::attribute_name, destination::DEFAULT_DESTINATION, group::Group, resumable::ResumableFuture};
+use crate::{address::DEFAULT_DESTINATION, attribute::attribute_name, group::Group, resumable::ResumableFuture};
 
 /// Receives events from Redis Streams. The instances of a consumer form a [group](Self::group) and share the
 /// events.

@@ -198,9 +198,7 @@ impl Verify {
         };
         let (mut scans, mut capacity, selects_all) = (Vec::new(), MAX_CANDIDATES, self.aggregate_types.is_empty());
         for prefix in &selected {
-            let is_routed = selects_all
-                && origins.iter().any(|origin| origin.has_several_destinations && origin.stored.contains_key(prefix));
-            let reader = Reader::new(&subject.record, prefix, received.contains(prefix), is_routed);
+            let reader = Reader::new(&subject.record, prefix, received.contains(prefix));
             let mut scan = Scan::new(subject, &origins, prefix, reader, capacity);
             Box::pin(scan.run(&mut report, &on_page)).await?;
             capacity -= scan.undecided().len();

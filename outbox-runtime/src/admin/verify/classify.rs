@@ -42,8 +42,6 @@ pub(super) enum Finding {
     Unhandled,
     /// The evidence has been deleted.
     Expired,
-    /// The event may have gone to a destination that the consumer does not read.
-    Elsewhere,
 }
 
 /// The weakest guarantees that a consumer has run with, for the sequences of one producer and name.
@@ -52,8 +50,6 @@ pub(super) struct Reader<'a> {
     record: &'a Record,
     /// Whether it has received any of these events, or handles every type. Otherwise it needs only handled ones.
     needs_all_types: bool,
-    /// Whether it may read only some of their destinations.
-    is_routed: bool,
     /// It does not need the events that were published before this time, even if they follow its start.
     joined_at: Option<DateTime<Utc>>,
     /// It has omitted these sequences until this time.
@@ -62,7 +58,7 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(record: &'a Record, (producer_id, name): &Prefix, is_received: bool, is_routed: bool) -> Self {
+    pub(super) fn new(record: &'a Record, (producer_id, name): &Prefix, is_received: bool) -> Self {
         let added_at = record.reads_since(name).filter(|_| !record.has_always_read(name));
         let Record { policy, start, created_at, .. } = *record;
         let is_partial = record.accepts_partial_history || (record.is_projection && record.catch_up.logs.is_empty());
@@ -70,7 +66,7 @@ impl<'a> Reader<'a> {
         let joined_at = policy.joined_at.map(|at| if Some(at) == start { at.max(created_at) } else { at });
         let settled = record.settled.get(&format!("{producer_id}/{name}")).copied();
         let needs_all_types = is_received || record.handles(ANY_EVENT_TYPE);
-        Self { record, needs_all_types, is_routed, joined_at: joined_at.filter(|_| is_partial), added_at, settled }
+        Self { record, needs_all_types, joined_at: joined_at.filter(|_| is_partial), added_at, settled }
     }
 
     /// Returns whether a position accounts for all earlier events of its sequence.
@@ -97,7 +93,7 @@ impl<'a> Reader<'a> {
             return None;
         }
         // An ordered consumer needs every event after its first one of the aggregate, of any age or type.
-        if is_ordered && !is_passed && (position > 0 || (self.needs_all_types && !self.is_routed && !self.may_join())) {
+        if is_ordered && !is_passed && (position > 0 || (self.needs_all_types && !self.may_join())) {
             return after_barrier(Finding::Lost);
         }
         let excused_until = self.record.start.max(self.joined_at).max(self.settled).unwrap_or(BEGINNING);
@@ -121,8 +117,6 @@ impl<'a> Reader<'a> {
             (event.recorded_at > excused_until).then_some(Finding::Expired)
         } else if is_ordered && is_passed {
             Some(Finding::Unhandled)
-        } else if self.is_routed {
-            after_barrier(Finding::Elsewhere)
         } else {
             after_barrier(if is_omitted { Finding::Unhandled } else { Finding::Lost })
         }
@@ -142,7 +136,7 @@ mod tests {
     }
 
     fn reader(record: &Record) -> Reader<'_> {
-        Reader::new(record, &("shop".to_owned(), "order".to_owned()), true, false)
+        Reader::new(record, &("shop".to_owned(), "order".to_owned()), true)
     }
 
     fn logged(event_type: &str) -> Logged {
@@ -154,14 +148,11 @@ mod tests {
     }
 
     #[test]
-    fn absence_is_a_loss_only_after_a_barrier_and_on_a_known_route() {
+    fn absence_is_a_loss_only_after_a_barrier() {
         let (record, paid) = (billing(), logged("paid"));
         let (direct, evidence) = (reader(&record), absent(&paid));
         assert_eq!(direct.classify(&evidence), Some(Finding::Lost));
         assert_eq!(direct.classify(&Evidence { is_drained: false, ..evidence }), Some(Finding::Undecided));
-        let routed = Reader { is_routed: true, ..direct };
-        assert_eq!(routed.classify(&evidence), Some(Finding::Elsewhere));
-        assert_eq!(routed.classify(&Evidence { position: 1, ..evidence }), Some(Finding::Lost));
     }
 
     #[test]

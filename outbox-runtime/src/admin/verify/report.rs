@@ -34,8 +34,7 @@ pub enum EventState {
     /// It is unpublished, is parked, or may still arrive. A run examines 100,000 absent events further, and counts the
     /// others as pending.
     Pending,
-    /// The log or the inbox no longer shows whether it was applied; see [`Action::Acknowledge`]. Or it may have gone to
-    /// a destination that the consumer does not read; see [`Verify::aggregate_type`](super::Verify::aggregate_type).
+    /// The log or the inbox no longer shows whether it was applied; see [`Action::Acknowledge`].
     Unknown,
 }
 

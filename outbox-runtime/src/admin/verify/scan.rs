@@ -286,7 +286,6 @@ impl<'a> Scan<'a> {
     fn add(&self, finding: Finding, (key, sequence): Numbered, logged: Option<&Logged>, report: &mut Report) {
         match (finding, logged) {
             (Finding::Undecided, _) => report.add_count(EventState::Pending, 1),
-            (Finding::Elsewhere, _) => report.add_count(EventState::Unknown, 1),
             (Finding::Expired, _) => {
                 report.add_count(EventState::Unknown, 1);
                 report.candidates.expired += 1;

@@ -15,7 +15,7 @@ use crate::{
             registry::{self, Entry, Registry},
         },
         migrations::Schema,
-        outbox::{names, owner, producer},
+        outbox::{names, producer},
         stats::verify as store,
     },
 };
@@ -84,7 +84,6 @@ pub(super) struct Origin {
     /// The database's time before any sequence was read.
     pub(super) clock: DateTime<Utc>,
     server: i64,
-    pub(super) has_several_destinations: bool,
     /// The number of sequences by producer ID and name.
     pub(super) stored: BTreeMap<Prefix, u64>,
 }
@@ -94,7 +93,6 @@ impl Origin {
         Schema::Outbox.check(db).await?;
         Schema::Outbox.check_settings(db).await?;
         let (producer_id, clock, server) = (producer::id(db).await?, store::now(db).await?, store::server(db).await?);
-        let has_several_destinations = owner::has_several_destinations(db).await?;
         let mut stored = BTreeMap::new();
         for name in names::sequence_names(db).await? {
             let mut counts = store::count_sequences(db, &name).await?;
@@ -104,6 +102,6 @@ impl Origin {
             }
             stored.extend(counts.into_iter().map(|(id, count)| ((id, name.clone()), count)));
         }
-        Ok(Self { db: db.clone(), producer_id, clock, server, has_several_destinations, stored })
+        Ok(Self { db: db.clone(), producer_id, clock, server, stored })
     }
 }

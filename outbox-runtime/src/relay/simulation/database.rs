@@ -10,7 +10,7 @@ use crate::{
     event::{Envelope, EventContext, Headers},
     relay::{
         config::Topology,
-        types::{Confirmation, HoldWrite, Input, LeaseRenewal, Operation, Routed},
+        types::{Confirmation, HoldWrite, Input, LeaseRenewal, Operation},
     },
     store::outbox::{
         completion::LeasedEvent,
@@ -87,9 +87,9 @@ fn id(index: usize) -> Uuid {
 }
 
 /// Keeps the leading `rows` until their events reach `max_bytes`.
-fn page<T>(mut rows: Vec<Routed<T>>, max_bytes: usize, pending: fn(&T) -> Option<&PendingRow>) -> Page<Routed<T>> {
+fn page<T>(mut rows: Vec<T>, max_bytes: usize, pending: fn(&T) -> Option<&PendingRow>) -> Page<T> {
     let (selected, mut bytes) = (rows.len(), 0);
-    rows.retain(|(row, _)| {
+    rows.retain(|row| {
         let fits = bytes < max_bytes.max(1);
         bytes += pending(row).filter(|row| !row.is_held).map_or(0, |row| row.event.as_ref().unwrap().memory_size());
         fits
@@ -235,8 +235,8 @@ impl Database {
         }
         let live = self.heartbeats.iter().filter(|(other, (until, _))| **other != relay && *until > self.now);
         let active: Vec<_> = live.clone().map(|(_, (_, report))| report).filter(|report| !report.is_standby).collect();
-        let min_unavailable_routes = active.iter().map(|report| report.unavailable_routes).min();
-        let peers = Peers { live: live.count() as i64, active: active.len() as i64, min_unavailable_routes };
+        let healthy = active.iter().filter(|report| !report.is_broker_unavailable).count() as i64;
+        let peers = Peers { live: live.count() as i64, active: active.len() as i64, healthy };
         LeaseRenewal { peers, owned }
     }
 
@@ -283,7 +283,7 @@ impl Database {
         })
     }
 
-    fn row(&self, index: usize) -> Routed<PendingRow> {
+    fn row(&self, index: usize) -> PendingRow {
         let (event, key) = (&self.events[index], self.key(index));
         // Carts are renamed during a rolling deployment, so both names alternate.
         let is_renamed = &*key.name == "cart" && event.sequence % 5 > 2;
@@ -298,7 +298,7 @@ impl Database {
             occurred_at: DateTime::UNIX_EPOCH,
             headers: if index % 7 == 3 { [("padding".into(), " ".repeat(1_000))].into() } else { Headers::new() },
         };
-        let row = PendingRow {
+        PendingRow {
             lane: key.lane,
             position: event.position,
             event_id: id(index),
@@ -310,9 +310,7 @@ impl Database {
             }),
             is_held: self.is_blocked(event),
             omitted_bytes: None,
-        };
-        // The route can change within an aggregate, and with a repair.
-        (row, Some((event.aggregate + event.sequence as usize / 4 + event.revision as usize) % self.topology.routes))
+        }
     }
 
     /// Returns the rows that a read sees. A MariaDB snapshot can miss a transaction that has just committed.
@@ -327,7 +325,7 @@ impl Database {
             .collect()
     }
 
-    fn scan(&self, query: &ScanQuery) -> Vec<Routed<PendingRow>> {
+    fn scan(&self, query: &ScanQuery) -> Vec<PendingRow> {
         let position = |event: &usize| self.events[*event].position;
         let mut snapshot = self.snapshot();
         snapshot.sort_unstable_by_key(position);
@@ -346,7 +344,7 @@ impl Database {
         found.into_iter().take(query.limit).map(|event| self.row(event)).collect()
     }
 
-    fn prefetch(&self, query: &PrefetchQuery) -> Vec<Routed<PendingRow>> {
+    fn prefetch(&self, query: &PrefetchQuery) -> Vec<PendingRow> {
         let aggregate: usize = query.sequence_id.parse().unwrap();
         let mut events = self.snapshot();
         events.retain(|event| self.events[*event].aggregate == aggregate && self.events[*event].sequence > query.after);
@@ -442,7 +440,7 @@ impl Database {
         ReleaseProgress::Done
     }
 
-    fn due_holds(&self, leases: &[Lease], after: Option<(DateTime<Utc>, Uuid)>) -> Vec<Routed<DueHold>> {
+    fn due_holds(&self, leases: &[Lease], after: Option<(DateTime<Utc>, Uuid)>) -> Vec<DueHold> {
         let mut due: Vec<_> = self
             .holds
             .values()
@@ -452,9 +450,8 @@ impl Database {
         due.retain(|hold| Some((hold.retry_at, id(hold.head))) > after);
         due.sort_by_key(|hold| (hold.retry_at, hold.head));
         let to_row = |&Hold { head, attempts, retry_at, .. }| {
-            let (row, route) = self.row(head);
-            let row = self.events[head].is_pending.then_some(row);
-            (DueHold { key: self.key(head), event_id: id(head), attempts, retry_at, head: row }, route)
+            let row = self.events[head].is_pending.then(|| self.row(head));
+            DueHold { key: self.key(head), event_id: id(head), attempts, retry_at, head: row }
         };
         due.into_iter().map(to_row).collect()
     }

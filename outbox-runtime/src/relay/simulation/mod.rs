@@ -82,8 +82,8 @@ struct Simulation {
     disorder: i64,
     database: Database,
     relays: BTreeMap<usize, Process>,
-    /// The end of each route's outage.
-    outages: Vec<Instant>,
+    /// The end of the broker's outage.
+    outage_until: Instant,
     start: Instant,
     now: Instant,
     /// Ordered by time, then by insertion.
@@ -124,7 +124,6 @@ impl Simulation {
         let topology = Topology {
             dialect: pick([Dialect::Postgres, Dialect::MySql, Dialect::Sqlite]),
             lanes: pick([1, 2, 4]),
-            routes: pick([1, 1, 2, 3]),
             max_batch_size: pick([1, 3]),
         };
         let faults = Faults {
@@ -143,7 +142,7 @@ impl Simulation {
             disorder: pick([0, 0, 4, 1_000]),
             database: Database::new(topology),
             relays: BTreeMap::new(),
-            outages: vec![now; topology.routes],
+            outage_until: now,
             start: now,
             now,
             agenda: BTreeMap::new(),
@@ -217,7 +216,7 @@ impl Simulation {
         simulation.database.append(0, 0, 0);
         simulation.database.commit(0);
         // Wait for the first failure.
-        while simulation.relays.values().all(|relay| relay.state.status(simulation.now).paused_routes == 0) {
+        while simulation.relays.values().all(|relay| !relay.state.status(simulation.now).broker_unavailable) {
             simulation.advance(false);
         }
         simulation
@@ -318,7 +317,7 @@ impl Simulation {
             1 => self.drive(relay, Some(Input::Shutdown)),
             2 | 3 => self.relays.get_mut(&relay).unwrap().frozen_until = until,
             4 => self.relays.get_mut(&relay).unwrap().partitioned_until = until,
-            _ => self.outages[fastrand::usize(..self.topology.routes)] = until,
+            _ => self.outage_until = until,
         }
     }
 
@@ -331,7 +330,7 @@ impl Simulation {
     /// Plays the broker.
     fn receive(&mut self, batch: &Batch) -> (usize, Result<(), PublishError>) {
         for (acknowledged, event) in batch.events.iter().enumerate() {
-            let loss = if self.now < self.outages[batch.route] { Some(Loss::Request) } else { self.loss() };
+            let loss = if self.now < self.outage_until { Some(Loss::Request) } else { self.loss() };
             let is_transient = chance(self.faults.rejection);
             let is_accepted =
                 loss != Some(Loss::Request) && self.database.record_attempt(&event.envelope, !is_transient);

@@ -56,7 +56,7 @@ pub(crate) struct Lease {
 pub(crate) struct RelayReport {
     /// Whether the relay leaves all lanes to others.
     pub(crate) is_standby: bool,
-    pub(crate) unavailable_routes: i64,
+    pub(crate) is_broker_unavailable: bool,
     /// Why the relay cannot publish.
     pub(crate) error: Option<String>,
 }
@@ -67,8 +67,8 @@ pub(crate) struct Peers {
     pub(crate) live: i64,
     /// The number that are not on standby.
     pub(crate) active: i64,
-    /// The lowest number of unavailable routes that an active one reports.
-    pub(crate) min_unavailable_routes: Option<i64>,
+    /// The number of active ones whose broker is available.
+    pub(crate) healthy: i64,
 }
 
 /// One relay's access to `outbox_lanes` and `outbox_relays`.
@@ -104,13 +104,13 @@ impl Lanes {
         let Self { db, dialect, relay_id, .. } = self;
         let (now, until) = (dialect.now(), dialect.after("$2"));
         let heartbeat = format!(
-            "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error)
+            "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms, standby, broker_unavailable, error)
              VALUES ($1, {until}, $3, $4, $5, $6) {}",
-            dialect.upsert("relay_id", &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error"])
+            dialect.upsert("relay_id", &["heartbeat_until", "retention_ms", "standby", "broker_unavailable", "error"])
         );
         let count = format!(
             "SELECT count(*) AS live, count(CASE WHEN NOT standby THEN 1 END) AS active,
-               min(CASE WHEN NOT standby THEN unavailable_routes END) AS min_unavailable_routes
+               count(CASE WHEN NOT standby AND NOT broker_unavailable THEN 1 END) AS healthy
              FROM outbox_relays WHERE heartbeat_until > {now} AND relay_id <> $1"
         );
         let values = [
@@ -118,7 +118,7 @@ impl Lanes {
             millis(self.ttl).into(),
             self.retention_ms.into(),
             report.is_standby.into(),
-            report.unavailable_routes.into(),
+            report.is_broker_unavailable.into(),
             report.error.into(),
         ];
         let query = if *dialect == Dialect::Postgres {

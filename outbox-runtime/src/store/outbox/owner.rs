@@ -1,10 +1,7 @@
-//! The name and destinations that all relays of an outbox must agree on, because they divide its events.
+//! The name and destination that all relays of an outbox must agree on, because they divide its events.
 //!
-//! A relay needs the same name and one recorded destination, because a deployment may add or remove a route. A broker
-//! may be down at startup, so its identity is checked before publishing. The record is not in `outbox_meta`, which
-//! saves can lock on MySQL.
-
-use std::collections::BTreeMap;
+//! A broker may be down at startup, so its identity is checked before publishing. The record is not in `outbox_meta`,
+//! which saves can lock on MySQL.
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement};
 use serde::{Deserialize, Serialize};
@@ -22,11 +19,10 @@ const MAX_CLAIM_ATTEMPTS: usize = 5;
 #[serde(default)]
 pub(crate) struct Profile {
     pub(crate) outbox_name: Option<String>,
-    /// The label of each destination, and its broker's identity if that is known.
-    pub(crate) destinations: BTreeMap<String, Option<String>>,
-    /// Whether a publisher does not describe its destination, which could therefore be any of the recorded ones.
-    #[serde(skip)]
-    pub(crate) has_unknown_route: bool,
+    /// The destination's label. A publisher that does not describe its destination matches any.
+    pub(crate) destination: Option<String>,
+    /// The broker's identity, if that is known.
+    pub(crate) identity: Option<String>,
 }
 
 impl Profile {
@@ -64,32 +60,23 @@ impl Profile {
     }
 
     fn merged_into(&self, mut owner: Self) -> Self {
-        for (label, identity) in &self.destinations {
-            let recorded = owner.destinations.entry(label.clone()).or_default();
-            *recorded = recorded.take().or_else(|| identity.clone());
-        }
+        owner.destination = owner.destination.or_else(|| self.destination.clone());
+        owner.identity = owner.identity.or_else(|| self.identity.clone());
         owner
     }
 
-    /// A deployment may add or remove a route, so one recorded destination is enough.
     fn conflict(&self, owner: &Self) -> Option<String> {
         if self.outbox_name != owner.outbox_name {
             return Some(other_name(owner.outbox_name.as_deref(), self.outbox_name.as_deref()));
         }
-        let mut has_match = self.has_unknown_route;
-        for (label, identity) in &self.destinations {
-            let Some(recorded) = owner.destinations.get(label) else { continue };
-            if let Some((recorded, found)) = recorded.as_ref().zip(identity.as_ref()).filter(|(a, b)| a != b) {
-                return Some(format!(
-                    "{label} has the identity `{found}` instead of `{recorded}`, so it is another broker or has lost \
-                     its data"
-                ));
-            }
-            has_match = true;
+        let (recorded, ours) = owner.destination.as_ref().zip(self.destination.as_ref())?;
+        if recorded != ours {
+            return Some(format!("this outbox is published to {recorded}, not to {ours}"));
         }
-        let recorded = owner.destinations.keys().next().filter(|_| !has_match)?;
-        let ours = self.destinations.keys().next()?;
-        Some(format!("this outbox is published to {recorded}, not to {ours}"))
+        let (recorded, found) = owner.identity.as_ref().zip(self.identity.as_ref()).filter(|(a, b)| a != b)?;
+        Some(format!(
+            "{ours} has the identity `{found}` instead of `{recorded}`, so it is another broker or has lost its data"
+        ))
     }
 }
 
@@ -107,14 +94,9 @@ async fn read_owner(db: &DatabaseConnection) -> Result<Option<(Profile, String)>
     Ok(Some((owner, stored)))
 }
 
-/// Returns the label of a recorded destination.
+/// Returns the label of the recorded destination.
 pub(super) async fn destination(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
-    Ok(read_owner(db).await?.and_then(|(owner, _)| owner.destinations.into_keys().next()))
-}
-
-/// Returns whether relays divide the events among destinations, of which a consumer may read only some.
-pub(crate) async fn has_several_destinations(db: &DatabaseConnection) -> Result<bool, StoreError> {
-    Ok(read_owner(db).await?.is_some_and(|(owner, _)| owner.destinations.len() > 1))
+    Ok(read_owner(db).await?.and_then(|(owner, _)| owner.destination))
 }
 
 /// Describes the conflict if another name than `outbox_name` is recorded.

@@ -112,9 +112,9 @@ CREATE TABLE outbox_relays (
   relay_id text PRIMARY KEY,
   heartbeat_until timestamptz NOT NULL,
   started_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
+  -- Whether the relay leaves all lanes to others, because it is stopping or only they can reach the broker.
   standby boolean NOT NULL DEFAULT false,
-  unavailable_routes bigint NOT NULL DEFAULT 0,
+  broker_unavailable boolean NOT NULL DEFAULT false,
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.

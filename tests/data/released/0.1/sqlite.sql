@@ -106,9 +106,9 @@ CREATE TABLE outbox_relays (
   relay_id TEXT PRIMARY KEY NOT NULL,
   heartbeat_until INTEGER NOT NULL,
   started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
+  -- Whether the relay leaves all lanes to others, because it is stopping or only they can reach the broker.
   standby INTEGER NOT NULL DEFAULT 0,
-  unavailable_routes INTEGER NOT NULL DEFAULT 0,
+  broker_unavailable INTEGER NOT NULL DEFAULT 0,
   -- Why the relay cannot publish. NULL while it can.
   error TEXT,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.

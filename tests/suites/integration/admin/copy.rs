@@ -10,7 +10,7 @@ use outbox_runtime::{
     admin::{self, AdminError, repair::Audit},
     prelude::*,
     replay::{Replay, Selection},
-    transport::{ConsumerInfo, Incoming, Router, Routes, SourceError},
+    transport::{ConsumerInfo, Destination, Incoming, SourceError},
 };
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, Statement};
 use tokio::{process::Command, time::sleep};
@@ -34,8 +34,8 @@ impl Publisher for Remote {
         ready(Ok(()))
     }
 
-    fn routes(&self) -> Routes {
-        Routes::broker(self.0, None)
+    fn destination(&self) -> Destination {
+        Destination::broker(self.0, None)
     }
 }
 
@@ -83,7 +83,7 @@ async fn child_process() {
     let db = Database::connect(url).await.unwrap();
     match env::var("OUTBOX_TEST_COMPONENT").unwrap().as_str() {
         "relay" => Box::pin(relay(db, Remote("NATS"))).await,
-        "webhook" => Box::pin(relay(db, Router::new(Remote("NATS")).when(|_| true, Remote("HTTP")))).await,
+        "webhook" => Box::pin(relay(db, Remote("HTTP"))).await,
         "undescribed" => Box::pin(relay(db, Recorder::new())).await,
         "replay" => Box::pin(replay(db, Remote("NATS"))).await,
         "webhook-replay" => Box::pin(replay(db, Remote("HTTP"))).await,

@@ -65,7 +65,7 @@ async fn assert_events_are_not_split<B: Broker>(recorded: &B, other: &B) {
     };
     let first = builder(recorded.publisher().await.unwrap()).start().await.unwrap();
     // The identity is recorded even if the relay has nothing to publish.
-    db.until("SELECT count(value) FROM outbox_owner, json_each(profile, '$.destinations')", 1).await;
+    db.until("SELECT count(profile ->> 'identity') FROM outbox_owner", 1).await;
     publish_one(&db).await;
     let second = builder(other.publisher().await.unwrap()).start().await.unwrap();
     drop(within(second.status().wait_for(|status| status.lanes == 32)).await.unwrap());
@@ -124,7 +124,7 @@ async fn emptied_redis_is_refused_until_the_owner_is_reset(db: TestDb) {
 
     server.kill().await;
     save_orders(&db, 20, 1).await;
-    drop(within(relay.status().wait_for(|status| status.paused_routes == 1)).await.unwrap());
+    drop(within(relay.status().wait_for(|status| status.broker_unavailable)).await.unwrap());
     server.restart().await;
     until_refused(&relay).await;
     assert_eq!(pending(&db).await, 20);

@@ -10,7 +10,7 @@ use outbox_runtime::{
         unstable::{Finding, Severity},
     },
     relay::RelayError,
-    transport::{Incoming, PublishError, Publisher, Router, Routes, Source as _, SourceError},
+    transport::{Destination, Incoming, PublishError, Publisher, Source as _, SourceError},
 };
 
 use super::fixture::{
@@ -107,8 +107,7 @@ async fn consumer_with_the_same_name_and_another_inbox_is_refused(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn relays_and_subscriptions_exclude_each_other(db: TestDb) {
-    let both = Router::new(Recorder::new()).when(|key| key.name == "tally", bus(&db));
-    for publisher in [bus(&db).boxed(), Router::new(Arc::new(bus(&db))).boxed(), both.boxed()] {
+    for publisher in [bus(&db).boxed(), Arc::new(bus(&db)).boxed()] {
         assert!(matches!(fast_relay(&db.conn, publisher).start().await, Err(RelayError::InvalidConfig(_))));
     }
     let relay = long_lease_relay(&db.conn, NamedBroker).start().await.unwrap();
@@ -137,8 +136,8 @@ impl Publisher for NamedBroker {
         Ok(())
     }
 
-    fn routes(&self) -> Routes {
-        Routes::broker("Kafka", Some("tallies"))
+    fn destination(&self) -> Destination {
+        Destination::broker("Kafka", Some("tallies"))
     }
 }
 

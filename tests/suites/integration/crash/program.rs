@@ -14,7 +14,7 @@ use outbox_runtime::{
         fault::{Fault, FaultGuard, arm},
     },
     transact,
-    transport::{BoxPublisher, DatabaseBus, PublishError, Publisher, Routes, Source, StartFrom},
+    transport::{BoxPublisher, DatabaseBus, Destination, PublishError, Publisher, Source, StartFrom},
 };
 use rand::Rng as _;
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, sqlx::sqlite::SqliteJournalMode};
@@ -206,8 +206,8 @@ impl Publisher for FlakyPublisher {
         self.publisher.publish(event).await
     }
 
-    fn routes(&self) -> Routes {
-        self.publisher.routes()
+    fn destination(&self) -> Destination {
+        self.publisher.destination()
     }
 
     fn client_timeout(&self) -> Option<Duration> {

@@ -48,7 +48,7 @@ async fn broker_outage_uses_no_attempts_and_few_statements() {
     }
     save_orders(&db, 1_000, 3).await;
     for relay in &relays {
-        relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
+        relay.status().wait_for(|status| status.broker_unavailable).await.unwrap();
     }
     tap.take();
     let (started, outage_duration) = (Instant::now(), scale(Duration::from_secs(6), Duration::from_mins(1)));

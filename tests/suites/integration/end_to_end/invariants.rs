@@ -19,7 +19,7 @@ use outbox_runtime::{
     replay::{Replay, Selection},
     testing::LocalBus,
     transact,
-    transport::{DatabaseBus, PublishError, Publisher, Routes, StartFrom, Transport},
+    transport::{DatabaseBus, Destination, PublishError, Publisher, StartFrom, Transport},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement, Value};
@@ -57,8 +57,8 @@ impl<P: Publisher> Publisher for DuplicatingPublisher<P> {
         if nth % 5 == 4 { Err(PublishError::unavailable("acknowledgement lost")) } else { Ok(()) }
     }
 
-    fn routes(&self) -> Routes {
-        self.bus.routes()
+    fn destination(&self) -> Destination {
+        self.bus.destination()
     }
 }
 

@@ -22,7 +22,7 @@ use outbox_runtime::{
     event::{Erased, SKIPPED_EVENT},
     replay::{Replay, Selection},
     transact,
-    transport::{DatabaseBus, PublishError, Publisher, Routes, StartFrom},
+    transport::{DatabaseBus, Destination, PublishError, Publisher, StartFrom},
     with_headers,
 };
 use sea_orm::{ConnectionTrait as _, EntityTrait as _, Statement};
@@ -111,10 +111,10 @@ impl Publisher for Bus {
         }
     }
 
-    fn routes(&self) -> Routes {
+    fn destination(&self) -> Destination {
         match self {
-            Self::Broker(broker) => broker.routes(),
-            Self::Database(bus) => bus.routes(),
+            Self::Broker(broker) => broker.destination(),
+            Self::Database(bus) => bus.destination(),
         }
     }
 }
@@ -143,8 +143,8 @@ impl Publisher for FaultyPublisher {
         Ok(())
     }
 
-    fn routes(&self) -> Routes {
-        self.bus.routes()
+    fn destination(&self) -> Destination {
+        self.bus.destination()
     }
 }
 
@@ -393,7 +393,7 @@ impl Pipeline {
             Step::Outage => {
                 self.publisher.is_down.store(true, Ordering::SeqCst);
                 let relay = Box::pin(long_lease_relay(&db, self.publisher.clone()).start()).await.unwrap();
-                relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
+                relay.status().wait_for(|status| status.broker_unavailable).await.unwrap();
                 relay.stop().await.unwrap();
                 self.publisher.is_down.store(false, Ordering::SeqCst);
             }

@@ -12,7 +12,7 @@ use outbox_runtime::{
     event::TENANT_HEADER,
     relay::{RelayError, lane_of},
     transact, transact_once,
-    transport::{PublishError, Publisher, Router, Routes},
+    transport::{Destination, PublishError, Publisher},
 };
 use sea_orm::{ConnectionTrait as _, EntityTrait as _};
 
@@ -543,8 +543,8 @@ impl Publisher for To {
         Ok(())
     }
 
-    fn routes(&self) -> Routes {
-        Routes::broker(self.0, self.1)
+    fn destination(&self) -> Destination {
+        Destination::broker(self.0, self.1)
     }
 }
 
@@ -573,19 +573,6 @@ async fn relay_of_another_service_is_refused(db: TestDb) {
     }
     assert_eq!(refusal(&db, To("NATS", Some("shop")), Some("shop")).await, None);
     shop.stop().await.unwrap();
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn added_route_and_its_rollback_need_no_command(db: TestDb) {
-    let old = long_lease_relay(&db.conn, To("NATS", Some("shop"))).start().await.unwrap();
-    assert!(refusal(&db, To("Kafka", None), None).await.is_some());
-    let router = Router::new(To("Kafka", None)).when(|key| key.name == "tally", To("NATS", Some("shop")));
-    assert_eq!(refusal(&db, router, None).await, None);
-    old.stop().await.unwrap();
-
-    // The next deployment may remove either route.
-    assert_eq!(refusal(&db, To("NATS", Some("shop")), None).await, None);
-    assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -1,26 +1,13 @@
 //! Memory use and database load stay bounded under bursts, outages and slow publishers.
 
-use std::{
-    collections::HashSet,
-    sync::atomic::Ordering,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use outbox_runtime::{
-    Envelope,
-    testing::advance_clock,
-    transport::{PublishError, Publisher, Router},
-};
+use outbox_runtime::testing::advance_clock;
 
-use super::{fast_relay, hold_for_an_hour, long_lease_relay, outage::Outage, pending, save_orders};
+use super::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders};
 use crate::{
     fixtures,
-    fixtures::order::Order,
-    support::{
-        Kind, TestDb,
-        proxy::Wiretap,
-        publisher::{Gated, Recorder},
-    },
+    support::{Kind, TestDb, proxy::Wiretap, publisher::Gated},
 };
 
 #[databases(extended(sqlite, postgres, mariadb))]
@@ -71,56 +58,4 @@ async fn in_flight_holds_are_not_polled_in_busy_loop() {
     gated.let_through(300);
     gated.recorder.wait_for(300).await;
     relay.stop().await.unwrap();
-}
-
-/// A publisher that never returns.
-struct Hanging;
-impl Publisher for Hanging {
-    async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
-        std::future::pending().await
-    }
-}
-
-#[databases(sqlite, postgres, mariadb)]
-async fn hanging_route_leaves_capacity_for_other_routes(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let backlog: HashSet<_> = save_orders(&db, 300, 1).await.iter().map(ToString::to_string).collect();
-    let up = Recorder::new();
-    let router = Router::new(Hanging).when(move |key| !backlog.contains(key.id), up.clone());
-    let relay = fast_relay(&db.conn, router)
-        .lease(Duration::from_mins(2))
-        .publish_timeout(Duration::from_mins(1))
-        .start()
-        .await
-        .unwrap();
-    relay.status().wait_for(|status| status.in_memory == 300).await.unwrap();
-    Order::place(1).save(&db.conn).await.unwrap();
-    let published = tokio::time::timeout(Duration::from_secs(30), up.wait_for(1)).await;
-    assert!(published.is_ok(), "the hanging route took every in-flight slot");
-    drop(relay);
-}
-
-#[stage(extended)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires PostgreSQL"]
-async fn backlog_of_unavailable_route_is_not_rescanned_on_each_commit() {
-    let db = TestDb::new(Kind::Postgres).await;
-    fixtures::create_tables(&db).await;
-    let backlog: HashSet<_> = save_orders(&db, 4_000, 1).await.iter().map(ToString::to_string).collect();
-    let (tap, pool) = Wiretap::on(&db).await;
-    let (up, down) = (Recorder::new(), Outage::new());
-    let router = Router::new(down.clone()).when(move |key| !backlog.contains(key.id), up.clone());
-    let relay = long_lease_relay(&pool, router).fetch_size(100).start().await.unwrap();
-    relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
-    let mut reads = 0;
-    for nth in 1..=100 {
-        Order::place(1).save(&db.conn).await.unwrap();
-        up.wait_for(nth).await;
-        reads += tap.take().iter().filter(|sql| sql.contains("CROSS JOIN LATERAL")).count();
-    }
-    assert!(reads < 1_000, "{reads} reads for 100 events");
-    down.is_down.store(false, Ordering::SeqCst);
-    down.recorder.wait_for(4_000).await;
-    relay.stop().await.unwrap();
-    assert_eq!(pending(&db).await, 0);
 }

@@ -1,14 +1,10 @@
 //! `max_buffer_bytes` bounds the relay's memory without stopping any event.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
-use outbox_runtime::{
-    Envelope,
-    testing::advance_clock,
-    transport::{PublishError, Router},
-};
+use outbox_runtime::{Envelope, testing::advance_clock, transport::PublishError};
 
-use super::{hold_for_an_hour, long_lease_relay, outage::Outage, pending, save_orders};
+use super::{hold_for_an_hour, long_lease_relay, pending, save_orders};
 use crate::{
     fixtures,
     support::{
@@ -85,26 +81,9 @@ async fn events_above_the_budget_are_published_in_order(db: TestDb) {
     assert_eq!(recorder.log().iter().filter(|event| is_large(event)).count(), 12);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn unavailable_route_does_not_use_up_the_budget(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let large: Vec<_> = save_orders(&db, 30, 1).await.iter().map(ToString::to_string).collect();
-    enlarge(&db, "order.placed").await;
-    save_orders(&db, 5, 1).await;
-    let (up, down) = (Recorder::new(), Outage::new());
-    let router = Router::new(up.clone()).when(move |key| large.iter().any(|id| id == key.id), down.clone());
-    let relay = long_lease_relay(&db.conn, router).max_buffer_bytes(EVENT_BYTES).start().await.unwrap();
-    relay.status().wait_for(|status| status.published == 5 && status.in_memory <= 2).await.unwrap();
-    assert_eq!(up.log().len(), 5);
-    down.is_down.store(false, Ordering::SeqCst);
-    down.recorder.wait_for(30).await;
-    relay.stop().await.unwrap();
-    assert_eq!(pending(&db).await, 0);
-}
-
 /// The budget has space for one probe candidate, which must not always be the event that fails.
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn failing_large_event_does_not_block_its_route(db: TestDb) {
+async fn failing_large_event_does_not_block_others(db: TestDb) {
     fixtures::create_tables(&db).await;
     let bad = save_orders(&db, 1, 1).await[0].to_string();
     save_orders(&db, 5, 1).await;

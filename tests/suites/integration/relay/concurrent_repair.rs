@@ -143,7 +143,7 @@ async fn replacement_during_outage_is_published_after_recovery(db: TestDb) {
     repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
     publisher.wait_for_attempts(2).await;
     responder.send(Err(PublishError::unavailable("down"))).unwrap();
-    relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
+    relay.status().wait_for(|status| status.broker_unavailable).await.unwrap();
     repair::apply(
         &db.conn,
         Target::Outbox,

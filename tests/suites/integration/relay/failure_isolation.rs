@@ -9,10 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{
-    Envelope,
-    transport::{PublishError, Router},
-};
+use outbox_runtime::{Envelope, transport::PublishError};
 
 use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{
@@ -65,7 +62,7 @@ async fn unavailable_event_does_not_block_other_aggregates(db: TestDb) {
     let publisher = failing.publisher(unavailable);
     let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
     let mut status = relay.status();
-    status.wait_for(|status| status.paused_routes == 1).await.unwrap();
+    status.wait_for(|status| status.broker_unavailable).await.unwrap();
     for nth in 1..=20 {
         Order::place(nth).save(&db.conn).await.unwrap();
         publisher.recorder.wait_for(usize::try_from(nth).unwrap()).await;
@@ -111,7 +108,7 @@ async fn many_rejected_events_do_not_starve_healthy_event(db: TestDb) {
     let relay =
         long_lease_relay(&db.conn, publisher.clone()).rejection_threshold(5).max_in_flight(3).start().await.unwrap();
     let mut status = relay.status();
-    status.wait_for(|status| status.paused_routes == 1).await.unwrap();
+    status.wait_for(|status| status.broker_unavailable).await.unwrap();
     let mut good = 0;
     // Each success rules out an outage, which lets the relay quarantine a few more events.
     while status.borrow().quarantined < 30 {
@@ -121,31 +118,6 @@ async fn many_rejected_events_do_not_starve_healthy_event(db: TestDb) {
     }
     relay.stop().await.unwrap();
     assert_eq!(pending(&db).await, 30);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn failing_events_at_front_of_queue_do_not_block_route(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let failing = FailingAggregates::new(&save_orders(&db, 90, 1).await);
-    let (up, down) = (Recorder::new(), failing.publisher(unavailable));
-    let rerouted_id = save_orders(&db, 1, 1).await[0].to_string();
-    let router = Router::new(down.clone()).when(move |key| key.id == rerouted_id, up.clone());
-    // Stopping releases 90 holds, which needs a long lease on a busy machine.
-    let relay = long_lease_relay(&db.conn, router)
-        .backoff(Duration::from_millis(1), Duration::from_millis(10))
-        .start()
-        .await
-        .unwrap();
-    up.wait_for(1).await;
-    relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
-    for nth in 1..=5 {
-        Order::place(1).save(&db.conn).await.unwrap();
-        down.recorder.wait_for(nth).await;
-    }
-    failing.recovered.store(true, Ordering::SeqCst);
-    down.recorder.wait_for(95).await;
-    relay.stop().await.unwrap();
-    assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
 /// The failing aggregates have enough events to fill the buffer.
@@ -158,7 +130,7 @@ async fn long_failing_backlogs_do_not_starve_healthy_event(db: TestDb) {
     let pause = Duration::from_millis(200);
     let relay =
         long_lease_relay(&db.conn, publisher.clone()).fetch_size(200).backoff(pause, pause).start().await.unwrap();
-    relay.status().wait_for(|status| status.paused_routes == 1 && status.in_memory > 150).await.unwrap();
+    relay.status().wait_for(|status| status.broker_unavailable && status.in_memory > 150).await.unwrap();
     for nth in 1..=3 {
         Order::place(1).save(&db.conn).await.unwrap();
         let published = tokio::time::timeout(Duration::from_secs(20), publisher.recorder.wait_for(nth)).await;
@@ -173,26 +145,6 @@ async fn long_failing_backlogs_do_not_starve_healthy_event(db: TestDb) {
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn long_failing_backlog_does_not_exhaust_route_capacity(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let failing = FailingAggregates::new(&save_orders(&db, 1, 300).await);
-    let (up, down) = (Recorder::new(), failing.publisher(unavailable));
-    let rerouted_id = save_orders(&db, 1, 1).await[0].to_string();
-    let router = Router::new(down.clone()).when(move |key| key.id == rerouted_id, up.clone());
-    let relay = fast_relay(&db.conn, router).start().await.unwrap();
-    up.wait_for(1).await;
-    relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
-    for nth in 1..=3 {
-        Order::place(1).save(&db.conn).await.unwrap();
-        let published = tokio::time::timeout(Duration::from_secs(20), down.recorder.wait_for(nth)).await;
-        published.unwrap_or_else(|_| panic!("{nth}: {:?}", *relay.status().borrow()));
-    }
-    failing.recovered.store(true, Ordering::SeqCst);
-    down.recorder.wait_for(303).await;
-    relay.stop().await.unwrap();
-}
-
 /// There are more failing aggregates than the relay tracks at once.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn rejections_treated_as_outage_do_not_starve_healthy_event(db: TestDb) {
@@ -205,7 +157,7 @@ async fn rejections_treated_as_outage_do_not_starve_healthy_event(db: TestDb) {
         .start()
         .await
         .unwrap();
-    relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
+    relay.status().wait_for(|status| status.broker_unavailable).await.unwrap();
     Order::place(1).save(&db.conn).await.unwrap();
     let published = tokio::time::timeout(Duration::from_secs(20), publisher.recorder.wait_for(1)).await;
     published.unwrap_or_else(|_| panic!("{:?}", *relay.status().borrow()));

@@ -80,7 +80,7 @@ async fn aggregates_without_topic_do_not_starve_others(db: TestDb) {
     let mut sent = 0;
     for _ in 0..2 {
         let running = relay().start().await.unwrap();
-        with_timeout("paused route", running.status().wait_for(|status| status.paused_routes == 1)).await.unwrap();
+        with_timeout("open circuit", running.status().wait_for(|status| status.broker_unavailable)).await.unwrap();
         let mut orders = 0;
         // Each published order proves that the broker is up. Continue until every tally has its own hold.
         while orders < 5 || db.rows("outbox_holds").await < TALLIES {

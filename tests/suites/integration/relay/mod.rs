@@ -26,7 +26,6 @@ pub mod positions;
 pub mod progress;
 pub mod publish;
 pub mod regression;
-pub mod routing;
 pub mod scanner;
 pub mod settings;
 

@@ -1,7 +1,7 @@
-//! A broker outage pauses its route without counting attempts or creating holds.
+//! A broker outage pauses the relay without counting attempts or creating holds.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::HashSet,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -13,18 +13,16 @@ use outbox_runtime::{
     Envelope,
     admin::repair::{self, RepairFilter, Target},
     aggregate::save_all,
-    transport::{PublishError, Publisher, Router},
+    transport::{PublishError, Publisher},
 };
-
-use tokio::sync::Barrier;
 use uuid::Uuid;
 
 use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{
     fixtures,
-    fixtures::{order::Order, tally::Tally},
+    fixtures::tally::Tally,
     support::{
-        Kind, TestDb,
+        TestDb,
         publisher::{Failing, Recorder},
     },
 };
@@ -67,7 +65,7 @@ async fn outage_creates_no_holds_and_recovers_automatically(db: TestDb) {
     let pause = Duration::from_millis(200);
     let relay = fast_relay(&db.conn, outage.clone()).backoff(pause, pause * 2).start().await.unwrap();
     let mut status = relay.status();
-    status.wait_for(|status| status.paused_routes == 1).await.unwrap();
+    status.wait_for(|status| status.broker_unavailable).await.unwrap();
     let baseline = outage.failed_calls.borrow().len();
     let calls = outage.failed_calls.subscribe().wait_for(|calls| calls.len() >= baseline + 4).await.unwrap().clone();
     // After the initial 256 concurrent publishes, there is at most one probe per backoff interval.
@@ -82,7 +80,7 @@ async fn outage_creates_no_holds_and_recovers_automatically(db: TestDb) {
     for id in ids {
         assert_eq!(outage.recorder.sequences(&id.to_string()), [1, 2, 3]);
     }
-    status.wait_for(|status| status.published == 900 && status.paused_routes == 0).await.unwrap();
+    status.wait_for(|status| status.published == 900 && !status.broker_unavailable).await.unwrap();
     relay.stop().await.unwrap();
 }
 
@@ -160,7 +158,7 @@ async fn consecutive_rejections_across_aggregates_count_as_outage(db: TestDb) {
     let relay =
         long_lease_relay(&db.conn, publisher.clone()).rejection_threshold(5).max_in_flight(3).start().await.unwrap();
     let mut status = relay.status();
-    status.wait_for(|status| status.paused_routes == 1).await.unwrap();
+    status.wait_for(|status| status.broker_unavailable).await.unwrap();
     assert!(status.borrow().last_error.as_deref().unwrap().contains("indicate an outage"));
     // The four events rejected before the threshold was reached are quarantined.
     status.wait_for(|status| status.quarantined == 4).await.unwrap();
@@ -171,29 +169,6 @@ async fn consecutive_rejections_across_aggregates_count_as_outage(db: TestDb) {
     publisher.recorder.wait_for(120).await;
     for id in ids {
         assert_eq!(publisher.recorder.sequences(&id.to_string()), [1, 2]);
-    }
-    relay.stop().await.unwrap();
-    assert_eq!(pending(&db).await, 0);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn unavailable_route_does_not_block_healthy_route(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let ids = save_orders(&db, 200, 3).await;
-    let down_ids: HashSet<String> = ids.iter().take(100).map(ToString::to_string).collect();
-    let (up, down) = (Recorder::new(), Outage::new());
-    let routed_ids = down_ids.clone();
-    let router = Router::new(up.clone()).when(move |key| routed_ids.contains(key.id), down.clone());
-    // The batch is smaller than the backlog of the unavailable route.
-    let relay = long_lease_relay(&db.conn, router).fetch_size(50).start().await.unwrap();
-    up.wait_for(300).await;
-    assert_eq!(relay.status().borrow().paused_routes, 1);
-    assert_eq!(db.rows("outbox_holds").await, 0);
-    down.is_down.store(false, Ordering::SeqCst);
-    down.recorder.wait_for(300).await;
-    for id in ids {
-        let recorder = if down_ids.contains(&id.to_string()) { &down.recorder } else { &up };
-        assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3]);
     }
     relay.stop().await.unwrap();
     assert_eq!(pending(&db).await, 0);
@@ -243,53 +218,4 @@ async fn partial_batch_failure_completes_only_acknowledged_events(db: TestDb) {
     relay.status().wait_for(|status| status.published == 200).await.unwrap();
     relay.stop().await.unwrap();
     assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
-}
-
-/// The later events of each blocked aggregate are already buffered when its first event fails.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires PostgreSQL"]
-async fn events_blocked_by_unavailable_route_do_not_fill_buffer() {
-    const BLOCKED_AGGREGATES: usize = 40;
-    let db = TestDb::new(Kind::Postgres).await;
-    fixtures::create_tables(&db).await;
-    // Use one aggregate per lane, so that the first read returns all of them.
-    let mut ids = BTreeMap::new();
-    while ids.len() < BLOCKED_AGGREGATES {
-        let id = Uuid::now_v7();
-        ids.entry(outbox_runtime::relay::lane_of("order", &id.to_string(), 64)).or_insert(id);
-    }
-    for id in ids.values() {
-        let mut order = Order::place_as(*id, 0);
-        (1..30).for_each(|by| order.raise(by));
-        order.save(&db.conn).await.unwrap();
-    }
-    save_orders(&db, 100, 3).await;
-    let blocked_ids: HashSet<String> = ids.values().map(Uuid::to_string).collect();
-    let up = Recorder::new();
-    let router = Router::new(up.clone()).when(
-        move |key| blocked_ids.contains(key.id),
-        UnavailableAfterBarrier(Arc::new(Barrier::new(BLOCKED_AGGREGATES))),
-    );
-    // Prevent retries for the duration of the test.
-    let never = Duration::from_hours(1);
-    let relay = long_lease_relay(&db.conn, router)
-        .backoff(never, never)
-        .fetch_size(200)
-        .max_in_flight(256)
-        .start()
-        .await
-        .unwrap();
-    up.wait_for(300).await;
-    assert_eq!(relay.status().borrow().paused_routes, 1);
-    relay.stop().await.unwrap();
-}
-
-/// A publisher that fails as unavailable once enough calls have reached the barrier.
-struct UnavailableAfterBarrier(Arc<Barrier>);
-
-impl Publisher for UnavailableAfterBarrier {
-    async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
-        self.0.wait().await;
-        Err(PublishError::unavailable("connection refused"))
-    }
 }

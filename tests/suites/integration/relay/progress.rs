@@ -10,7 +10,7 @@ use outbox_runtime::{
         unstable::{Severity, events},
     },
     event::SKIPPED_EVENT,
-    transport::{PublishError, Router},
+    transport::PublishError,
 };
 use tokio::sync::watch;
 
@@ -66,14 +66,13 @@ async fn healthy_relay_takes_over_until_partitioned_relay_recovers(db: TestDb) {
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
-async fn lanes_stay_in_place_while_a_route_is_down_for_all_relays(db: TestDb) {
+async fn lanes_stay_in_place_while_the_broker_is_down_for_all_relays(db: TestDb) {
     const CLAIMS: &str = "SELECT CAST(sum(fence) AS bigint) FROM outbox_lanes";
     fixtures::create_tables(&db).await;
     let lease = Duration::from_secs(4);
     let mut relays = Vec::new();
     for _ in 0..2 {
-        let router = Router::new(Recorder::new()).when(|_| true, Outage::new());
-        relays.push(fast_relay(&db.connect().await, router).lease(lease).start().await.unwrap());
+        relays.push(fast_relay(&db.connect().await, Outage::new()).lease(lease).start().await.unwrap());
     }
     wait_for_lanes(&relays[1], 32).await;
     let claims = db.count(CLAIMS).await;
@@ -114,8 +113,8 @@ async fn shutdown_timeout_cancels_publishes_and_releases_lanes(db: TestDb) {
     gated.wait_for_arrivals(10).await;
     let mut status = relay.status();
     relay.stop().await.unwrap();
-    let paused_routes = status.wait_for(|status| !status.running).await.unwrap().paused_routes;
-    assert_eq!(paused_routes, 0, "the relay waited for the publish timeout");
+    let has_failed = status.wait_for(|status| !status.running).await.unwrap().broker_unavailable;
+    assert!(!has_failed, "the relay waited for the publish timeout");
     assert_eq!(db.count("SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NOT NULL").await, 0);
     assert_eq!(pending(&db).await, 10);
 }

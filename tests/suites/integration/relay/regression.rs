@@ -11,8 +11,8 @@ use std::{
 use outbox_runtime::{
     Envelope, RetryPolicy,
     aggregate::save_all,
-    relay::{RelayError, RelayStatus},
-    transport::{PublishError, Publisher, Router},
+    relay::RelayError,
+    transport::{PublishError, Publisher},
 };
 
 use uuid::Uuid;
@@ -206,26 +206,6 @@ async fn closed_pool_stops_relay_with_closed_error(db: TestDb) {
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     next.stop().await.unwrap();
     assert_eq!(pending(&db).await, 0);
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn routing_panic_does_not_stop_relay(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    let (raises, others) = (Recorder::new(), Recorder::new());
-    // The predicate panics for every aggregate except the one with the nil ID.
-    let router = Router::new(others.clone())
-        .when(|key| !key.id.strip_prefix("00000000").expect("a nil ID").is_empty(), raises.clone());
-    let bad = save_orders(&db, 1, 2).await[0].to_string();
-    let relay = long_lease_relay(&db.conn, router).start().await.unwrap();
-    let has_panicked = |status: &RelayStatus| {
-        status.rejected > 0 && status.last_error.as_deref().is_some_and(|error| error.contains("panicked"))
-    };
-    let error = relay.status().wait_for(has_panicked).await.unwrap().last_error.clone().unwrap();
-    assert!(error.contains("panicked: a nil ID"), "{error}");
-    Order::place_as(Uuid::nil(), 1).save(&db.conn).await.unwrap();
-    raises.wait_for(1).await;
-    assert!(raises.sequences(&bad).is_empty() && others.log().is_empty());
-    relay.stop().await.unwrap();
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -9,18 +9,18 @@ pub(super) const DEFAULT_DESTINATION: &str = "outbox";
 
 /// A destination name that is either fixed or computed from the ordering key, so that it cannot split a sequence.
 #[derive(Clone)]
-pub(super) enum Destination {
+pub(super) enum Address {
     Fixed(Cow<'static, str>),
     PerKey(Arc<dyn Fn(OrderingKey<'_>) -> String + Send + Sync>),
 }
 
-impl Default for Destination {
+impl Default for Address {
     fn default() -> Self {
         Self::Fixed(DEFAULT_DESTINATION.into())
     }
 }
 
-impl Destination {
+impl Address {
     #[cfg(feature = "_source")]
     pub(super) fn fixed(name: String) -> Self {
         Self::Fixed(name.into())
@@ -46,7 +46,7 @@ impl Destination {
     }
 }
 
-impl fmt::Debug for Destination {
+impl fmt::Debug for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Fixed(name) => name.fmt(f),
