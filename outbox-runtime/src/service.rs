@@ -317,7 +317,8 @@ impl<T> ServiceBuilder<T> {
         self
     }
 
-    /// Adds a [`Notifier`] for the outbox in `db`. It starts first and stops last, so that it covers the commits of all handlers.
+    /// Adds a [`Notifier`] for the outbox in `db`. It starts first and stops last, so that it covers the commits of
+    /// all handlers.
     #[cfg(feature = "postgres")]
     pub fn add_notifier(mut self, db: DatabaseConnection) -> Self {
         self.components.helpers.push(Box::pin(async move {

@@ -324,8 +324,8 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Sets the retry policy for rejected events. Defaults to 8 attempts, with delays from 1 second to 5 minutes.
     ///
     /// Attempts and retry times are stored in the database, so they survive restarts and handovers. After a permanent
-    /// rejection or the last attempt, the event is quarantined until an operator [repairs](crate::admin::repair) it. Later
-    /// events of the same aggregate wait, and other aggregates are unaffected.
+    /// rejection or the last attempt, the event is quarantined until an operator [repairs](crate::admin::repair) it.
+    /// Later events of the same aggregate wait, and other aggregates are unaffected.
     #[doc(alias("dead letter", "DLQ", "poison message", "quarantine"))]
     pub fn retries(mut self, retries: RetryPolicy) -> Self {
         self.config.retries = retries;

@@ -32,7 +32,7 @@ pub enum Retention {
     /// If more than half of the duration passes before a relay publishes an event, the event is late and the duration
     /// counts from its publication.
     ///
-    /// Keep events for at least an hour or so. A `save` that is retried after a commit with an unknown outcome needs them
+    /// Keep events for at least an hour. A `save` that is retried after a commit with an unknown outcome needs them
     /// to detect that the first attempt succeeded.
     For(Duration),
     /// Keeps all events, and prevents other processes from deleting them while this service or relay is running.

@@ -79,7 +79,8 @@ pub trait Publisher: Send + Sync + 'static {
         1
     }
 
-    /// Describes where the events go. Defaults to an unknown destination; an adapter should use [`Destination::broker`].
+    /// Describes where the events go. Defaults to an unknown destination. An adapter should use
+    /// [`Destination::broker`].
     ///
     /// A wrapper should forward this. A wrapper of the database transport must forward it, or a service takes it for a
     /// broker and starts a relay.

@@ -264,8 +264,9 @@ pub struct Incoming {
 impl Incoming {
     /// Creates a delivery, as in `Incoming::new(envelope, async move || client.ack(offset).await)`.
     ///
-    /// The consumer calls `acknowledge` after its transaction commits, or drops it to leave the delivery unacknowledged.
-    /// It logs an error from the call and continues. If the broker redelivers the event, the inbox detects the duplicate.
+    /// The consumer calls `acknowledge` after its transaction commits, or drops it to leave the delivery
+    /// unacknowledged. It logs an error from the call and continues. If the broker redelivers the event, the inbox
+    /// detects the duplicate.
     pub fn new<F>(envelope: Envelope, acknowledge: impl FnOnce() -> F + Send + 'static) -> Self
     where
         F: Future<Output = Result<(), SourceError>> + Send + 'static,

@@ -115,11 +115,21 @@ pub(crate) fn audit_statement(dialect: Dialect, fields: [&str; 3]) -> Statement 
 /// Deletes the outbox's owner and appends an audit entry. Does nothing if there is no owner.
 pub(crate) async fn delete_owner(db: &DatabaseConnection, actor: &str, reason: &str) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
+    let delete = dialect.statement("DELETE FROM outbox_owner", []);
+    delete_audited(db, delete, audit_statement(dialect, ["reset_owner", actor, reason])).await.map(drop)
+}
+
+/// Returns whether `delete` has found a row. Only then is `entry` executed.
+pub(super) async fn delete_audited(
+    db: &DatabaseConnection,
+    delete: Statement,
+    entry: Statement,
+) -> Result<bool, StoreError> {
     let tx = begin(db, read_committed(db)).await?;
-    let is_deleted = tx.execute_raw(dialect.statement("DELETE FROM outbox_owner", [])).await?.rows_affected() > 0;
+    let is_deleted = tx.execute_raw(delete).await?.rows_affected() > 0;
     if is_deleted {
-        tx.execute_raw(audit_statement(dialect, ["reset_owner", actor, reason])).await?;
+        tx.execute_raw(entry).await?;
     }
     tx.commit().await.map_err(TxError::from_commit)?;
-    Ok(())
+    Ok(is_deleted)
 }

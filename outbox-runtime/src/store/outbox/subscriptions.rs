@@ -4,17 +4,17 @@
 //! then, and publishes once every subscription has reached that row.
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement};
+use sea_orm::{DatabaseConnection, Statement};
 use uuid::Uuid;
 
 use super::{
     debezium,
     feed::{self, END, IS_CLOSED},
-    owner,
+    owner::{self, delete_audited},
     repair::audit_entry,
 };
 use crate::{
-    db::{Dialect, FromRow, StoreError, TxError, autocommit, begin, read_committed},
+    db::{Dialect, FromRow, StoreError, autocommit},
     event::Headers,
 };
 
@@ -83,17 +83,6 @@ pub(crate) async fn remove(
 
 fn audit(dialect: Dialect, fields: [&str; 3], consumer: Option<&str>) -> Statement {
     audit_entry(dialect, Uuid::nil(), fields).value("consumer_name", consumer.map(str::to_owned)).build("")
-}
-
-/// Returns whether `delete` has found a row. Only then is `entry` executed.
-async fn delete_audited(db: &DatabaseConnection, delete: Statement, entry: Statement) -> Result<bool, StoreError> {
-    let tx = begin(db, read_committed(db)).await?;
-    let is_deleted = tx.execute_raw(delete).await?.rows_affected() > 0;
-    if is_deleted {
-        tx.execute_raw(entry).await?;
-    }
-    tx.commit().await.map_err(TxError::from_commit)?;
-    Ok(is_deleted)
 }
 
 /// Determines whether the feed or a relay publishes the outbox.
