@@ -226,15 +226,11 @@ pub fn upcast_to_json<T: serde::Serialize>(
     Ok(serde_json::to_value(loaded?).ok())
 }
 
-/// Applies the nested changes of later versions to a payload. Returns `None` if a conversion fails.
-pub(super) type ApplyEdits = fn(serde_json::Value) -> Option<serde_json::Value>;
+pub(super) type Shape = (Schema, bool);
 
-pub(super) type Shape = (Schema, bool, Option<ApplyEdits>);
-
-/// Returns the JSON Schema of `T`, whether `raw` decodes as `T`, and its edits if its nested types have changed.
+/// Returns the JSON Schema of `T`, and whether `raw` decodes as `T`.
 pub fn shape_of<T: Payload + JsonSchema>(raw: &Envelope) -> Shape {
-    let apply: ApplyEdits = |mut json| T::__EDIT.is_none_or(|edit| edit(&mut json, &mut "").is_ok()).then_some(json);
-    (payload_schema::<T>(Contract::Serialize), T::load(raw).is_ok(), T::__REVERT.and(Some(apply)))
+    (payload_schema::<T>(Contract::Serialize), T::load(raw).is_ok())
 }
 
 /// Generates the JSON Schema of the stored payloads of `T`, whose nested types may have changed since.

@@ -16,10 +16,8 @@ use super::{
     erased::{Erased, Rule},
     error::DecodeError,
     headers::is_reserved,
-    old_layout::OldLayout,
     payload::Payload as _,
     redact::{Redactor, is_sensitive, redacted_by_schema, shapes_of},
-    revert::parts,
     upcaster::UpcasterError,
 };
 
@@ -84,7 +82,7 @@ pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Resul
     if let Some(eraser) = Eraser::new(event)? {
         erase_undeclared(&eraser, &shapes, event, &mut rule);
     }
-    if shapes.is_empty() || shapes.iter().any(|(_, decodes, _)| *decodes) {
+    if shapes.is_empty() || shapes.iter().any(|(_, decodes)| *decodes) {
         // If this is a replacement, consumers have received it instead of the original.
         marker.undecodable.remove(&event.context.event_id);
     } else {
@@ -122,7 +120,7 @@ pub(crate) fn cleared_fields(event: &Envelope, original: &Value) -> BTreeSet<Str
 fn erase_undeclared(eraser: &Eraser, shapes: &[Shape], event: &mut Envelope, rule: &mut Rule) {
     let hidden = shapes
         .iter()
-        .map(|(schema, ..)| differences("", &event.payload, &redacted_by_schema(schema.as_value(), &event.payload)));
+        .map(|(schema, _)| differences("", &event.payload, &redacted_by_schema(schema.as_value(), &event.payload)));
     let undeclared = hidden.reduce(|one, other| &one & &other).unwrap_or_default();
     for pointer in undeclared {
         let Some(original) = event.payload.pointer_mut(&pointer).map(Value::take) else { continue };
@@ -279,7 +277,6 @@ struct Eraser {
     checks: Vec<Check>,
     /// The defaults of the types of all sensitive fields.
     defaults: Vec<Value>,
-    layout: Option<OldLayout>,
 }
 
 impl Eraser {
@@ -317,63 +314,43 @@ impl Eraser {
         Self {
             checks: descriptors().map(|known| known.check).filter(|check| accepts(*check, event)).collect(),
             defaults: descriptors().flat_map(|known| (known.defaults)()).flatten().collect(),
-            layout: OldLayout::of(event),
         }
-    }
-
-    fn mismatches(&self, event: &Envelope) -> usize {
-        self.layout.as_ref().map_or(0, |layout| layout.mismatches(&event.payload))
     }
 
     fn decodes(&self, event: &Envelope) -> bool {
         self.checks.iter().all(|check| accepts(*check, event))
     }
 
-    /// Clears the value at `pointer`, in the current layout if no erased value has the old one. Removing the data
-    /// matters more than a rollback.
-    fn clear(&self, event: &mut Envelope, pointer: &str) -> bool {
-        let lenient = || Self { checks: self.checks.clone(), defaults: self.defaults.clone(), layout: None };
-        self.replace(event, pointer) || (self.layout.is_some() && lenient().replace(event, pointer))
-    }
-
     /// Replaces the value at `pointer` with null, an empty value or a default, or else clears each of its parts.
-    /// Returns `false` if the payload would no longer decode, or lose its layout.
-    fn replace(&self, event: &mut Envelope, pointer: &str) -> bool {
+    /// Returns `false` if the payload would no longer decode.
+    fn clear(&self, event: &mut Envelope, pointer: &str) -> bool {
         let Some(original) = event.payload.pointer(pointer).cloned() else { return true };
         // Without a decoder, keep the JSON type.
         let null = (!self.checks.is_empty()).then_some(Value::Null);
         // A flattened field's default contains the defaults of its keys.
         let key = pointer.rsplit('/').next().unwrap_or_default();
         let defaults = self.defaults.iter().chain(self.defaults.iter().filter_map(|default| default.get(key)));
-        // If a default does not have the old layout, its parts may.
-        let pieces = self.defaults.iter().filter(|_| self.layout.is_some()).flat_map(parts);
-        let tolerated = self.mismatches(event);
-        for candidate in null.into_iter().chain([empty_like(&original)]).chain(defaults.chain(pieces).cloned()) {
+        for candidate in null.into_iter().chain([empty_like(&original)]).chain(defaults.cloned()) {
             set(&mut event.payload, pointer, candidate);
-            if let Some(old) = self.layout.as_ref().and_then(|layout| layout.with_old_variant(&event.payload, pointer))
-            {
-                event.payload = old;
-            }
-            if self.mismatches(event) <= tolerated && self.decodes(event) {
+            if self.decodes(event) {
                 return true;
             }
         }
         set(&mut event.payload, pointer, original.clone());
         match original {
             Value::Object(fields) => {
-                fields.keys().all(|key| self.remove(event, pointer, key) || self.replace(event, &child(pointer, key)))
+                fields.keys().all(|key| self.remove(event, pointer, key) || self.clear(event, &child(pointer, key)))
             }
-            Value::Array(items) => (0..items.len()).all(|index| self.replace(event, &format!("{pointer}/{index}"))),
+            Value::Array(items) => (0..items.len()).all(|index| self.clear(event, &format!("{pointer}/{index}"))),
             _ => false,
         }
     }
 
     /// Removes `key` from the object at `pointer`. Returns `false` and keeps it if the payload would no longer decode.
     fn remove(&self, event: &mut Envelope, pointer: &str, key: &str) -> bool {
-        let tolerated = self.mismatches(event);
         let fields = event.payload.pointer_mut(pointer).and_then(Value::as_object_mut);
         let Some(value) = fields.and_then(|fields| fields.remove(key)) else { return true };
-        let decodes = self.mismatches(event) <= tolerated && self.decodes(event);
+        let decodes = self.decodes(event);
         if !decodes && let Some(fields) = event.payload.pointer_mut(pointer).and_then(Value::as_object_mut) {
             fields.insert(key.to_owned(), value);
         }

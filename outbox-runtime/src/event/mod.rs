@@ -20,8 +20,6 @@ mod erased;
 mod error;
 mod foreign;
 mod headers;
-#[cfg(feature = "_database")]
-mod old_layout;
 mod payload;
 mod redact;
 mod revert;

@@ -51,8 +51,8 @@ pub fn redacted(event_type: &str, version: u16, payload: &Value) -> Value {
     if rules.is_empty() && shapes.is_empty() {
         return payload.clone();
     }
-    redactor.redact(&match shapes.iter().find(|(_, decodes, _)| *decodes) {
-        Some((schema, ..)) => redacted_by_schema(schema.as_value(), payload),
+    redactor.redact(&match shapes.iter().find(|(_, decodes)| *decodes) {
+        Some((schema, _)) => redacted_by_schema(schema.as_value(), payload),
         None => Redactor::Unknown.redact(payload),
     })
 }
@@ -113,14 +113,14 @@ fn keep_declared<'a>(root: &'a Value, mut schemas: Vec<&'a Value>, value: &Value
     }
 }
 
-pub(super) fn property_schema<'a>(schema: &'a Value, name: &str) -> Option<&'a Value> {
+fn property_schema<'a>(schema: &'a Value, name: &str) -> Option<&'a Value> {
     let named = schema.get("properties").and_then(|properties| properties.get(name));
     // A map with integer keys has one pattern.
     let patterned = || schema.get("patternProperties")?.as_object()?.values().next();
     named.or_else(patterned).or_else(|| schema.get("additionalProperties"))
 }
 
-pub(super) fn item_schema(schema: &Value, index: usize) -> Option<&Value> {
+fn item_schema(schema: &Value, index: usize) -> Option<&Value> {
     schema.get("prefixItems").and_then(|items| items.get(index)).or_else(|| schema.get("items"))
 }
 

@@ -136,27 +136,20 @@ fn list<'a>(names: impl Iterator<Item = &'a String>) -> String {
     if names.is_empty() { "no named fields".to_owned() } else { names.join(", ") }
 }
 
-/// Returns `value` and all values inside it.
-pub(super) fn parts(value: &Value) -> Vec<&Value> {
-    let fields = value.as_object().into_iter().flat_map(Map::values);
-    let children = fields.chain(value.as_array().into_iter().flatten());
-    std::iter::once(value).chain(children.flat_map(parts)).collect()
-}
-
 fn properties(node: &Keywords) -> Option<&Keywords> {
     node.get("properties")?.as_object()
 }
 
 /// Returns the value of a keyword that is a string or a list of strings.
-pub(super) fn strings(value: Option<&Value>) -> impl Iterator<Item = &str> {
+fn strings(value: Option<&Value>) -> impl Iterator<Item = &str> {
     value.and_then(Value::as_array).into_iter().flatten().chain(value).filter_map(Value::as_str)
 }
 
-pub(super) fn constants(node: &Keywords) -> impl Iterator<Item = &str> {
+fn constants(node: &Keywords) -> impl Iterator<Item = &str> {
     strings(node.get("enum").or_else(|| node.get("const")))
 }
 
-pub(super) fn has_type(node: &Keywords, name: &str) -> bool {
+fn has_type(node: &Keywords, name: &str) -> bool {
     strings(node.get("type")).any(|found| found == name)
 }
 
@@ -198,7 +191,7 @@ fn remove_name(node: &mut Keywords, keyword: &str, name: &str) {
 
 fn insert_property(node: &mut Keywords, key: &str, mut schema: Schema) -> Result<(), String> {
     // The references would be resolved in another root.
-    if parts(schema.as_value()).iter().any(|part| part.get("$ref").is_some_and(Value::is_string)) {
+    if schema.as_value().to_string().contains("\"$ref\":\"") {
         return Err("the old type is recursive".to_owned());
     }
     // schemars adds the name of the Rust type only to a root schema.

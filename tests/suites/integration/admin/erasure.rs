@@ -392,7 +392,7 @@ async fn erase_claimant(db: &TestDb, event_type: &str, payload: Value) -> Result
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn erased_values_have_the_nested_layout_of_their_version_if_possible(db: TestDb) {
+async fn version_before_several_nested_changes_is_erased_and_still_decodes(db: TestDb) {
     let policy = json!({ "Policy": SECRET });
     let old = json!({
         "cover": { "name": SECRET, "number": 7, "plan": policy, "note": SECRET },
@@ -400,13 +400,10 @@ async fn erased_values_have_the_nested_layout_of_their_version_if_possible(db: T
         "spare": { "holder": SECRET, "number": 7, "insurance": policy, "diet": "Vegan" },
     });
     Box::pin(erase_claimant(&db, "claimant.covered", old)).await.unwrap();
-    let expected = json!({
-        "cover": { "name": "", "number": 0, "plan": "Unknown", "note": "" },
-        "travel": "Missing",
-        // No erased value is a `Diet`, so this field has the current layout.
-        "spare": Cover::default(),
-    });
-    assert_eq!(db.log().await[0].payload, expected);
+    let erased = &json!(db.log().await[0].decode::<Covered>())[0];
+    assert_eq!(json!([erased["cover"]["holder"], erased["travel"]]), json!(["", "Unknown"]));
+    assert_eq!(erased["spare"], json!(Cover::default()));
+    assert_eq!(leaks(&db).await, NOWHERE);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
