@@ -18,7 +18,7 @@ use super::{
 use crate::{
     event::{DecodeError, Envelope, EventDescriptor, INVALID_CHANGE, UpcasterError, chain, diff::diff},
     schema::{
-        compatibility::{Compatibility, Strictness, check_readable, find_paths},
+        compatibility::{Compatibility, Strictness, check_readable},
         suggest::suggest_changed_attribute,
     },
 };
@@ -129,7 +129,6 @@ pub(super) fn check_event_type(
     }
     note_added_versions(event_type, &added, notes);
     notes.extend(remarks);
-    notes.extend(added.keys().last().and_then(|version| wide_integer_note(event_type, declared.get(version)?)));
 }
 
 fn note_added_versions(event_type: &str, added: &AddedVersions, notes: &mut Vec<String>) {
@@ -141,20 +140,6 @@ fn note_added_versions(event_type: &str, added: &AddedVersions, notes: &mut Vec<
         let others = if breaks_consumers { ", including those in other languages" } else { "" };
         notes.push(format!("deploy the consumers of `{event_type}` first{others}"));
     }
-}
-
-/// Lists the integers that can exceed JavaScript's `Number.MAX_SAFE_INTEGER`.
-fn wide_integer_note(event_type: &str, version: &DeclaredVersion) -> Option<String> {
-    let is_wide = |schema: &Value| {
-        let is_safe = |bound| schema.get(bound).and_then(Value::as_f64).is_some_and(|at| at.abs() < 2_f64.powi(53));
-        let bits = schema.get("format").and_then(Value::as_str).and_then(|format| format.split_once("int"));
-        matches!(bits, Some(("" | "u", "" | "64" | "128"))) && !(is_safe("minimum") && is_safe("maximum"))
-    };
-    let mut paths = find_paths(&version.writer_schema, &is_wide);
-    paths.iter_mut().filter(|path| path.is_empty()).for_each(|path| path.push('.'));
-    (!paths.is_empty()).then(|| {
-        format!("`{event_type}` has 64-bit integers, which JavaScript rounds above 2^53: `{}`", paths.join("`, `"))
-    })
 }
 
 /// Adds newly declared examples to locked versions.

@@ -135,6 +135,8 @@ fn samples_that_an_upcaster_rejects_are_accepted_once() {
     assert!(add(&with_accepted_overflow(), "times_100").unwrap().is_empty());
 }
 
+revision!(wide: #[event(type = "valued", version = 1)] { amount: u64 });
+
 #[test]
 fn accepting_does_not_allow_a_changed_schema() {
     let text = single_problem(check(&locked(&["amount"]).lock().accept("valued"), "wide"));
@@ -370,17 +372,8 @@ fn version_that_cannot_be_erased_fails_until_it_is_accepted() {
     }
 }
 
-revision!(wide:
-    #[event(type = "valued", version = 1)]
-    { amount: u32, lines: Vec<Line>, #[schemars(range(max = 100))] percent: u64 }
-    #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-    pub struct Line { cents: Option<i64> }
-);
-
 #[test]
-fn report_notes_64_bit_integers_and_gives_advice_once() {
-    let notes = add(&LockDir::new(), "wide").unwrap();
-    assert_eq!(notes[1..], ["`valued` has 64-bit integers, which JavaScript rounds above 2^53: `lines.cents`"]);
+fn notes_list_added_versions_and_give_advice_once() {
     assert_eq!(
         add(&LockDir::new(), "added_14_v3").unwrap(),
         [
