@@ -224,11 +224,6 @@ fn apply(rule: &Rule, payload: &mut Value) {
             set(payload, pointer, value.clone());
         }
     }
-    if rule.removes_other_keys
-        && let Some(fields) = payload.as_object_mut()
-    {
-        fields.retain(|key, _| rule.keys.contains(key));
-    }
 }
 
 /// Erases a payload according to the structs in this program, and records the changes in `rule`.
@@ -241,10 +236,8 @@ fn erase_payload(event: &mut Envelope, rule: &mut Rule) -> Result<(), String> {
             for (key, value) in &fields {
                 let is_key_hidden = shown.get(key).is_none();
                 if is_key_hidden && eraser.remove(event, "", key) {
-                    rule.removes_other_keys = true;
                     continue;
                 }
-                rule.keys.insert(key.clone());
                 if shown.get(key) != Some(value) {
                     pointers.push(child("", key));
                 }

@@ -51,12 +51,9 @@ pub(super) struct Rule {
     pub(super) schema_version: u16,
     /// The erased value of each sensitive field, by JSON pointer.
     pub(super) values: BTreeMap<String, Value>,
-    /// Whether to remove the keys that are not in `keys`. They cannot be listed, because they may be data.
-    pub(super) removes_other_keys: bool,
-    pub(super) keys: BTreeSet<String>,
     /// The names of the sensitive fields, including those that no logged event has provided a value for.
     pub(super) fields: BTreeSet<String>,
-    /// If set, all other keys are sensitive too.
+    /// If set, all other keys are sensitive too. They cannot be listed, because they may be data.
     pub(super) all_except: Option<BTreeSet<String>>,
 }
 
