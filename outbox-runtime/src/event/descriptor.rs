@@ -120,6 +120,13 @@ impl EventDescriptor {
             .max_by_key(|descriptor| descriptor.latest_version)
     }
 
+    /// Returns the descriptors of all structs of an event type. Matches on the current name, because a handwritten
+    /// older struct may not list the former names.
+    pub(super) fn all_of(event_type: &str) -> impl Iterator<Item = &'static Self> + use<> {
+        let current = Self::find(event_type).map(|latest| latest.event_type);
+        Self::all().filter(move |event| Some(event.event_type) == current)
+    }
+
     /// Returns the redaction rule for `version`, or `None` if this descriptor does not cover that version.
     ///
     /// [`redacted`](crate::event::redacted) additionally applies the rule of the latest version.

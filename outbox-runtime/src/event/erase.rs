@@ -286,7 +286,7 @@ impl Eraser {
         if !(1..=latest.latest_version).contains(&version) {
             return Err("its version is unknown; erase it with the program that wrote it".into());
         }
-        let descriptors = || EventDescriptor::all().filter(|known| known.event_type == latest.event_type);
+        let descriptors = || EventDescriptor::all_of(&event.event_type);
         if descriptors().all(|known| known.redactions.is_empty()) {
             return Ok(None);
         }
@@ -302,8 +302,7 @@ impl Eraser {
 
     /// Uses the structs that this program has for the event, if any.
     fn of(event: &Envelope) -> Self {
-        let current = EventDescriptor::find(&event.event_type).map(|latest| latest.event_type);
-        let descriptors = || EventDescriptor::all().filter(move |known| Some(known.event_type) == current);
+        let descriptors = || EventDescriptor::all_of(&event.event_type);
         Self {
             checks: descriptors().map(|known| known.check).filter(|check| accepts(*check, event)).collect(),
             defaults: descriptors().flat_map(|known| (known.defaults)()).flatten().collect(),

@@ -71,9 +71,9 @@ pub(crate) use revert::INVALID_CHANGE;
 pub(crate) use show::ShowFields;
 pub(crate) use upcaster::ExternalStep;
 pub use upcaster::{ExternalFrom, ExternalFromJson, UpcasterError};
-#[cfg(feature = "schema-lock")]
-pub(crate) use validate::find_key;
 pub use validate::{MAX_PAYLOAD_DEPTH, PayloadError};
+#[cfg(feature = "schema-lock")]
+pub(crate) use validate::{find_key, join_path};
 pub(crate) use validate::{to_payload, to_validated_json};
 
 /// Items used by the code that the derives generate.

@@ -60,9 +60,7 @@ pub fn redacted(event_type: &str, version: u16, payload: &Value) -> Value {
 /// Returns the schema of each struct for the version of `raw`, and whether `raw` decodes as that struct. Omits the
 /// events without redacted fields.
 pub(super) fn shapes_of(raw: &Envelope) -> Vec<Shape> {
-    let Some(latest) = EventDescriptor::find(&raw.event_type) else { return Vec::new() };
-    EventDescriptor::all()
-        .filter(|event| event.event_type == latest.event_type)
+    EventDescriptor::all_of(&raw.event_type)
         .filter_map(|event| event.shapes.get(usize::from(raw.schema_version.checked_sub(event.oldest_version)?)))
         .map(|shape| shape(raw))
         .collect()
@@ -130,9 +128,7 @@ pub(crate) fn is_sensitive(event_type: &str) -> bool {
 }
 
 fn has_redacted_fields(event_type: &str) -> bool {
-    EventDescriptor::find(event_type).is_some_and(|latest| {
-        EventDescriptor::all().any(|event| event.event_type == latest.event_type && !event.redactions.is_empty())
-    })
+    EventDescriptor::all_of(event_type).any(|event| !event.redactions.is_empty())
 }
 
 /// Reduces a message of serde to the types that it names, because it may quote the offending value.
@@ -196,13 +192,12 @@ impl Redactor {
             _ => {}
         }
         let Some(latest) = EventDescriptor::find(event_type) else { return Self::Unknown };
-        // Match on the current name, because a handwritten older struct may not list the former names.
-        let descriptors = || EventDescriptor::all().filter(|event| event.event_type == latest.event_type);
-        let mut rules: Vec<Redaction> = descriptors().filter_map(|event| event.redaction(version)).collect();
+        let mut rules: Vec<Redaction> =
+            EventDescriptor::all_of(event_type).filter_map(|event| event.redaction(version)).collect();
         if rules.is_empty() {
             return Self::Unknown;
         }
-        rules.extend(descriptors().filter_map(|event| event.redaction(latest.latest_version)));
+        rules.extend(EventDescriptor::all_of(event_type).filter_map(|event| event.redaction(latest.latest_version)));
         rules.retain(|redaction| *redaction != Redaction::NONE);
         Self::Known(rules)
     }

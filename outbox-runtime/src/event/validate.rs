@@ -177,8 +177,10 @@ fn serialize<T: Serialize>(payload: &T, trace: &Trace) -> Result<Value, PayloadE
         Some(value) => value,
         None => serialize_with_path(payload)?,
     };
-    validate_value(&value, &mut Vec::new())?;
-    Ok(value)
+    match find_unstorable(&value, 0) {
+        Some((path, error)) => Err(error(if path.is_empty() { ".".into() } else { path })),
+        None => Ok(value),
+    }
 }
 
 fn serialize_with_path<T: Serialize>(payload: &T) -> Result<Value, PayloadError> {
@@ -204,70 +206,52 @@ type EntryFilter<'a> = &'a dyn Fn(&str, &Value, Option<&Value>) -> bool;
 
 /// Returns the path of the first entry of `written` that `is_wanted`. Searches the objects that `read` has too.
 pub(crate) fn find_key(written: &Value, read: &Value, is_wanted: EntryFilter<'_>) -> Option<String> {
-    let join = |head: &str, tail: String| format!("{head}{}{tail}", if tail.starts_with('[') { "" } else { "." });
     match (written, read) {
         (Value::Array(written), Value::Array(read)) => {
             written.iter().zip(read).enumerate().find_map(|(index, pair)| {
-                find_key(pair.0, pair.1, is_wanted).map(|tail| join(&format!("[{index}]"), tail))
+                find_key(pair.0, pair.1, is_wanted).map(|tail| join_path(&format!("[{index}]"), &tail))
             })
         }
         (Value::Object(written), Value::Object(read)) => written.iter().find_map(|(key, value)| {
             if is_wanted(key, value, read.get(key)) {
                 return Some(key.clone());
             }
-            find_key(value, read.get(key)?, is_wanted).map(|tail| join(key, tail))
+            find_key(value, read.get(key)?, is_wanted).map(|tail| join_path(key, &tail))
         }),
         _ => None,
     }
 }
 
-fn validate_value<'v>(value: &'v Value, path: &mut Vec<PathSegment<'v>>) -> Result<(), PayloadError> {
-    if path.len() >= MAX_PAYLOAD_DEPTH && matches!(value, Value::Array(_) | Value::Object(_)) {
-        return Err(PayloadError::TooDeep { path: format_path(path) });
-    }
+/// Creates the error for a path.
+type ErrorAt = fn(String) -> PayloadError;
+
+/// Returns the path of the first part of `value` that cannot be stored, which is empty for `value` itself.
+fn find_unstorable(value: &Value, depth: usize) -> Option<(String, ErrorAt)> {
+    let here = |error: ErrorAt| Some((String::new(), error));
     match value {
-        Value::String(text) if text.contains('\0') => Err(PayloadError::Nul { path: format_path(path) }),
-        Value::Array(items) => items.iter().enumerate().try_for_each(|(index, item)| {
-            path.push(PathSegment::Index(index));
-            validate_value(item, path)?;
-            path.pop();
-            Ok(())
+        Value::Array(_) | Value::Object(_) if depth >= MAX_PAYLOAD_DEPTH => here(|path| PayloadError::TooDeep { path }),
+        Value::String(text) if text.contains('\0') => here(|path| PayloadError::Nul { path }),
+        Value::Array(items) => items.iter().enumerate().find_map(|(index, item)| {
+            find_unstorable(item, depth + 1).map(|(tail, error)| (join_path(&format!("[{index}]"), &tail), error))
         }),
-        Value::Object(fields) => fields.iter().try_for_each(|(key, item)| {
+        Value::Object(fields) => fields.iter().find_map(|(key, item)| {
             if key.contains('\0') {
-                return Err(PayloadError::Nul { path: format_path(path) });
+                return here(|path| PayloadError::Nul { path });
             }
             // serde_json parses an object with such a key as another value, so the payload could not be read back.
             if key.starts_with("$serde_json::private::") {
-                let message = "keys that start with `$serde_json::private::` are reserved".to_owned();
-                return Err(PayloadError::Serialize { path: format_path(path), message });
+                const MESSAGE: &str = "keys that start with `$serde_json::private::` are reserved";
+                return here(|path| PayloadError::Serialize { path, message: MESSAGE.into() });
             }
-            path.push(PathSegment::Key(key));
-            validate_value(item, path)?;
-            path.pop();
-            Ok(())
+            find_unstorable(item, depth + 1).map(|(tail, error)| (join_path(key, &tail), error))
         }),
-        _ => Ok(()),
+        _ => None,
     }
 }
 
-enum PathSegment<'v> {
-    Key(&'v str),
-    Index(usize),
-}
-
-fn format_path(path: &[PathSegment<'_>]) -> String {
-    use fmt::Write as _;
-    let mut text = String::new();
-    for segment in path {
-        // Writing to a `String` cannot fail.
-        let _ = match segment {
-            PathSegment::Key(key) if text.is_empty() => write!(text, "{key}"),
-            PathSegment::Key(key) => write!(text, ".{key}"),
-            PathSegment::Index(index) => write!(text, "[{index}]"),
-        };
-    }
-    if text.is_empty() { ".".into() } else { text }
+/// Prepends a key or an index to a path.
+pub(crate) fn join_path(head: &str, tail: &str) -> String {
+    format!("{head}{}{tail}", if tail.is_empty() || tail.starts_with('[') { "" } else { "." })
 }
 
 /// A field, even if it is omitted, or an entry of a flattened map.

@@ -6,6 +6,8 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
+use crate::event::join_path;
+
 /// The compatibility of a schema version with its predecessor.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Compatibility {
@@ -79,9 +81,7 @@ pub(super) fn find_paths(schema: &Value, predicate: &dyn Fn(&Value) -> bool) -> 
         match (keyword.as_str(), value) {
             ("properties", Value::Object(fields)) => {
                 for (name, field) in fields {
-                    found.extend(
-                        find_paths(field, predicate).into_iter().filter_map(|path| prefix_path(name, Err(path)).err()),
-                    );
+                    found.extend(find_paths(field, predicate).iter().map(|path| join_path(name, path)));
                 }
             }
             (_, Value::Array(parts)) => found.extend(parts.iter().flat_map(|part| find_paths(part, predicate))),
@@ -297,11 +297,7 @@ impl Comparison<'_> {
 }
 
 fn prefix_path(name: &str, result: CheckResult) -> CheckResult {
-    result.map_err(|path| match path {
-        path if path.is_empty() => name.to_owned(),
-        path if path.starts_with('[') => format!("{name}{path}"),
-        path => format!("{name}.{path}"),
-    })
+    result.map_err(|path| join_path(name, &path))
 }
 
 /// Follows `$ref`s within `root`. Returns `schema` itself if it is not a resolvable reference.

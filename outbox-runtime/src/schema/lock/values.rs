@@ -271,22 +271,17 @@ fn unreadable(rust_path: &str, version: u16, payload: &Value, reason: &str) -> S
 /// Returns whether decoding a sample and serializing it again rounds an integer or drops a field that is always
 /// written. Serde has then chosen another variant, or `None` for a flattened `Option`.
 fn drops_data(schema: &Value, sample: &Value, saved: &Value) -> bool {
-    let is_optional = |key: &str| {
-        let declares_optional = |object: &Value| {
+    // Whether any object in the schema declares `key` as required or, with `false`, as optional.
+    let is_declared = |key: &str, as_required: bool| {
+        let declares = |object: &Value| {
             let required = object.get("required").and_then(Value::as_array);
             object.get("properties").is_some_and(|fields| fields.get(key).is_some())
-                && required.is_none_or(|names| names.iter().all(|name| name != key))
+                && required.is_some_and(|names| names.iter().any(|name| name == key)) == as_required
         };
-        !find_paths(schema, &declares_optional).is_empty()
-    };
-    let is_required = |key: &str| {
-        let requires = |object: &Value| {
-            object.get("required").and_then(Value::as_array).is_some_and(|names| names.iter().any(|name| name == key))
-        };
-        !find_paths(schema, &requires).is_empty()
+        !find_paths(schema, &declares).is_empty()
     };
     let is_dropped = |key: &str, value: &Value, saved: Option<&Value>| match saved {
-        None => is_required(key) && !is_optional(key),
+        None => is_declared(key, true) && !is_declared(key, false),
         Some(saved) => saved.is_f64() && value.as_u64().is_some_and(|integer| integer > 1 << 53),
     };
     find_key(sample, saved, &is_dropped).is_some()
