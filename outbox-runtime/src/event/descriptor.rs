@@ -45,36 +45,29 @@ pub struct EventDescriptor {
     /// Whether the event is retired: it can be decoded but not emitted.
     pub retired: bool,
     /// The redaction rule of each version, oldest first. Empty if no version has redacted fields.
-    #[doc(hidden)]
     pub redactions: &'static [Redaction],
     /// Returns the default of each redacted field in any version, if its type has one.
-    #[doc(hidden)]
     pub defaults: fn() -> Vec<Option<serde_json::Value>>,
     /// `shape_of` for each version, oldest first. Empty if no version has redacted fields.
-    #[doc(hidden)]
     pub shapes: &'static [fn(&Envelope) -> Shape],
     // These function pointers force code generation for every version, which only the schema lock and catalogue need.
+    /// Generates the JSON Schema of each version, oldest first.
     #[cfg(feature = "_schemas")]
-    #[doc(hidden)]
     pub schemas: &'static [fn(Contract) -> Schema],
+    /// Formats the decoded fields of each version, oldest first.
     #[cfg(feature = "_schemas")]
-    #[doc(hidden)]
     pub show: &'static [super::show::ShowFields],
     /// Decodes an event and serializes its latest version. Returns `None` for a retired event.
     #[cfg(feature = "_schemas")]
-    #[doc(hidden)]
     pub upcast: fn(&Envelope) -> Result<Option<serde_json::Value>, DecodeError>,
     /// The fields with nested changes: the version of the struct, the version of the change and the name in `show`.
     #[cfg(feature = "_schemas")]
-    #[doc(hidden)]
     pub edited: &'static [(u16, u16, &'static str)],
     /// The declared removals: the version of the change and the dotted JSON path in the version before it. The path
     /// omits map keys, and is empty for a flattened field.
     #[cfg(feature = "_schemas")]
-    #[doc(hidden)]
     pub removed: &'static [(u16, &'static str)],
     /// Decodes an event and discards the result.
-    #[doc(hidden)]
     pub check: fn(&Envelope) -> Result<(), DecodeError>,
 }
 
@@ -82,7 +75,6 @@ inventory::collect!(EventDescriptor);
 
 impl EventDescriptor {
     /// The value whose fields generated code overwrites, because another crate cannot use a struct literal.
-    #[doc(hidden)]
     pub const __EMPTY: Self = Self {
         event_type: "",
         formerly: &[],
@@ -130,7 +122,6 @@ impl EventDescriptor {
     /// Returns the redaction rule for `version`, or `None` if this descriptor does not cover that version.
     ///
     /// [`redacted`](crate::event::redacted) additionally applies the rule of the latest version.
-    #[doc(hidden)]
     pub fn redaction(&self, version: u16) -> Option<Redaction> {
         let index = version.checked_sub(self.oldest_version).filter(|_| version <= self.latest_version)?;
         Some(self.redactions.get(usize::from(index)).copied().unwrap_or(Redaction::NONE))
@@ -144,7 +135,6 @@ impl EventDescriptor {
     /// Returns each version with the JSON Schema of its serialized form, oldest first. Requires `schema-lock` or
     /// `catalogue`.
     #[cfg(feature = "_schemas")]
-    #[cfg_attr(docsrs, doc(cfg(any(feature = "catalogue", feature = "schema-lock"))))]
     pub fn schemas(&self) -> impl Iterator<Item = (u16, Schema)> {
         (self.oldest_version..).zip(self.schemas.iter().map(|schema| schema(Contract::Serialize)))
     }

@@ -36,9 +36,8 @@ pub use cloudevents::{CloudEventError, CloudEventMessage, CloudEvents};
 #[cfg(feature = "_database")]
 pub(crate) use decode::ANY_EVENT_TYPE;
 pub(crate) use decode::{check_type_and_version, deserialize_payload, has_type, has_type_of};
-pub use descriptor::EventDescriptor;
 #[doc(hidden)]
-pub use descriptor::Redaction;
+pub use descriptor::{EventDescriptor, Redaction};
 pub(crate) use descriptor::{check_decodable, reset_compatible_version};
 pub use emitted::DuplicateEventError;
 pub(crate) use emitted::check_emitted_events;

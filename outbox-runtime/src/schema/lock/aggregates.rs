@@ -14,7 +14,12 @@ use crate::event::{AggregateDescriptor, is_shared_sequence};
 
 const FILE_NAME: &str = "aggregates.txt";
 
-pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problems: &mut Vec<String>) {
+pub(super) fn check_aggregate_names(
+    aggregates: &[&'static AggregateDescriptor],
+    directory: &Path,
+    add_missing: bool,
+    problems: &mut Vec<String>,
+) {
     let path = directory.join(FILE_NAME);
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
@@ -22,9 +27,9 @@ pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problem
         Err(error) => return problems.push(file_problem(&path, error)),
     };
     let mut lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    check_shared_names(AggregateDescriptor::all(), &lines, &path, problems);
+    check_shared_names(aggregates.iter().copied(), &lines, &path, problems);
     let locked: BTreeSet<&str> = lines.iter().copied().collect();
-    let names: Vec<String> = AggregateDescriptor::all().flat_map(locked_names).collect();
+    let names: Vec<String> = aggregates.iter().copied().flat_map(locked_names).collect();
     let declared: BTreeSet<&str> = names.iter().map(String::as_str).collect();
     for name in locked.difference(&declared) {
         problems.push(format!(

@@ -9,7 +9,7 @@ use std::{fmt::Display, path::Path};
 /// ```
 /// use outbox_runtime::schema::SchemaLock;
 ///
-/// let error = SchemaLock::new("schemas").check_events([]).unwrap_err();
+/// let error = SchemaLock::new("schemas").within("unlinked").check().unwrap_err();
 /// assert_eq!(error.problems.len(), 1);
 /// assert!(error.to_string().contains("use my_service as _;"));
 /// ```

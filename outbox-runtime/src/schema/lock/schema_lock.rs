@@ -15,14 +15,14 @@ use super::{
     file::{LockFile, list_event_types},
     git::check_against_revision,
 };
-use crate::event::EventDescriptor;
+use crate::event::{AggregateDescriptor, EventDescriptor};
 
 /// Checks event schemas against a directory of lock files.
 ///
 /// Most tests can use [`assert_schemas_locked!`](crate::assert_schemas_locked) instead.
 ///
 /// ```
-/// use outbox_runtime::{event::EventDescriptor, prelude::*, schema::SchemaLock};
+/// use outbox_runtime::{prelude::*, schema::SchemaLock};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "lamp.lit", version = 1)]
@@ -30,13 +30,12 @@ use crate::event::EventDescriptor;
 ///     watts: u32,
 /// }
 ///
-/// // Exclude events declared by dependencies.
-/// let own = || EventDescriptor::all().filter(|event| event.rust_path.starts_with(concat!(module_path!(), "::")));
 /// let directory = std::env::temp_dir().join(format!("lamps-{}", std::process::id()));
-/// let missing = SchemaLock::new(&directory).check_events(own());
-/// assert!(missing.unwrap_err().to_string().contains("`lamp.lit` version 1 is not locked yet"));
-/// SchemaLock::new(&directory).add_missing(true).check_events(own())?;
-/// SchemaLock::new(&directory).check_events(own())?;
+/// // Exclude events declared by dependencies.
+/// let lock = SchemaLock::new(&directory).within(module_path!());
+/// assert!(lock.check().unwrap_err().to_string().contains("`lamp.lit` version 1 is not locked yet"));
+/// lock.clone().add_missing(true).check()?;
+/// lock.check()?;
 /// # std::fs::remove_dir_all(directory)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -48,6 +47,7 @@ pub struct SchemaLock {
     accepted: Vec<String>,
     revision: Option<String>,
     allow_missing_upcasters: bool,
+    modules: Vec<String>,
 }
 
 impl SchemaLock {
@@ -59,6 +59,7 @@ impl SchemaLock {
             accepted: Vec::new(),
             revision: None,
             allow_missing_upcasters: false,
+            modules: Vec::new(),
         }
     }
 
@@ -108,19 +109,29 @@ impl SchemaLock {
         self
     }
 
-    /// Checks all event types and aggregate sequence names linked into this program.
+    /// Checks only the events and aggregates in a crate or module, such as `my_service`. Repeat the call to select
+    /// several. By default, everything that is linked into this program is checked.
+    pub fn within(mut self, module: &str) -> Self {
+        self.modules.push(format!("{module}::"));
+        self
+    }
+
+    /// Checks the event types and the sequence names of aggregates.
     ///
     /// Returns notes for the developer, such as the added versions, the accepted problems and the outdated lock files.
     ///
     /// # Errors
     /// Returns every problem found. An event type's lock file is not updated if its existing entries fail the check.
     pub fn check(&self) -> Result<Vec<String>, LockError> {
-        let (notes, mut problems) = match self.check_events(EventDescriptor::all()) {
+        let is_selected = |path: &str| self.modules.is_empty() || self.modules.iter().any(|one| path.starts_with(one));
+        let events = || EventDescriptor::all().filter(|event| is_selected(event.rust_path));
+        let (notes, mut problems) = match self.check_events(events()) {
             Ok(notes) => (notes, Vec::new()),
             Err(LockError { problems }) => (Vec::new(), problems),
         };
-        if EventDescriptor::all().next().is_some() {
-            check_aggregate_names(&self.directory, self.add_missing, &mut problems);
+        if events().next().is_some() {
+            let aggregates: Vec<_> = AggregateDescriptor::all().filter(|root| is_selected(root.rust_path)).collect();
+            check_aggregate_names(&aggregates, &self.directory, self.add_missing, &mut problems);
         }
         if problems.is_empty() { Ok(notes) } else { Err(LockError { problems }) }
     }
@@ -151,6 +162,7 @@ impl SchemaLock {
     ///
     /// # Errors
     /// See [`check`](Self::check).
+    #[doc(hidden)]
     pub fn check_events(
         &self,
         events: impl IntoIterator<Item = &'static EventDescriptor>,

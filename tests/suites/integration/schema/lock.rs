@@ -143,6 +143,14 @@ fn check_fails_without_events() {
 }
 
 #[test]
+fn check_can_be_limited_to_a_module() {
+    let locks = LockDir::new();
+    let module = module_path!().replace("::lock", "::versions::first");
+    assert_eq!(count_added(&locks.lock().add_missing(true).within(&module).check().unwrap()), 3);
+    assert!(!locks.path().join("aggregates.txt").exists(), "the module has no aggregates");
+}
+
+#[test]
 fn duplicate_event_types_are_reported() {
     let text = LockDir::new().problem("duplicate_type");
     assert_contains(&text, "version 1 is declared by both");
