@@ -69,7 +69,9 @@ pub(crate) use revert::INVALID_CHANGE;
 #[cfg(feature = "schema-lock")]
 pub(crate) use show::ShowFields;
 pub(crate) use upcaster::ExternalStep;
-pub use upcaster::{ExternalFrom, ExternalFromJson, UpcasterError};
+pub use upcaster::UpcasterError;
+#[doc(hidden)]
+pub use upcaster::{ExternalFrom, ExternalFromJson};
 pub use validate::{MAX_PAYLOAD_DEPTH, PayloadError};
 #[cfg(feature = "schema-lock")]
 pub(crate) use validate::{find_key, join_path};
