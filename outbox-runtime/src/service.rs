@@ -31,7 +31,7 @@ use crate::{
     db::StoreError,
     event::{BoxError, DuplicateEventError, check_emitted_events},
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
-    retention::{ArchiveSink, CleanupConfig, DEFAULT_LEASE, LogRetention, Retention, RetentionTask, SharedSink},
+    retention::{CleanupConfig, DEFAULT_LEASE, LogRetention, Retention, RetentionTask},
     store::{
         migrations::{check_outbox, pin_schemas},
         outbox::{firing, mover},
@@ -242,14 +242,6 @@ impl<T: Transport> ServiceBuilder<T> {
     /// 30 seconds after it has stopped.
     pub fn retention(self, retention: Retention) -> Self {
         self.set_retention(|settings| settings.policy = Some(retention))
-    }
-
-    /// Passes events to `sink` before cleanup deletes them. Requires [`Retention::For`].
-    ///
-    /// As with [`RelayBuilder::archive`], cleanup without an archive is refused once the service has started.
-    pub fn archive(self, sink: impl ArchiveSink) -> Self {
-        let sink = SharedSink::new(sink);
-        self.set_retention(|settings| settings.archive = Some(sink.clone()))
     }
 
     /// Sets the interval, batch size and throttling of the log's cleanup. See [`CleanupConfig`] for the defaults.

@@ -295,12 +295,6 @@ pub(super) struct CleanupArgs {
     /// Minimum time since an event was recorded, such as 30d (`m` is minutes, `M` is months)
     #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
     pub(super) older_than: Duration,
-    /// Delete the events even if a relay was started with an archive. They are not archived
-    #[arg(long)]
-    pub(super) without_archive: bool,
-    /// Like --without-archive, and also let later cleanups and relays delete events without an archive
-    #[arg(long)]
-    pub(super) stop_archiving: bool,
     /// Do not prompt for confirmation
     #[arg(long, short)]
     pub(super) yes: bool,

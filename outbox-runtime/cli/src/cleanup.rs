@@ -14,11 +14,7 @@ use super::{
 
 pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<Output, CliError> {
     let CleanupArgs { older_than, yes, .. } = *args;
-    let cleanup = match Cleanup::older_than(older_than) {
-        cleanup if args.stop_archiving => cleanup.stop_archiving(),
-        cleanup if args.without_archive => cleanup.without_archive(),
-        cleanup => cleanup,
-    };
+    let cleanup = Cleanup::older_than(older_than);
     let total = cleanup.count(db).await?;
     if args.mode.dry_run {
         let text = format!("{} would be deleted.", plural(total, "published event", "published events"));

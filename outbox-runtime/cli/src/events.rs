@@ -8,12 +8,11 @@ use outbox_runtime::{
         DecodeReport, check_events,
         repair::Target,
         unstable::{
-            events::{self, EventFilter, EventState, LoggedEvent},
+            events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
             redacted_error,
         },
     },
     event::{EventDescriptor, OrderingKey},
-    retention::ArchivedEvent,
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
@@ -174,7 +173,7 @@ fn to_json(event: &LoggedEvent) -> Value {
     })
 }
 
-fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> Result<Output, CliError> {
+fn show(event: &LoggedEvent, stored: &EventDetails, display: &DisplayArgs) -> Result<Output, CliError> {
     let payload = visible_payload(&event.event_type, event.schema_version, &stored.payload, display)?;
     let mut text = String::new();
     let mut line = |name: &str, value: &dyn std::fmt::Display| {

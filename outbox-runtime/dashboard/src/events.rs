@@ -12,9 +12,8 @@ use outbox_runtime::{
     admin::{
         self, Schema,
         repair::{self, Target},
-        unstable::events::{self, EventFilter, EventState, LoggedEvent},
+        unstable::events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
     },
-    retention::ArchivedEvent,
 };
 use serde::Deserialize;
 use uuid::Uuid;
@@ -228,7 +227,7 @@ pub(super) async fn show(
     Ok(context.page("events", &event.event_type, &body))
 }
 
-fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) -> Envelope {
+fn raw_event(stored: &EventDetails, version: i32, payload: &serde_json::Value) -> Envelope {
     let mut event = Envelope::new(&stored.event_type, u16::try_from(version).unwrap_or(0), payload.clone());
     let context = &mut event.context;
     (context.event_id, context.occurred_at) = (stored.event_id, stored.occurred_at);

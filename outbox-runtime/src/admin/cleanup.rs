@@ -8,10 +8,7 @@ use uuid::Uuid;
 
 use crate::{
     db::{StoreError, autocommit},
-    retention::{
-        ArchiveSink, CleanupConfig, CleanupError, CleanupReport, CleanupRunner, DEFAULT_LEASE, SharedSink,
-        policy::retention_millis,
-    },
+    retention::{CleanupConfig, CleanupError, CleanupReport, CleanupRunner, DEFAULT_LEASE, policy::retention_millis},
     store::{outbox::log, stats::doctor},
 };
 
@@ -32,9 +29,6 @@ use crate::{
 #[doc(alias("purge", "prune"))]
 pub struct Cleanup {
     retention: Duration,
-    sink: Option<SharedSink>,
-    ignores_archive: bool,
-    stops_archiving: bool,
     config: CleanupConfig,
     #[debug(skip)]
     on_progress: Option<Arc<dyn Fn(CleanupReport) + Send + Sync>>,
@@ -46,34 +40,7 @@ impl Cleanup {
     /// If a live service or relay has a longer retention, that retention applies instead. Events that a subscription
     /// has not read are kept, and so are all later ones.
     pub fn older_than(age: Duration) -> Self {
-        Self {
-            retention: age,
-            sink: None,
-            ignores_archive: false,
-            stops_archiving: false,
-            config: CleanupConfig::default(),
-            on_progress: None,
-        }
-    }
-
-    /// Passes each batch to `sink` before deleting it. By default events are not archived.
-    pub fn archive(mut self, sink: impl ArchiveSink) -> Self {
-        self.sink = Some(SharedSink::new(sink));
-        self
-    }
-
-    /// Lets this pass delete events without archiving them, although a relay was started with an archive. By default,
-    /// it then fails with [`CleanupError::ArchiveRequired`].
-    pub fn without_archive(mut self) -> Self {
-        self.ignores_archive = true;
-        self
-    }
-
-    /// Like [`without_archive`](Self::without_archive), and after a successful pass also lets later passes and relays
-    /// delete events without an archive. Remove the archive from all relays first, or they require it again.
-    pub fn stop_archiving(mut self) -> Self {
-        self.stops_archiving = true;
-        self.without_archive()
+        Self { retention: age, config: CleanupConfig::default(), on_progress: None }
     }
 
     /// Sets the batch size and the pause between batches. The interval is ignored.
@@ -93,7 +60,7 @@ impl Cleanup {
     /// A pass deletes fewer events if some were published late.
     ///
     /// # Errors
-    /// Returns [`CleanupError::RetainedForever`], [`CleanupError::ArchiveRequired`] or [`CleanupError::Store`].
+    /// Returns [`CleanupError::RetainedForever`] or [`CleanupError::Store`].
     pub async fn count(&self, db: &DatabaseConnection) -> Result<u64, CleanupError> {
         let (clock_offset, _) = doctor::clock_skew(db).await?;
         let runner = self.runner(db)?;
@@ -118,16 +85,11 @@ impl Cleanup {
                 callback(report);
             }
         };
-        let report = runner.run_once(on_progress).await?;
-        if self.stops_archiving {
-            runner.require_archive(false).await?;
-        }
-        Ok(report)
+        runner.run_once(on_progress).await
     }
 
     fn runner(&self, db: &DatabaseConnection) -> Result<CleanupRunner, StoreError> {
         let (owner, retention_ms) = (Uuid::now_v7().to_string(), retention_millis(self.retention));
-        let runner = CleanupRunner::log(db, owner, DEFAULT_LEASE, retention_ms, self.sink.clone(), self.config)?;
-        Ok(runner.ignore_archive(self.ignores_archive))
+        CleanupRunner::log(db, owner, DEFAULT_LEASE, retention_ms, self.config)
     }
 }

@@ -117,7 +117,7 @@ impl DecodeReport {
 /// Call it from a new build before you deploy that build. It only reads and keeps no transaction open, so it can be
 /// cancelled at any time. While it reads the log, `progress` receives the number of events read and their total.
 ///
-/// Repairs are applied. Skipped events and other `outbox.*` markers are omitted. Archives, messages in brokers and the
+/// Repairs are applied. Skipped events and other `outbox.*` markers are omitted. Messages in brokers and the
 /// state of sagas are not checked.
 ///
 /// A panic in an upcaster is reported as a failure without its message, but the panic hook still prints that message.

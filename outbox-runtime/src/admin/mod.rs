@@ -33,6 +33,7 @@ pub mod timers;
 pub mod unstable;
 pub mod verify;
 
+#[doc(hidden)]
 pub use cleanup::Cleanup;
 #[doc(hidden)]
 pub use consumers::consumer_health;
@@ -51,11 +52,10 @@ pub use sampler::Sampler;
 pub use subscriptions::{close_feed, reopen_feed, subscriptions, unsubscribe};
 
 #[doc(hidden)]
+pub use crate::retention::{error::CleanupError, status::CleanupReport};
+#[doc(hidden)]
 pub use crate::store::{
     inbox::{instances::ConsumerState, record::ConsumerProgress},
     stats::consumers::{ConsumerHealth, ConsumerInstance},
 };
-pub use crate::{
-    retention::{error::CleanupError, status::CleanupReport},
-    store::{migrations::Schema, outbox::log::Publication, stats::subscriptions::SubscriptionInfo},
-};
+pub use crate::store::{migrations::Schema, outbox::log::Publication, stats::subscriptions::SubscriptionInfo};

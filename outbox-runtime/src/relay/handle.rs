@@ -26,7 +26,7 @@ use crate::{
     db::{Dialect, StoreError, copy, pool::RelayPool, with_deadlines},
     event::check_emitted_events,
     notify::ListenerState,
-    retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, LogRetention, Retention, SharedSink},
+    retention::{CleanupConfig, CleanupRunner, CleanupStatus, LogRetention, Retention},
     settings::apply_settings,
     store::{
         migrations::{check_outbox, pin_schemas},
@@ -343,29 +343,6 @@ impl<P: Publisher> RelayBuilder<P> {
     /// expire as if they had been published on time.
     pub fn retention(mut self, retention: Retention) -> Self {
         self.config.retention.policy = Some(retention);
-        self
-    }
-
-    /// Passes events to `sink` before cleanup deletes them. Requires [`Retention::For`].
-    ///
-    /// Starting the relay records in the database that the outbox is archived. From then on, cleanup without an archive
-    /// deletes nothing. To undo this, see
-    /// [`Cleanup::stop_archiving`](crate::admin::Cleanup::stop_archiving).
-    ///
-    /// ```
-    /// use std::time::Duration;
-    /// use outbox_runtime::{Relay, retention::Retention};
-    /// # use outbox_runtime::{relay::RelayError, retention::ArchiveSink, transport::Publisher};
-    ///
-    /// # async fn run(db: sea_orm::DatabaseConnection, broker: impl Publisher, sink: impl ArchiveSink)
-    /// # -> Result<(), RelayError> {
-    /// let week = Duration::from_secs(7 * 24 * 3_600);
-    /// let relay = Relay::builder(db, broker).retention(Retention::For(week)).archive(sink).start().await?;
-    /// # drop(relay);
-    /// # Ok(()) }
-    /// ```
-    pub fn archive(mut self, sink: impl ArchiveSink) -> Self {
-        self.config.retention.archive = Some(SharedSink::new(sink));
         self
     }
 

@@ -41,8 +41,7 @@ impl CleanupConfig {
 
     /// Sets the maximum number of rows scanned and deleted at once.
     ///
-    /// Defaults to 1,000. Clamped to between 1 and 10,000. Archiving loads a whole batch into memory, so use a smaller
-    /// value for large payloads.
+    /// Defaults to 1,000. Clamped to between 1 and 10,000.
     pub fn delete_batch_size(mut self, rows: u32) -> Self {
         self.delete_batch_size = rows.clamp(1, 10_000);
         self

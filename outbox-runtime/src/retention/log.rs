@@ -7,7 +7,6 @@ use tokio::time::{sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    archive::SharedSink,
     config::CleanupConfig,
     policy::{Retention, is_forever},
     runner::{CleanupRunner, DEFAULT_LEASE},
@@ -25,7 +24,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogRetention {
     pub(crate) policy: Option<Retention>,
-    pub(crate) archive: Option<SharedSink>,
     pub(crate) cleanup: CleanupConfig,
 }
 
@@ -33,14 +31,12 @@ impl LogRetention {
     pub(crate) fn validate(&self) -> Result<(), String> {
         if self.policy == Some(Retention::For(Duration::ZERO)) {
             Err("the retention must be greater than zero".into())
-        } else if self.archive.is_some() && !matches!(self.policy, Some(Retention::For(_))) {
-            Err("an archive requires `Retention::For`; unlimited retention archives nothing".into())
         } else {
             Ok(())
         }
     }
 
-    /// Returns the runner that deletes expired events, if the retention is finite, and records that they are archived.
+    /// Returns the runner that deletes expired events, if the retention is finite.
     pub(crate) async fn runner(
         &self,
         db: &DatabaseConnection,
@@ -50,10 +46,7 @@ impl LogRetention {
         let Some(retention_ms) = self.policy.map(Retention::retention_ms).filter(|ms| !is_forever(*ms)) else {
             return Ok(None);
         };
-        let runner = CleanupRunner::log(db, owner, lease, retention_ms, self.archive.clone(), self.cleanup)?;
-        if self.archive.is_some() {
-            runner.require_archive(true).await?;
-        }
+        let runner = CleanupRunner::log(db, owner, lease, retention_ms, self.cleanup)?;
         Ok(Some(runner.database_label(quiet(database::label(db)).await?)))
     }
 }

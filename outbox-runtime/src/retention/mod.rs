@@ -1,9 +1,8 @@
-//! Expiry and archiving of published events.
+//! Expiry of published events.
 //!
 //! Nothing expires by default. Pass a [`Retention`] to the [service](crate::ServiceBuilder::retention) or relay to
-//! delete old events, and add an [`ArchiveSink`] to store them elsewhere first. Unpublished events are never deleted.
+//! delete old events. Unpublished events are never deleted.
 
-mod archive;
 mod config;
 pub(crate) mod error;
 mod log;
@@ -12,8 +11,6 @@ pub(crate) mod policy;
 mod runner;
 pub(crate) mod status;
 
-pub use archive::ArchiveSink;
-pub(crate) use archive::SharedSink;
 pub use config::CleanupConfig;
 pub(crate) use config::CleanupSettings;
 pub(crate) use error::CleanupError;
@@ -22,5 +19,3 @@ pub use policy::Retention;
 pub(crate) use runner::{CleanupRunner, DEFAULT_LEASE};
 pub(crate) use status::CleanupReport;
 pub use status::CleanupStatus;
-
-pub use crate::store::cleanup::archive::{ArchivedEvent, ArchivedRepair};

@@ -1,22 +1,16 @@
-//! A single cleanup pass: scans, archives and deletes expired rows in batches while renewing the lease.
+//! A single cleanup pass: scans and deletes expired rows in batches while renewing the lease.
 
-use std::{pin::pin, time::Duration};
+use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{archive::SharedSink, config::CleanupConfig, error::CleanupError, status::CleanupReport};
+use super::{config::CleanupConfig, error::CleanupError, status::CleanupReport};
 use crate::{
     db::{PoolQuota, StoreError},
     fault::{FaultPoint, reach},
     store::{
-        cleanup::{
-            archive::{self, ArchivedEvent},
-            inbox,
-            lease::CleanupLease,
-            log,
-            scan::Cursor,
-        },
+        cleanup::{inbox, lease::CleanupLease, log, scan::Cursor},
         migrations::Schema,
         outbox::debezium,
     },
@@ -30,16 +24,8 @@ const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The table to clean.
 #[derive(Debug)]
 pub(super) enum Target {
-    Log { sink: Option<SharedSink> },
+    Log,
     Inbox,
-}
-
-/// The totals of a pass so far.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Progress {
-    pub(super) report: CleanupReport,
-    /// Describes the last event that could not be decoded for archiving.
-    pub(super) decode_error: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,20 +36,20 @@ pub(super) enum Outcome {
 
 /// Deletes the expired rows of `target`, calling `on_progress` after each batch. Does not release the lease.
 ///
-/// `shutdown` interrupts pauses and the archive sink but never a statement. Dropping the future loses no data.
+/// `shutdown` interrupts pauses but never a statement. Dropping the future loses no data.
 pub(super) async fn run(
     lease: &CleanupLease<'_>,
     target: &Target,
     retention_ms: i64,
     config: CleanupConfig,
     shutdown: &CancellationToken,
-    mut on_progress: impl FnMut(&Progress) + Send,
+    mut on_progress: impl FnMut(CleanupReport) + Send,
 ) -> Result<Outcome, CleanupError> {
-    let mut progress = Progress::default();
+    let mut report = CleanupReport::default();
     let mut cursor = Cursor::default();
     let mut renewed_at = Instant::now();
     let horizon = match target {
-        Target::Log { .. } => {
+        Target::Log => {
             quiet(Schema::Outbox.check(lease.db())).await?;
             // If the queue's rows were hidden, every event would appear to be published.
             quiet(Schema::Outbox.check_settings(lease.db())).await?;
@@ -86,39 +72,23 @@ pub(super) async fn run(
         }
         let started_at = Instant::now();
         let batch = match target {
-            Target::Log { .. } => {
-                quiet(log::scan(lease, retention_ms, horizon, &cursor, config.delete_batch_size)).await?
-            }
+            Target::Log => quiet(log::scan(lease, retention_ms, horizon, &cursor, config.delete_batch_size)).await?,
             Target::Inbox => quiet(inbox::scan(lease, retention_ms, &cursor, config.delete_batch_size)).await?,
         };
-        let mut ids = batch.deletable;
-        if let Target::Log { sink: Some(sink) } = target
-            && !ids.is_empty()
-        {
-            let (events, decode_error) = quiet(archive::load(lease.db(), &ids, false)).await?;
-            progress.decode_error = decode_error.or(progress.decode_error);
-            ids = events.iter().map(|event| event.event_id).collect();
-            if !events.is_empty() {
-                if archive_batch(lease, sink, &events, shutdown).await? == Outcome::Cancelled {
-                    break;
-                }
-                renew(lease).await?;
-                renewed_at = Instant::now();
-            }
-        }
+        let ids = batch.deletable;
         let deleted = if ids.is_empty() {
             0
         } else {
             reach(FaultPoint::DuringCleanup).await.map_err(StoreError::from)?;
             match target {
-                Target::Log { .. } => quiet(log::delete(lease, retention_ms, &ids)).await?,
+                Target::Log => quiet(log::delete(lease, retention_ms, &ids)).await?,
                 Target::Inbox => quiet(inbox::delete(lease, retention_ms, &ids)).await?,
             }
         };
         drop(connection);
-        progress.report.deleted += deleted;
-        progress.report.kept += batch.scanned.saturating_sub(deleted);
-        on_progress(&progress);
+        report.deleted += deleted;
+        report.kept += batch.scanned.saturating_sub(deleted);
+        on_progress(report);
 
         let Some(next) = batch.next else { return Ok(Outcome::Completed) };
         cursor = next;
@@ -159,24 +129,6 @@ async fn await_connector(lease: &CleanupLease<'_>, shutdown: &CancellationToken)
         return Err(CleanupError::Paused { slot: state.slot, problem });
     }
     Ok(None)
-}
-
-/// Passes `events` to the sink and keeps the lease alive until the sink returns.
-async fn archive_batch(
-    lease: &CleanupLease<'_>,
-    sink: &SharedSink,
-    events: &[ArchivedEvent],
-    shutdown: &CancellationToken,
-) -> Result<Outcome, CleanupError> {
-    let mut archiving = pin!(shutdown.run_until_cancelled(sink.archive(events)));
-    loop {
-        match timeout(lease.renewal_interval(), &mut archiving).await {
-            Ok(Some(result)) => return result.map(|()| Outcome::Completed).map_err(CleanupError::Archive),
-            Ok(None) => return Ok(Outcome::Cancelled),
-            Err(_) => {}
-        }
-        renew(lease).await?;
-    }
 }
 
 async fn renew(lease: &CleanupLease<'_>) -> Result<(), CleanupError> {

@@ -8,10 +8,9 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
-    archive::SharedSink,
     config::CleanupConfig,
     error::CleanupError,
-    pass::{self, Outcome, Progress, Target},
+    pass::{self, Outcome, Target},
     policy::is_forever,
     status::{CleanupReport, CleanupStatus, StatusReporter},
 };
@@ -34,8 +33,6 @@ pub(crate) struct CleanupRunner {
     target: Target,
     retention_ms: i64,
     config: CleanupConfig,
-    /// Whether to delete events that would otherwise have to be archived.
-    ignores_archive: bool,
     /// The `database` label of the log's metrics.
     database: Arc<str>,
 }
@@ -47,18 +44,10 @@ impl CleanupRunner {
         owner: String,
         lease_ttl: Duration,
         retention_ms: i64,
-        sink: Option<SharedSink>,
         config: CleanupConfig,
     ) -> Result<Self, StoreError> {
         let task = CleanupTask::log(db, owner, lease_ttl)?;
-        Ok(Self {
-            task,
-            target: Target::Log { sink },
-            retention_ms,
-            config,
-            ignores_archive: false,
-            database: Arc::default(),
-        })
+        Ok(Self { task, target: Target::Log, retention_ms, config, database: Arc::default() })
     }
 
     /// Creates a runner for the inbox of `consumer`.
@@ -69,7 +58,7 @@ impl CleanupRunner {
         config: CleanupConfig,
     ) -> Result<Self, StoreError> {
         let task = CleanupTask::inbox(db, consumer, Uuid::now_v7().to_string(), DEFAULT_LEASE)?;
-        Ok(Self { task, target: Target::Inbox, retention_ms, config, ignores_archive: false, database: Arc::default() })
+        Ok(Self { task, target: Target::Inbox, retention_ms, config, database: Arc::default() })
     }
 
     /// Sets the `database` label of the metrics that periodic passes record.
@@ -77,28 +66,11 @@ impl CleanupRunner {
         Self { database, ..self }
     }
 
-    /// Sets whether a runner without a sink deletes events even if a relay archives them.
-    pub(crate) fn ignore_archive(self, ignores_archive: bool) -> Self {
-        Self { ignores_archive, ..self }
-    }
-
-    /// Sets whether other runners are refused unless they have a sink.
-    pub(crate) async fn require_archive(&self, required: bool) -> Result<(), StoreError> {
-        self.task.set_requires_archive(required).await
-    }
-
-    fn is_refused(&self, state: &TaskState) -> bool {
-        state.requires_archive && !self.ignores_archive && matches!(self.target, Target::Log { sink: None })
-    }
-
     /// Reads the task's state, and fails if a manual pass may delete nothing.
     async fn load_permitted(&self) -> Result<TaskState, CleanupError> {
         let state = self.task.load_or_create().await?;
         if is_retained_forever(&state) {
             return Err(CleanupError::RetainedForever);
-        }
-        if self.is_refused(&state) {
-            return Err(CleanupError::ArchiveRequired);
         }
         Ok(state)
     }
@@ -119,21 +91,17 @@ impl CleanupRunner {
             return Err(CleanupError::Busy);
         }
         let lease = self.task.claim(&state).await?.ok_or(CleanupError::Busy)?;
-        let mut total = Progress::default();
-        let on_batch = |progress: &Progress| {
-            total.clone_from(progress);
-            on_progress(progress.report);
+        let mut total = CleanupReport::default();
+        let on_batch = |report| {
+            total = report;
+            on_progress(report);
         };
         let shutdown = CancellationToken::new();
         let result = pass::run(&lease, &self.target, self.retention_ms, self.config, &shutdown, on_batch).await;
         if !matches!(result, Err(CleanupError::LeaseLost)) {
             lease.release(state.due_in).await?;
         }
-        result?;
-        match total.decode_error {
-            Some(error) => Err(CleanupError::Unreadable(error)),
-            None => Ok(total.report),
-        }
+        result.map(|_| total)
     }
 
     /// Runs passes as they become due, until `shutdown` is cancelled or the pool is closed.
@@ -170,13 +138,6 @@ impl CleanupRunner {
         let state = quiet(self.task.load_or_create()).await?;
         let retained_forever = is_retained_forever(&state);
         reporter.update(|status| status.retained_forever = retained_forever);
-        if self.is_refused(&state) {
-            self.report_failure(reporter, "failed to clean up the event log", &CleanupError::ArchiveRequired);
-            return Ok(self.config.interval);
-        }
-        if !state.requires_archive && matches!(self.target, Target::Log { sink: Some(_) }) {
-            quiet(self.require_archive(true)).await?;
-        }
         let available_in = state.due_in.max(state.lease_remaining);
         if !available_in.is_zero() {
             return Ok(available_in);
@@ -190,19 +151,16 @@ impl CleanupRunner {
     /// Runs a periodic pass, releases the lease and reports the outcome.
     async fn run_pass(&self, lease: CleanupLease<'_>, shutdown: &CancellationToken, reporter: &mut StatusReporter) {
         let mut counted = 0_u64;
-        let on_batch = |progress: &Progress| {
-            let deleted = progress.report.deleted - counted;
-            counted = progress.report.deleted;
+        let on_batch = |report: CleanupReport| {
+            let deleted = report.deleted - counted;
+            counted = report.deleted;
             // A consumer records its own metric.
             if self.is_log() {
                 metrics::count_in(&self.database, metrics::CLEANED, deleted);
             }
             reporter.update(|status| {
                 status.deleted += deleted;
-                status.kept = progress.report.kept;
-                if let Some(error) = &progress.decode_error {
-                    status.last_error = Some(error.as_str().into());
-                }
+                status.kept = report.kept;
             });
         };
         let result = pass::run(&lease, &self.target, self.retention_ms, self.config, shutdown, on_batch).await;
@@ -242,7 +200,7 @@ impl CleanupRunner {
     }
 
     fn is_log(&self) -> bool {
-        matches!(self.target, Target::Log { .. })
+        matches!(self.target, Target::Log)
     }
 }
 

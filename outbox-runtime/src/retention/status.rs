@@ -8,8 +8,8 @@ use std::sync::Arc;
 pub struct CleanupReport {
     /// Number of deleted events.
     pub deleted: u64,
-    /// Number of expired events kept because they are unpublished, were published late or cannot be decoded
-    /// for archiving. Excludes the events kept for a subscription, which are not scanned.
+    /// Number of expired events kept because they are unpublished or were published late. Excludes the events
+    /// kept for a subscription, which are not scanned.
     pub kept: u64,
 }
 
@@ -26,7 +26,7 @@ pub struct CleanupStatus {
     /// Whether cleanup is suspended because another live process uses
     /// [`Retention::Forever`](crate::retention::Retention::Forever).
     pub retained_forever: bool,
-    /// The most recent database, archive or decoding error. Not cleared on recovery.
+    /// The most recent error. Not cleared on recovery.
     pub last_error: Option<Arc<str>>,
 }
 

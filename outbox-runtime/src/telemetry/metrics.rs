@@ -84,7 +84,7 @@ define_metrics! {
         "Published events deleted from the log by cleanup.";
 
     CLEANUP_FAILURES: Counter("outbox_cleanup_failures_total", ["database"]),
-        "Database and archive errors during outbox cleanup.";
+        "Errors during outbox cleanup.";
 
     CLEANED_INBOX: Counter("outbox_cleaned_inbox_rows_total", ["database"]),
         "Inbox rows deleted by cleanup.";

@@ -17,12 +17,14 @@ use chrono::DateTime;
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
-pub use crate::store::outbox::log::{EventFilter, EventState, LoggedEvent};
+pub use crate::store::outbox::{
+    details::{EventDetails, RepairDetails},
+    log::{EventFilter, EventState, LoggedEvent},
+};
 use crate::{
     db::StoreError,
     store::{
-        cleanup::archive::{self, ArchivedEvent},
-        outbox::log,
+        outbox::{details, log},
         preview,
     },
 };
@@ -92,7 +94,7 @@ pub async fn caused_by(db: &DatabaseConnection, cause: Uuid, limit: u32) -> Resu
 /// Returns [`StoreError`] if a query fails.
 pub async fn timeline(
     db: &DatabaseConnection,
-    event: &ArchivedEvent,
+    event: &EventDetails,
     context: u32,
 ) -> Result<Vec<LoggedEvent>, StoreError> {
     let (sequence, context) = (event.aggregate_sequence, i64::from(context));
@@ -106,15 +108,10 @@ pub async fn timeline(
 ///
 /// # Errors
 /// Returns [`StoreError`] if a query fails or the row cannot be decoded.
-pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(LoggedEvent, ArchivedEvent)>, StoreError> {
+pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(LoggedEvent, EventDetails)>, StoreError> {
     let Some(event) = log::find(db, event_id).await? else { return Ok(None) };
-    let (events, error) = archive::load(db, &[event_id], true).await?;
-    let stored = match (events.into_iter().next(), error) {
-        (Some(stored), _) => stored,
-        (None, Some(found)) => return Err(StoreError::Corrupt { table: "outbox_events", found }),
-        // Cleanup deleted the event between the two queries.
-        (None, None) => return Ok(None),
-    };
+    // Cleanup may have deleted the event since the first query.
+    let Some(stored) = details::load(db, event_id).await? else { return Ok(None) };
     Ok(Some((event, stored)))
 }
 

@@ -66,8 +66,6 @@ pub(crate) struct TaskState {
     pub(crate) lease_remaining: Duration,
     /// The [`longest_retention`]. Always 0 for an inbox.
     pub(crate) longest_retention_ms: i64,
-    /// Whether events must be archived before they are deleted. Always `false` for an inbox.
-    pub(crate) requires_archive: bool,
 }
 
 impl CleanupTask {
@@ -116,13 +114,9 @@ impl CleanupTask {
     async fn load(&self) -> Result<Option<TaskState>, StoreError> {
         let (dialect, table) = (self.dialect, self.table);
         let (due_in, remaining) = (dialect.millis_until("next_due"), dialect.millis_until("lease_until"));
-        let log_columns = if table == LOG_TABLE {
-            format!(", requires_archive, {} AS retention_ms", longest_retention(dialect))
-        } else {
-            String::new()
-        };
+        let retention = if table == LOG_TABLE { longest_retention(dialect) } else { "0".to_owned() };
         let sql = format!(
-            "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining{log_columns}
+            "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining, {retention} AS retention_ms
              FROM {table} WHERE {} = $1",
             self.key()
         );
@@ -133,20 +127,7 @@ impl CleanupTask {
             due_in: row.get::<Option<Duration>>("due_in")?.unwrap_or_default(),
             lease_remaining: row.get::<Option<Duration>>("lease_remaining")?.unwrap_or_default(),
             longest_retention_ms: if table == LOG_TABLE { row.get("retention_ms")? } else { 0 },
-            requires_archive: table == LOG_TABLE && row.get("requires_archive")?,
         }))
-    }
-
-    /// Sets [`TaskState::requires_archive`] for the log. A change revokes the lease, which ends a running pass.
-    pub(crate) async fn set_requires_archive(&self, required: bool) -> Result<(), StoreError> {
-        if self.load_or_create().await?.requires_archive != required {
-            let sql = format!(
-                "UPDATE {LOG_TABLE} SET requires_archive = $2, fence = fence + 1, lease_until = NULL
-                 WHERE task = $1 AND requires_archive <> $2"
-            );
-            autocommit::execute(&self.db, &self.dialect.statement(sql, [self.name().into(), required.into()])).await?;
-        }
-        Ok(())
     }
 
     /// Claims the lease. Returns `None` if it is held, or has been claimed since `state` was read.

@@ -1,12 +1,10 @@
 //! Queries that find and delete expired rows.
 //!
-//! A scan only proposes candidates. The deletion checks every condition again, including the lease, and touches only
-//! the given IDs, so it cannot remove an event that the caller has not archived.
+//! A scan only proposes candidates. The deletion checks every condition again, including the lease.
 //!
 //! On MySQL a `DELETE` waits for every locked row that its conditions examine, and meanwhile blocks other statements,
 //! including relay heartbeats. There, a non-locking read repeats the checks and the `DELETE` goes by primary key.
 
-pub(crate) mod archive;
 pub(crate) mod inbox;
 pub(crate) mod lease;
 pub(crate) mod log;

@@ -191,9 +191,7 @@ CREATE TABLE outbox_cleanup_leases (
   next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   fence bigint NOT NULL DEFAULT 0,
   -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
-  retention_ms bigint,
-  -- Set by a process with an archive. Cleanup without one is then refused, also while that process is stopped.
-  requires_archive boolean NOT NULL DEFAULT false
+  retention_ms bigint
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

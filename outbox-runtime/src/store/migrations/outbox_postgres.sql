@@ -180,9 +180,7 @@ CREATE TABLE outbox_cleanup_leases (
   next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
   fence bigint NOT NULL DEFAULT 0,
   -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
-  retention_ms bigint,
-  -- Set by a process with an archive. Cleanup without one is then refused, also while that process is stopped.
-  requires_archive boolean NOT NULL DEFAULT false
+  retention_ms bigint
 );
 
 -- The consumers of the database transport.

@@ -174,9 +174,7 @@ CREATE TABLE outbox_cleanup_leases (
   next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   fence INTEGER NOT NULL DEFAULT 0,
   -- Only in the rows that services without a relay renew: a retention that applies until lease_until.
-  retention_ms INTEGER,
-  -- Set by a process with an archive. Cleanup without one is then refused, also while that process is stopped.
-  requires_archive INTEGER NOT NULL DEFAULT 0
+  retention_ms INTEGER
 );
 
 -- The consumers of the database transport.

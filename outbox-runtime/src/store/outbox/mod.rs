@@ -10,6 +10,7 @@ pub(crate) mod append;
 pub(crate) mod completion;
 pub(crate) mod cursors;
 pub(crate) mod debezium;
+pub(crate) mod details;
 pub(crate) mod erasure;
 pub(crate) mod feed;
 pub(crate) mod firing;

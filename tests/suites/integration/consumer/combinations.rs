@@ -1,20 +1,19 @@
-//! Batches, rebuilds, requests and cleanup, combined with statements or deployments that interfere with them.
+//! Batches, rebuilds and requests, combined with statements that interfere with them.
 
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    Consumer, Delivery, HandlerError, Relay, Tx,
+    Consumer, Delivery, HandlerError, Tx,
     aggregate::IdempotencyKey,
     consumer::RebuildError,
     prelude::*,
-    retention::{CleanupConfig, Retention},
     transact_once,
     transport::{Incoming, SourceError},
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::{
     sync::{Notify, mpsc},
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 use super::{
@@ -23,14 +22,8 @@ use super::{
     shop::{book, shop, unbook},
 };
 use crate::{
-    fixtures,
     fixtures::tally::Tally,
-    relay::save_orders,
-    retention::{
-        archive::{RecordingSink, SinkMode},
-        policy::{HOUR, published_long_ago},
-    },
-    support::{Failed, Kind, TestDb, publisher::Recorder},
+    support::{Failed, Kind, TestDb},
 };
 
 async fn soon<F: Future>(future: F) -> F::Output {
@@ -165,32 +158,6 @@ async fn request_with_a_swallowed_deadlock_is_stored_once_and_completely() {
     let once = Box::pin(request_with_swallowed_deadlock(true)).await;
     let plain = Box::pin(request_with_swallowed_deadlock(false)).await;
     assert_eq!([once, plain], [(1, 1), (1, 1)], "(debits, credits) of transact_once and transact");
-}
-
-// A rolling deployment adds the archive while an old relay is in the middle of a pass.
-#[databases(extended(sqlite, postgres, mariadb))]
-async fn running_pass_stops_deleting_once_a_relay_has_an_archive(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    save_orders(&db, 100, 4).await;
-    published_long_ago(&db).await;
-    let slow = CleanupConfig::default().interval(Duration::from_millis(100)).delete_batch_size(1).pause_factor(20);
-    let old = Relay::builder(db.conn.clone(), Recorder::new()).retention(Retention::For(HOUR)).cleanup_config(slow);
-    let old = old.start().await.unwrap();
-    let mut status = old.status();
-    soon(status.wait_for(|status| status.cleanup.deleted >= 1)).await.map(drop).unwrap();
-
-    let sink = RecordingSink::new(SinkMode::Succeed);
-    let new = Relay::builder(db.conn.clone(), Recorder::new()).retention(Retention::For(HOUR)).cleanup_config(slow);
-    let new = new.archive(sink.clone()).start().await.unwrap();
-    let left = db.rows("outbox_events").await;
-    assert!(left > 20, "the pass was too fast for this test");
-    sleep(Duration::from_secs(6)).await;
-    let deleted = left - db.rows("outbox_events").await;
-    let archived = i64::try_from(sink.batches().iter().map(Vec::len).sum::<usize>()).unwrap();
-    old.stop().await.unwrap();
-    new.stop().await.unwrap();
-    // One batch may have been in flight.
-    assert!(deleted <= archived + 1, "{deleted} deleted and {archived} archived since the archive was required");
 }
 
 /// Event 2 makes a best-effort save on the pool. Only in a batch does event 1 still hold that aggregate's lock.

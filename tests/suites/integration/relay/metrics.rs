@@ -4,7 +4,10 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx, admin, metrics,
     retention::{CleanupConfig, Retention},
-    testing::LocalBus,
+    testing::{
+        LocalBus,
+        fault::{Fault, FaultPoint, arm},
+    },
     transport::PublishError,
 };
 
@@ -12,10 +15,7 @@ use super::{fast_relay, long_lease_relay, save_orders};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
-    retention::{
-        archive::{RecordingSink, SinkMode},
-        policy::{HOUR, age, fast_cleanup, published_long_ago, relay_with_retention},
-    },
+    retention::policy::{HOUR, age, fast_cleanup, published_long_ago, relay_with_retention},
     support::{
         ConsumerBuilderExt as _, Kind, TestDb,
         publisher::{Failing, Recorder},
@@ -101,11 +101,10 @@ async fn cleanup_deletions_and_failures_are_counted() {
     running.abort();
 
     published_long_ago(&db).await;
-    let archive = RecordingSink::new(SinkMode::Fail);
+    let _failure = arm(FaultPoint::DuringCleanup, Fault::Error, 1);
     // The long interval allows exactly one cleanup run, which fails.
     let hourly = CleanupConfig::default().interval(HOUR);
-    let relay =
-        relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).cleanup_config(hourly).archive(archive);
+    let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).cleanup_config(hourly);
     let relay = relay.start().await.unwrap();
     relay.status().wait_for(|status| status.cleanup.last_error.is_some()).await.unwrap();
     relay.stop().await.unwrap();
@@ -113,7 +112,6 @@ async fn cleanup_deletions_and_failures_are_counted() {
     age(&db, "outbox_cleanup_leases", "next_due", 2, "1 = 1").await;
     let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR))
         .cleanup_config(fast_cleanup().delete_batch_size(2))
-        .archive(RecordingSink::new(SinkMode::Succeed))
         .start()
         .await
         .unwrap();

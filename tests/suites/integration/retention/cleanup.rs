@@ -1,21 +1,19 @@
 //! Log cleanup: leases, batching and the selection of events to delete.
 
-use std::{collections::HashSet, env};
+use std::{collections::HashSet, env, time::Duration};
 
 use outbox_runtime::{
     admin::{Cleanup, CleanupError},
     retention::{CleanupConfig, Retention},
+    testing::fault::{Fault, FaultPoint, arm},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::{
-    archive::{RecordingSink, SinkMode},
-    policy::{HOUR, age, published_long_ago, relay_with_retention},
-};
+use super::policy::{HOUR, age, published_long_ago, relay_with_retention};
 use crate::{
     fixtures,
     relay::{long_lease_relay, pending, save_orders},
-    support::{TestDb, publisher::Recorder},
+    support::{TestDb, drop_after, publisher::Recorder},
 };
 
 #[databases(sqlite, postgres, mariadb)]
@@ -23,20 +21,19 @@ async fn cleanup_that_lost_its_lease_deletes_nothing(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 4, 1).await;
     published_long_ago(&db).await;
-    let sink = RecordingSink::new(SinkMode::Block);
-    let cleanup = Cleanup::older_than(HOUR).archive(sink.clone());
+    let mut stall = arm(FaultPoint::DuringCleanup, Fault::Delay(Duration::from_secs(5)), 1);
+    let cleanup = Cleanup::older_than(HOUR);
     let conn = db.conn.clone();
     let stalled = tokio::spawn(async move { cleanup.run(&conn).await });
-    sink.wait_for(1).await;
+    stall.reached().await;
     let busy = Cleanup::older_than(HOUR).run(&db.conn).await;
     assert!(matches!(busy, Err(CleanupError::Busy)), "{busy:?}");
     age(&db, "outbox_cleanup_leases", "lease_until", 1, "task = 'cleanup'").await;
     // Another cleanup takes over the lease and fails before deleting anything.
-    let other = Cleanup::older_than(HOUR).archive(RecordingSink::new(SinkMode::Fail)).run(&db.conn).await;
-    assert!(matches!(other, Err(CleanupError::Archive(_))), "{other:?}");
-    sink.gate.add_permits(1);
-    let lost = stalled.await.unwrap();
-    assert!(matches!(lost, Err(CleanupError::LeaseLost)), "{lost:?}");
+    let _failure = arm(FaultPoint::DuringCleanup, Fault::Error, 1);
+    let other = Cleanup::older_than(HOUR).run(&db.conn).await;
+    assert!(matches!(other, Err(CleanupError::Store(_))), "{other:?}");
+    assert_eq!(stalled.await.unwrap().unwrap().deleted, 0);
     assert_eq!(db.rows("outbox_events").await, 4);
     let report = Cleanup::older_than(HOUR).run(&db.conn).await.unwrap();
     assert_eq!((report.deleted, report.kept, db.rows("outbox_events").await), (4, 0, 0));
@@ -88,9 +85,8 @@ async fn retained_rows_are_scanned_once(db: TestDb) {
 
 /// Most of the 50 kB payloads have expired.
 #[databases(sqlite, postgres, mariadb)]
-async fn large_payloads_are_archived_whole_and_deleted(db: TestDb) {
+async fn large_payloads_are_deleted(db: TestDb) {
     let mut random = StdRng::seed_from_u64(9);
-    let mut payloads = Vec::new();
     for nth in 0..40 {
         let text: String = (0..50_000).map(|_| char::from(random.random_range(b'a'..=b'z'))).collect();
         db.run(&format!(
@@ -103,18 +99,11 @@ async fn large_payloads_are_archived_whole_and_deleted(db: TestDb) {
             db.by_kind("1", "now()", "UTC_TIMESTAMP(6)")
         ))
         .await;
-        payloads.push(text);
     }
     age(&db, "outbox_events", "recorded_at", 2, "aggregate_id NOT IN ('0', '1', '2', '3')").await;
-    let sink = RecordingSink::new(SinkMode::Succeed);
     let config = CleanupConfig::default().delete_batch_size(8);
-    let report = Cleanup::older_than(HOUR).config(config).archive(sink.clone()).run(&db.conn).await.unwrap();
+    let report = Cleanup::older_than(HOUR).config(config).run(&db.conn).await.unwrap();
     assert_eq!((report.deleted, db.rows("outbox_events").await), (36, 4));
-    let kept: Vec<_> = sink.batches().into_iter().flatten().collect();
-    assert_eq!(kept.len(), 36);
-    for event in kept {
-        assert_eq!(event.payload["text"], payloads[event.aggregate_id.parse::<usize>().unwrap()]);
-    }
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -200,11 +189,11 @@ async fn crashed_cleanup_is_taken_over_after_lease_expires(db: TestDb) {
     fixtures::create_tables(&db).await;
     save_orders(&db, 3, 1).await;
     published_long_ago(&db).await;
-    let sink = RecordingSink::new(SinkMode::Block);
+    let mut stall = arm(FaultPoint::DuringCleanup, Fault::Delay(Duration::from_secs(5)), 1);
     let conn = db.conn.clone();
-    let cleanup = Cleanup::older_than(HOUR).archive(sink.clone());
+    let cleanup = Cleanup::older_than(HOUR);
     let crashed = tokio::spawn(async move { cleanup.run(&conn).await });
-    sink.wait_for(1).await;
+    stall.reached().await;
     crashed.abort();
     assert!(crashed.await.unwrap_err().is_cancelled());
     let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
@@ -217,4 +206,28 @@ async fn crashed_cleanup_is_taken_over_after_lease_expires(db: TestDb) {
     let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
     relay.status().wait_for(|status| status.cleanup.deleted == 3).await.unwrap();
     relay.stop().await.unwrap();
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn cleanup_cancelled_at_any_await_loses_no_events(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 30, 1).await;
+    let unpublished = db.log().await[0].event_id.clone();
+    db.run(&format!("DELETE FROM outbox_pending WHERE event_id <> '{unpublished}'")).await;
+    age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
+    let cleanup = Cleanup::older_than(HOUR).config(CleanupConfig::default().delete_batch_size(3).pause_factor(0));
+    let pool = db.connect_with(1).await;
+    for polls in 1..40 {
+        drop_after(polls, false, cleanup.run(&pool)).await;
+        // Wait for the cancelled statement, which may still acquire the lease.
+        pool.ping().await.unwrap();
+        let remaining = db.log().await;
+        assert!(remaining.iter().any(|event| event.event_id == unpublished));
+        let in_use = db.count("SELECT count(*) FROM outbox_cleanup_leases WHERE owner IS NOT NULL").await;
+        if in_use > 0 {
+            age(&db, "outbox_cleanup_leases", "lease_until", 1, "1 = 1").await;
+        }
+    }
+    let report = cleanup.run(&db.conn).await.unwrap();
+    assert_eq!((report.kept, db.rows("outbox_events").await), (1, 1));
 }

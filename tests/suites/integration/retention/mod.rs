@@ -1,6 +1,5 @@
-//! Deletion and archiving of expired rows.
+//! Deletion of expired rows.
 
-pub mod archive;
 pub mod cleanup;
 mod expired;
 pub mod inbox;

@@ -1,11 +1,11 @@
 //! Retention policies for the event log.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use outbox_runtime::{
-    BoxError, Consumer, Delivery, Relay, Tx,
+    Consumer, Delivery, Relay, Tx,
     relay::{RelayBuilder, RelayError, RelayStatus},
-    retention::{ArchiveSink, ArchivedEvent, CleanupConfig, Retention},
+    retention::{CleanupConfig, Retention},
     testing::LocalBus,
     transport::Publisher,
 };
@@ -168,23 +168,14 @@ async fn longest_retention_of_running_relays_applies(db: TestDb) {
     assert_eq!(db.rows("outbox_events").await, 0);
 }
 
-struct NullSink;
-impl ArchiveSink for NullSink {
-    async fn archive(&self, _: &[ArchivedEvent]) -> Result<(), BoxError> {
-        Ok(())
-    }
-}
-
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn conflicting_retention_settings_are_rejected(db: TestDb) {
+async fn zero_retention_is_rejected(db: TestDb) {
     let config_error = async |builder: RelayBuilder<Recorder>| match builder.start().await {
         Err(RelayError::InvalidConfig(text)) => text,
         other => panic!("{other:?}"),
     };
     let relay = || Relay::builder(db.conn.clone(), Recorder::new());
     assert!(config_error(relay().retention(Retention::For(Duration::ZERO))).await.contains("greater than zero"));
-    assert!(config_error(relay().archive(NullSink)).await.contains("Retention::For"));
-    assert!(config_error(relay().retention(Retention::Forever).archive(NullSink)).await.contains("Retention::For"));
     relay().retention(Retention::For(Duration::MAX)).start().await.unwrap().stop().await.unwrap();
     assert_eq!(db.rows("outbox_relays").await, 0);
 }
@@ -209,36 +200,4 @@ async fn events_for_offline_consumer_are_kept(db: TestDb) {
     assert_eq!(wait_for_cleanup(&mut status).await.cleanup.deleted, 0);
     relay.stop().await.unwrap();
     running.abort();
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn publishing_does_not_wait_for_the_archive(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    save_orders(&db, 2, 1).await;
-    published_long_ago(&db).await;
-    let (arrived, mut seen) = watch::channel(0);
-    let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR))
-        .archive(HangingSink(Arc::new(arrived)))
-        .start()
-        .await
-        .unwrap();
-    seen.wait_for(|seen| *seen == 1).await.unwrap();
-    save_orders(&db, 10, 1).await;
-    relay.status().wait_for(|status| status.published == 10).await.unwrap();
-    relay.stop().await.unwrap();
-    assert_eq!(db.rows("outbox_events").await, 12);
-    assert_eq!(
-        db.count("SELECT count(*) FROM outbox_cleanup_leases WHERE owner IS NULL").await,
-        1,
-        "lease not released"
-    );
-}
-
-/// Counts the batches that it receives and never returns.
-pub struct HangingSink(pub Arc<watch::Sender<usize>>);
-impl ArchiveSink for HangingSink {
-    async fn archive(&self, _: &[ArchivedEvent]) -> Result<(), BoxError> {
-        self.0.send_modify(|seen| *seen += 1);
-        std::future::pending().await
-    }
 }

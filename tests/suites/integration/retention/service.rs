@@ -10,10 +10,7 @@ use outbox_runtime::{
     transport::{DatabaseBus, Source as _},
 };
 
-use super::{
-    archive::{RecordingSink, SinkMode},
-    policy::{HOUR, age, fast_cleanup, published_long_ago},
-};
+use super::policy::{HOUR, age, fast_cleanup, published_long_ago};
 use crate::{
     admin::sampler::sampled_gauges,
     bus::fixture::{bus, connect, create_tables, open, receive},
@@ -51,9 +48,7 @@ async fn events_are_kept_for_a_subscription_that_is_far_behind(db: TestDb) {
     age(&db, "outbox_feed", "oldest_at", 48, "1 = 1").await;
 
     assert_eq!(Cleanup::older_than(HOUR).count(&db.conn).await.unwrap(), 2);
-    let sink = RecordingSink::new(SinkMode::Succeed);
-    assert_eq!(Cleanup::older_than(HOUR).archive(sink.clone()).run(&db.conn).await.unwrap().deleted, 2);
-    assert_eq!(sink.batches().concat().len(), 2);
+    assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 2);
     let findings = admin::unstable::examine(&db.conn).await.unwrap();
     let finding = findings.iter().find(|finding| finding.found.contains("`slow`")).unwrap();
     assert!(matches!(finding.severity, Severity::Warning | Severity::Problem), "{finding:?}");
@@ -103,29 +98,23 @@ async fn running_service_renews_its_retention(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn service_archives_with_either_transport(db: TestDb) {
+async fn service_cleans_up_with_either_transport(db: TestDb) {
     create_tables(&db).await;
-    let (sink, retention) = (RecordingSink::new(SinkMode::Succeed), Retention::For(HOUR));
+    let retention = Retention::For(HOUR);
     for has_relay in [false, true] {
         let _ = open(&db, i64::from(has_relay) + 1, 2).await;
         published_long_ago(&db).await;
         let started = if has_relay {
             let builder = Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
-            builder.retention(retention).cleanup_config(fast_cleanup()).archive(sink.clone()).start().await
+            builder.retention(retention).cleanup_config(fast_cleanup()).start().await
         } else {
-            service(&db, retention).archive(sink.clone()).start().await
+            service(&db, retention).start().await
         };
         let running = started.unwrap();
         db.until(EVENTS, 0).await;
         running.stop().await.unwrap();
     }
-    assert_eq!(sink.batches().concat().len(), 4);
 
-    for (builder, expected) in [
-        (service(&db, Retention::For(Duration::ZERO)), "greater than zero"),
-        (service(&db, Retention::Forever).archive(sink), "requires `Retention::For`"),
-    ] {
-        let result = builder.start().await;
-        assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains(expected)), "{result:?}");
-    }
+    let result = service(&db, Retention::For(Duration::ZERO)).start().await;
+    assert!(matches!(&result, Err(ServiceError::InvalidConfig(text)) if text.contains("than zero")), "{result:?}");
 }

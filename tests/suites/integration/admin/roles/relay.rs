@@ -10,14 +10,14 @@ use std::{
 
 use chrono::Utc;
 use outbox_runtime::{
-    BoxError, Envelope, Relay,
+    Envelope, Relay,
     admin::{
         Sampler,
         repair::{self, RepairFilter, Target},
     },
     notify::Notifications,
     relay::RelayStatus,
-    retention::{ArchiveSink, ArchivedEvent, CleanupConfig, Retention},
+    retention::{CleanupConfig, Retention},
     transport::PublishError,
 };
 
@@ -92,14 +92,6 @@ async fn wake_on_notification(fixture: &RoleFixture, Client { db, .. }: &Client)
     relay.stop().await.unwrap();
 }
 
-struct DiscardingSink;
-
-impl ArchiveSink for DiscardingSink {
-    async fn archive(&self, _: &[ArchivedEvent]) -> Result<(), BoxError> {
-        Ok(())
-    }
-}
-
 /// Exercises deletion by age.
 async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let owner = &fixture.db;
@@ -108,14 +100,13 @@ async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     save_orders(owner, 2, 2).await;
     // Late publications are recorded.
     age(owner, "outbox_events", "recorded_at", 2, "1 = 1").await;
-    let relay = builder.retention(Retention::For(HOUR)).archive(DiscardingSink).start().await.unwrap();
+    let relay = builder.retention(Retention::For(HOUR)).start().await.unwrap();
     wait_for_relay(&relay, |status| status.published == 4).await;
     for (table, column) in [("outbox_events", "recorded_at"), ("outbox_published", "published_at")] {
         age(owner, table, column, 2, "1 = 1").await;
     }
     owner.until("SELECT count(*) FROM outbox_events", 0).await;
     relay.stop().await.unwrap();
-    outbox_runtime::admin::Cleanup::older_than(HOUR).stop_archiving().run(db).await.unwrap();
     assert_eq!((owner.rows("outbox_events").await, owner.rows("outbox_published").await), (0, 0));
 }
 

@@ -1,25 +1,19 @@
-//! Loads complete events for archiving.
+//! Loads a stored event with its publication and repair, for display.
 
 use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, DbErr, QueryResult};
-use serde::Serialize;
 use uuid::Uuid;
 
 use crate::{
-    db::{
-        Dialect, Row as _, StoreError,
-        autocommit::{self, Plan},
-        dialect::mysql,
-    },
+    db::{Dialect, Row as _, StoreError, autocommit},
     event::redacted,
     store::preview,
 };
 
-/// A published event with its publication time and repair, as passed to an
-/// [`ArchiveSink`](crate::retention::ArchiveSink).
-#[derive(Clone, derive_more::Debug, PartialEq, Serialize)]
+/// An event in the log, with its publication time and repair.
+#[derive(Clone, derive_more::Debug, PartialEq)]
 #[non_exhaustive]
-pub struct ArchivedEvent {
+pub struct EventDetails {
     /// Unique ID of the event.
     pub event_id: Uuid,
     /// Name of the aggregate at the time the event was emitted.
@@ -51,13 +45,13 @@ pub struct ArchivedEvent {
     /// publications.
     pub published_at: Option<DateTime<Utc>>,
     /// The repair that was published in place of the event.
-    pub repair: Option<ArchivedRepair>,
+    pub repair: Option<RepairDetails>,
 }
 
 /// A replacement payload or skip marker that was published in place of an event.
-#[derive(Clone, derive_more::Debug, PartialEq, Serialize)]
+#[derive(Clone, derive_more::Debug, PartialEq)]
 #[non_exhaustive]
-pub struct ArchivedRepair {
+pub struct RepairDetails {
     /// `replace` or `skip`.
     pub kind: String,
     /// The published payload.
@@ -74,62 +68,35 @@ pub struct ArchivedRepair {
     pub repaired_at: DateTime<Utc>,
 }
 
-/// Loads the events in `ids`, oldest first.
-///
-/// Omits events that cannot be decoded. The second value describes the last such failure. With `is_preview`, the
-/// payloads are only [previews](preview).
-pub(crate) async fn load(
-    db: &DatabaseConnection,
-    ids: &[Uuid],
-    is_preview: bool,
-) -> Result<(Vec<ArchivedEvent>, Option<String>), StoreError> {
+/// Returns the event, if it is in the log. Its payloads are only [previews](preview).
+pub(crate) async fn load(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<EventDetails>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (source, filter) = if dialect == Dialect::MySql {
-        let keys = mysql::uuid_table("$1");
-        (format!("{keys} j STRAIGHT_JOIN outbox_events e ON e.event_id = j.event_id"), String::new())
-    } else {
-        ("outbox_events e".to_owned(), format!("WHERE {}", dialect.in_list("e.event_id", "$1")))
-    };
-    let tiebreaker = if dialect == Dialect::Sqlite { "e.rowid" } else { "e.event_id" };
-    let [payload, repair_payload] = ["e.payload", "r.payload"]
-        .map(|column| if is_preview { preview::as_text(dialect, column) } else { column.into() });
+    let [payload, repair_payload] = ["e.payload", "r.payload"].map(|column| preview::as_text(dialect, column));
     let sql = format!(
         "SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
            e.producer_id, e.sequence_name, e.sequence_id, {payload} AS payload, e.headers, e.occurred_at, e.recorded_at,
            u.published_at, u.event_id IS NOT NULL AS has_publication,
            r.kind, {repair_payload} AS repair_payload, r.schema_version AS repair_version, r.actor, r.reason,
            r.repaired_at
-         FROM {source}
+         FROM outbox_events e
          LEFT JOIN outbox_published u ON u.event_id = e.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
-         {filter} ORDER BY e.recorded_at, {tiebreaker}"
+         WHERE e.event_id = $1"
     );
-    let rows =
-        autocommit::query_all(Plan::Custom(db), || dialect.statement(sql.as_str(), [dialect.uuids(ids)])).await?;
-    let mut events = Vec::with_capacity(rows.len());
-    let mut failure = None;
-    for row in &rows {
-        match decode(row, is_preview) {
-            Ok(event) => events.push(event),
-            Err(error) => {
-                let id = row.get::<Uuid>("event_id").map_or_else(|_| "?".to_owned(), |id| id.to_string());
-                failure = Some(format!("failed to decode event {id}, so it was neither archived nor deleted: {error}"));
-            }
-        }
-    }
-    Ok((events, failure))
+    let row = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?;
+    row.as_ref().map(decode).transpose().map_err(|error| StoreError::Corrupt {
+        table: "outbox_events",
+        found: format!("failed to decode event {event_id}: {error}"),
+    })
 }
 
-fn decode(row: &QueryResult, is_preview: bool) -> Result<ArchivedEvent, DbErr> {
+fn decode(row: &QueryResult) -> Result<EventDetails, DbErr> {
     let payload = |column: &str| -> Result<Option<serde_json::Value>, DbErr> {
-        if !is_preview {
-            return row.get(column);
-        }
         let text: Option<String> = row.get(column)?;
         text.as_deref().map(preview::parse).transpose().map_err(|error| DbErr::Json(error.to_string()))
     };
     let repair = match row.get::<Option<String>>("kind")? {
-        Some(kind) => Some(ArchivedRepair {
+        Some(kind) => Some(RepairDetails {
             kind,
             payload: payload("repair_payload")?,
             schema_version: row.get("repair_version")?,
@@ -140,7 +107,7 @@ fn decode(row: &QueryResult, is_preview: bool) -> Result<ArchivedEvent, DbErr> {
         None => None,
     };
     let has_publication: bool = row.get("has_publication")?;
-    Ok(ArchivedEvent {
+    Ok(EventDetails {
         event_id: row.get("event_id")?,
         aggregate_type: row.get("aggregate_type")?,
         aggregate_id: row.get("aggregate_id")?,
