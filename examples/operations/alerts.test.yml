@@ -292,16 +292,3 @@ tests:
       - { expr: *slots, eval_time: 15m, exp_samples: [
           { labels: '{alertname="OutboxSlotInactive",slot="shop"}', value: 1 },
           { labels: '{alertname="OutboxSlotLost",slot="search"}', value: 1 }] }
-
-  - name: high notification queue usage and dead pending rows fire
-    interval: 1m
-    input_series:
-      - *healthy
-      - { series: 'outbox_notify_queue_usage_ratio{job="depot"}', values: 0.6+0x60 }
-      - { series: 'outbox_dead_rows{job="depot",table="outbox_pending"}', values: 2000000+0x60 }
-      - { series: 'outbox_dead_rows{job="depot",table="outbox_events"}', values: 9000000+0x60 }
-    promql_expr_test:
-      - { expr: *firing, eval_time: 5m, exp_samples: [{ labels: '{alertname="OutboxNotifyQueueFills"}', value: 1 }] }
-      - { expr: 'max by (alertname, table) (ALERTS{alertstate="firing"})', eval_time: 30m, exp_samples: [
-          { labels: '{alertname="OutboxNotifyQueueFills"}', value: 1 },
-          { labels: '{alertname="OutboxDeadRows",table="outbox_pending"}', value: 1 }] }

@@ -8,22 +8,15 @@ tests:
       - { series: 'outbox_pending_events{job="depot"}', values: 0+0x300 }
       # Grows by 0.5 GB a day, to 182 GB.
       - { series: 'outbox_table_bytes{job="depot",table="outbox_events"}', values: 176000000000+20833333x300 }
-      - { series: 'outbox_index_bytes{job="depot",table="outbox_events"}', values: 0+0x300 }
-      # Only the indexes grow.
-      - { series: 'outbox_table_bytes{job="depot",table="consumer_processed"}', values: 1000000000+0x300 }
-      - { series: 'outbox_index_bytes{job="depot",table="consumer_processed"}', values: 9000000000+20833333x300 }
+      # Has just passed 10 GB.
+      - { series: 'outbox_table_bytes{job="depot",table="consumer_processed"}', values: 10000000000+20833333x300 }
       # A permanent table above 100 GB.
-      - { series: 'outbox_table_bytes{job="depot",table="consumer_positions"}', values: 60000000000+20833333x300 }
-      - { series: 'outbox_index_bytes{job="depot",table="consumer_positions"}', values: 50000000000+0x300 }
+      - { series: 'outbox_table_bytes{job="depot",table="consumer_positions"}', values: 110000000000+20833333x300 }
       # The rest are silent: a permanent table below 100 GB, a plateau, one jump and a small table.
       - { series: 'outbox_table_bytes{job="depot",table="outbox_sequences"}', values: 60000000000+20833333x300 }
-      - { series: 'outbox_index_bytes{job="depot",table="outbox_sequences"}', values: 0+0x300 }
       - { series: 'outbox_table_bytes{job="depot",table="consumer_effects"}', values: 50000000000+20833333x140 52916666620+0x159 }
-      - { series: 'outbox_index_bytes{job="depot",table="consumer_effects"}', values: 0+0x300 }
       - { series: 'outbox_table_bytes{job="depot",table="consumer_sagas"}', values: 20000000000+0x200 90000000000+0x99 }
-      - { series: 'outbox_index_bytes{job="depot",table="consumer_sagas"}', values: 0+0x300 }
       - { series: 'outbox_table_bytes{job="depot",table="outbox_idempotency_keys"}', values: 5000+20833333x300 }
-      - { series: 'outbox_index_bytes{job="depot",table="outbox_idempotency_keys"}', values: 0+0x300 }
     promql_expr_test:
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 288h, exp_samples: [] }
       - { expr: 'max by (alertname, table) (ALERTS{alertstate="firing"})', eval_time: 289h, exp_samples: [

@@ -339,36 +339,17 @@ groups:
 
   - name: outbox-database
     rules:
-      # The queue (8 GB by default) is normally almost empty. Once it is full, transactions that notify fail to commit.
-      - alert: OutboxNotifyQueueFills
-        expr: max without (instance, pod) (outbox_notify_queue_usage_ratio) > 0.5
-        for: 5m
-        labels: { severity: critical }
-        annotations:
-          summary: The PostgreSQL notification queue is {{ $value | humanizePercentage }} full; commits fail at 100%
-          runbook_url: http://localhost:3000/runbooks.html#outboxnotifyqueuefills
-
-      # These tables are small and updated constantly. At 500 events per second, they accumulate up to 100,000 dead rows
-      # between autovacuum runs. Higher counts can be normal for other tables.
-      - alert: OutboxDeadRows
-        expr: max without (instance, pod) (outbox_dead_rows{table=~"outbox_pending|outbox_holds|outbox_lanes"}) > 1e6
-        for: 30m
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.table }} of {{ $labels.database }} has {{ $value | humanize }} dead rows, which slows queries"
-          runbook_url: http://localhost:3000/runbooks.html#outboxdeadrows
-
       # Growth is absolute, because steady growth eventually falls below any ratio. Requiring it in two periods ignores a
       # single import, and 12 days fit Prometheus's default retention. Sequences and positions always grow.
       - alert: OutboxTableGrows
         expr: |
-          max without (instance, pod) (outbox_table_bytes + outbox_index_bytes) > 10e9
-          and max without (instance, pod) (outbox_table_bytes + outbox_index_bytes)
-            - max without (instance, pod) (outbox_table_bytes offset 6d + outbox_index_bytes offset 6d) > 1e9
-          and max without (instance, pod) (outbox_table_bytes offset 6d + outbox_index_bytes offset 6d)
-            - max without (instance, pod) (outbox_table_bytes offset 12d + outbox_index_bytes offset 12d) > 1e9
+          max without (instance, pod) (outbox_table_bytes) > 10e9
+          and max without (instance, pod) (outbox_table_bytes)
+            - max without (instance, pod) (outbox_table_bytes offset 6d) > 1e9
+          and max without (instance, pod) (outbox_table_bytes offset 6d)
+            - max without (instance, pod) (outbox_table_bytes offset 12d) > 1e9
           unless max without (instance, pod) (
-            outbox_table_bytes{table=~"outbox_sequences|consumer_positions"} + outbox_index_bytes
+            outbox_table_bytes{table=~"outbox_sequences|consumer_positions"}
           ) <= 100e9
         for: 1h
         labels: { severity: warning }

@@ -2,14 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use chrono::{TimeDelta, Utc};
+use chrono::TimeDelta;
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use crate::{
     db::{StoreError, autocommit},
     retention::{CleanupConfig, CleanupError, CleanupReport, CleanupRunner, DEFAULT_LEASE, policy::retention_millis},
-    store::{outbox::log, stats::doctor},
+    store::{outbox::log, stats::verify},
 };
 
 /// A single cleanup pass over the event log, for example from a cron job.
@@ -62,10 +62,9 @@ impl Cleanup {
     /// # Errors
     /// Returns [`CleanupError::RetainedForever`] or [`CleanupError::Store`].
     pub async fn count(&self, db: &DatabaseConnection) -> Result<u64, CleanupError> {
-        let (clock_offset, _) = doctor::clock_skew(db).await?;
         let runner = self.runner(db)?;
         let retention = TimeDelta::milliseconds(runner.effective_retention_ms().await?);
-        Ok(log::count_published_before(db, Utc::now() + clock_offset - retention).await?)
+        Ok(log::count_published_before(db, verify::now(db).await? - retention).await?)
     }
 
     /// Runs the pass now, regardless of the relays' cleanup schedule.

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use chrono::TimeDelta;
 use sea_orm::{DatabaseConnection, DbBackend};
 
 use super::{
@@ -15,7 +14,7 @@ use super::{
     status::{Status, status},
 };
 use crate::{
-    db::{StoreError, is_behind_pooler},
+    db::StoreError,
     store::{
         inbox::{
             instances::{ConsumerState, HEARTBEAT_TIMEOUT},
@@ -37,8 +36,6 @@ use crate::{
     telemetry,
 };
 
-/// Transactions older than this are reported because they hold back `VACUUM`.
-const MAX_TRANSACTION_AGE: Duration = Duration::from_mins(10);
 /// A publishing delay that causes a warning. A healthy relay needs milliseconds.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(30);
 /// The delay after which publishing is considered stuck.
@@ -47,8 +44,6 @@ const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
 const MAX_SLOT_RETENTION_USAGE: f64 = 0.75;
 const MAX_SLOT_LAG_BYTES: u64 = 1 << 30;
 const MAX_CONSUMER_LAG: u64 = 1_000;
-/// A larger skew makes due times and reported ages misleading.
-const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(5);
 /// The growing tables that no retention applies to.
 const PERMANENT_TABLES: [&str; 4] = ["outbox_sequences", "outbox_audit", "consumer_positions", "consumer_repairs"];
 
@@ -70,7 +65,7 @@ pub enum Severity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// The area that was checked, such as `tables`, `indexes` or `relays`.
+    /// The area that was checked, such as `tables`, `settings` or `relays`.
     pub subject: &'static str,
     /// The severity of the condition.
     pub severity: Severity,
@@ -80,9 +75,9 @@ pub struct Finding {
     pub remedy: String,
 }
 
-/// Checks the schema, server settings, clock skew, relays, slots, consumers and the role's privileges. Changes no data.
+/// Checks the schema, server settings, relays, consumers and sagas. Changes no data.
 ///
-/// It also looks for events that were inserted directly into the log, which takes time proportional to the log's size.
+/// It also looks for aggregates that were renamed without `formerly`, which reads the whole log.
 /// Two notes report the disk use and the tables that retention never deletes from.
 ///
 /// # Errors
@@ -108,19 +103,10 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
     }
     // If the sizes cannot be read, `status` has failed too, which is already a finding.
     findings.extend(Box::pin(check_disk(db)).await.unwrap_or_default());
-    for (activity, error) in doctor::probe_privileges(db, &tables).await {
-        findings.push(match error {
-            None => passed("privileges", format!("this role may {activity}")),
-            Some(error) => {
-                let found = format!("this role may not {activity}: {error}");
-                finding("privileges", Severity::Note, found, "if it should, see \"Database privileges\" in the guide")
-            }
-        });
-    }
     Ok(findings)
 }
 
-/// Like [`examine`], but omits the log, disk use and privileges. Its cost does not depend on the size of the log.
+/// Like [`examine`], but omits the log and disk use. Its cost does not depend on the size of the log.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the database cannot be queried.
@@ -163,10 +149,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
         let remedy = "if it is the production database, run `outbox mark-copy --undo --reason TEXT`";
         findings.push(finding("copy", Severity::Warning, found, remedy));
     }
-    findings.push(check_indexes(db, &tables).await?);
     findings.extend(check_settings(db.get_database_backend(), &doctor::settings(db).await?, blocking));
-    findings.push(check_clock(doctor::clock_skew(db).await?));
-    findings.extend(check_transactions(db).await?);
 
     let has_outbox = tables.contains("outbox_pending");
     match status(db).await {
@@ -193,7 +176,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             findings.extend(status.consumers.iter().map(check_verification));
             findings.extend(status.sagas.iter().flat_map(check_saga));
         }
-        // Continue, because other findings usually show the cause, such as a missing index or privilege.
+        // Continue, because other findings usually show the cause, such as a missing table or privilege.
         Err(error) => {
             let found = format!("the tables cannot be read: {}", telemetry::chain(&error));
             findings.push(finding("relays", Severity::Problem, found, "fix the other findings, then check again"));
@@ -203,7 +186,6 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
         // Other findings show why the query fails, such as a missing table or privilege.
         let subscriptions = Box::pin(subscriptions::list(db)).await.unwrap_or_default();
         findings.extend(subscriptions.iter().map(check_subscription));
-        findings.extend(check_notifications(db).await?);
     }
     Ok((findings, tables))
 }
@@ -268,38 +250,13 @@ async fn check_revision(db: &DatabaseConnection, schema: Schema) -> Result<Optio
     }))
 }
 
-async fn check_indexes(db: &DatabaseConnection, tables: &BTreeSet<String>) -> Result<Finding, StoreError> {
-    let missing = doctor::missing_indexes(db, tables).await?;
-    if missing.is_empty() {
-        return Ok(passed("indexes", "all present"));
-    }
-    let names: Vec<_> = missing.iter().map(|(table, index)| format!("{index} on {table}")).collect();
-    let remedy = "recreate them as in the migration; on PostgreSQL, fix invalid ones with REINDEX INDEX CONCURRENTLY";
-    Ok(finding(
-        "indexes",
-        Severity::Problem,
-        format!("these indexes are missing or invalid: {}", names.join(", ")),
-        remedy,
-    ))
-}
-
 async fn check_sequences(db: &DatabaseConnection) -> Finding {
-    let checked =
-        async { Ok::<_, StoreError>((doctor::bypassed_sequences(db, 5).await?, doctor::split_aggregates(db).await?)) };
-    match Box::pin(checked).await {
-        Ok((sequences, split)) if sequences.is_empty() && split.is_empty() => {
-            passed("sequences", "consistent with the log")
-        }
-        Ok((sequences, split)) if sequences.is_empty() => {
+    match Box::pin(doctor::split_aggregates(db)).await {
+        Ok(split) if split.is_empty() => passed("sequences", "each aggregate type has one original name"),
+        Ok(split) => {
             let found = format!("aggregate types {split:?} have several original names, which splits their sequences");
             let remedy = "use the same `formerly` in every producer and in outbox_aggregates, and call `migrate` at \
                 startup. Events under different original names are not ordered, and are reported while in the log";
-            finding("sequences", Severity::Problem, found, remedy)
-        }
-        Ok((sequences, _)) => {
-            let found = format!("events are numbered beyond outbox_sequences, so saves will fail, in {sequences:?}");
-            let remedy = "rows inserted directly into outbox_events are never published. Move them out of the log, \
-                append them and check again; see \"Producing from SQL\" in the guide";
             finding("sequences", Severity::Problem, found, remedy)
         }
         // A missing privilege or a timeout on a large log must not hide the other findings.
@@ -315,15 +272,15 @@ async fn check_disk(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError>
     if tables.is_empty() {
         return Ok(Vec::new());
     }
-    tables.sort_by_key(|table| Reverse(table.total_bytes()));
-    let describe = |table: &overview::TableStats| match table.total_bytes() {
+    tables.sort_by_key(|table| Reverse(table.bytes));
+    let describe = |table: &overview::TableStats| match table.bytes {
         Some(bytes) => format!("{} ({})", table.name, format_size(bytes)),
         None => table.name.clone(),
     };
     let found = if db.get_database_backend() == DbBackend::Sqlite {
         format!("the database file uses {}", format_size(overview::sqlite_file_bytes(db).await?))
     } else {
-        let total = format_size(tables.iter().filter_map(overview::TableStats::total_bytes).sum());
+        let total = format_size(tables.iter().filter_map(|table| table.bytes).sum());
         let largest: Vec<_> = tables.iter().take(3).map(describe).collect();
         format!("this role's outbox and inbox tables use {total}; the largest are {}", largest.join(", "))
     };
@@ -345,23 +302,6 @@ fn format_size(bytes: i64) -> String {
     format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
-async fn check_transactions(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
-    let Some(transactions) = doctor::open_transactions(db).await? else { return Ok(Vec::new()) };
-    let mut findings = Vec::new();
-    if !transactions.all_visible {
-        let found = "this role cannot see the age of other roles' transactions";
-        let remedy = "grant pg_read_all_stats to detect long transactions that hold back VACUUM. This also reveals \
-            the statements of all sessions";
-        findings.push(finding("transactions", Severity::Note, found, remedy));
-    }
-    if transactions.oldest > MAX_TRANSACTION_AGE {
-        let found = format!("a transaction has been open for {} minutes", transactions.oldest.as_secs() / 60);
-        let remedy = "find it in pg_stat_activity and end it; it prevents VACUUM from removing dead rows";
-        findings.push(finding("transactions", Severity::Warning, found, remedy));
-    }
-    Ok(findings)
-}
-
 /// Adds the findings about the server's settings to `findings`.
 fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>, mut findings: Vec<Finding>) -> Vec<Finding> {
     let equals =
@@ -371,7 +311,6 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>, mut f
             findings.push(finding("settings", severity, found, remedy));
         }
     };
-    let serializable = |name| equals(name, "serializable");
     match backend {
         DbBackend::Postgres => {
             let off = equals("autovacuum", "off") || equals("track_counts", "off");
@@ -389,28 +328,13 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>, mut f
             report_if(accepts_any && equals("wal_level", "logical"), Severity::Warning, found, remedy);
             let found = "the server is a replica or is configured as read-only";
             report_if(equals("transaction_read_only", "on"), Severity::Problem, found, "use the URL of the primary");
-            let found = "transactions are serializable by default";
-            let remedy = "save inside `transact`, which retries serialization failures, or use READ COMMITTED";
-            report_if(serializable("default_transaction_isolation"), Severity::Note, found, remedy);
         }
         DbBackend::MySql => {
             let defers_flush = settings.get("innodb_flush_log_at_trx_commit").is_some_and(|value| value != "1");
             let remedy = "set it to 1; otherwise a crash can lose recent commits";
             report_if(defers_flush, Severity::Note, "innodb_flush_log_at_trx_commit is not 1", remedy);
-            let max_packet =
-                settings.get("max_allowed_packet").and_then(|bytes| bytes.parse().ok()).unwrap_or(u64::MAX);
-            let remedy = "set max_allowed_packet to at least 16M; saves that exceed it fail";
-            report_if(max_packet < 4 << 20, Severity::Warning, "max_allowed_packet is below 4 MiB", remedy);
             let remedy = "use the URL of the primary";
             report_if(equals("read_only", "ON"), Severity::Problem, "the server is read-only", remedy);
-            let found = "transactions are serializable by default";
-            let remedy = "save inside `transact`, which retries serialization failures, or use REPEATABLE READ";
-            report_if(
-                serializable("tx_isolation") || serializable("transaction_isolation"),
-                Severity::Note,
-                found,
-                remedy,
-            );
         }
         _ => {
             let blocks = !equals("journal_mode", "wal") && !equals("journal_mode", "memory");
@@ -422,20 +346,6 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>, mut f
         findings.push(passed("settings", "no problems found"));
     }
     findings
-}
-
-fn check_clock((ahead, margin): (TimeDelta, Duration)) -> Finding {
-    let found = format!(
-        "database clock offset from this machine is {:+} ms ± {} ms",
-        ahead.num_milliseconds(),
-        margin.as_millis()
-    );
-    if ahead.abs() <= MAX_CLOCK_SKEW + TimeDelta::from_std(margin).unwrap_or_default() {
-        return passed("clock", found);
-    }
-    let remedy = "synchronize both clocks with NTP. Skew affects `occurred_at`, reported lag and due times, but \
-        not leases or retries";
-    finding("clock", Severity::Warning, found, remedy)
 }
 
 fn check_relays(status: &Status, feed: &FeedState) -> Vec<Finding> {
@@ -674,18 +584,4 @@ fn check_saga(SagaProblems { name, stuck, overdue }: &SagaProblems) -> impl Iter
         let found = format!("saga `{name}` has {}", count(number, &format!("{state} instance")));
         finding("sagas", Severity::Problem, found, &remedy)
     })
-}
-
-async fn check_notifications(db: &DatabaseConnection) -> Result<Option<Finding>, StoreError> {
-    let Some(usage) = overview::notification_queue_usage(db).await? else { return Ok(None) };
-    Ok(Some(if usage > 0.5 {
-        let found = format!("the notification queue is {:.0}% full", usage * 100.0);
-        let remedy = "end the listening session that has an open transaction; NOTIFY fails once the queue is full";
-        finding("notifications", Severity::Problem, found, remedy)
-    } else if is_behind_pooler(db) {
-        let found = "this connection is configured for a pooler, which does not deliver notifications";
-        finding("notifications", Severity::Note, found, "configure a direct connection for LISTEN, or rely on polling")
-    } else {
-        passed("notifications", "the notification queue is at most half full")
-    }))
 }

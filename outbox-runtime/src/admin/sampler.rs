@@ -104,19 +104,9 @@ impl Sampler {
                 values.extend(status_gauges(&status));
             }
         }
-        if let Some(usage) = overview::notification_queue_usage(&self.db).await? {
-            values.push(((names::NOTIFY_QUEUE_USAGE, Vec::new()), usage));
-        }
         for table in tables {
-            let sizes = [
-                (names::TABLE_BYTES, table.data_bytes),
-                (names::INDEX_BYTES, table.index_bytes),
-                (names::DEAD_ROWS, table.dead_rows),
-            ];
-            for (name, size) in sizes {
-                let Some(size) = size else { continue };
-                values.push(((name, vec![("table", table.name.clone())]), to_f64(u64::try_from(size).unwrap_or(0))));
-            }
+            let Some(bytes) = table.bytes else { continue };
+            values.push(((names::TABLE_BYTES, vec![("table", table.name)]), to_f64(u64::try_from(bytes).unwrap_or(0))));
         }
         self.update(label, values);
         Ok(())
@@ -180,7 +170,6 @@ fn outbox_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
     let missing_age = if backlog.pending == 0 { 0.0 } else { f64::NAN };
     let mut values = vec![
         ((names::PENDING, Vec::new()), to_f64(backlog.pending)),
-        ((names::PENDING_IS_ESTIMATED, Vec::new()), f64::from(u8::from(backlog.is_estimated))),
         (
             (names::OLDEST_READY_AGE_SECONDS, Vec::new()),
             backlog.oldest_ready.map_or(missing_age, |age| age.as_secs_f64()),
@@ -221,7 +210,6 @@ fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
         (names::CONSUMER_PAUSED, f64::from(u8::from(consumer.paused_for.is_some()))),
         (names::CONSUMER_STALLED, f64::from(u8::from(consumer.state == ConsumerState::Stalled))),
         (names::CONSUMER_LAG_EVENTS, consumer.lag.map_or(f64::NAN, to_f64)),
-        (names::CONSUMER_IDLE_SECONDS, consumer.last_progress.map_or(f64::NAN, |age| age.as_secs_f64())),
         (names::CONSUMER_LOST_MESSAGES, f64::from(u8::from(consumer.has_lost_messages))),
         (names::VERIFY_RESULT, verify_result),
         (names::VERIFY_AGE_SECONDS, consumer.verification_age.map_or(f64::NAN, |age| age.as_secs_f64())),

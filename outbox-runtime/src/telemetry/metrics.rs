@@ -150,13 +150,9 @@ define_metrics! {
     SAMPLE_FAILED: Gauge("outbox_sample_failed", ["database"]),
         "1 if the last sample of the database failed or was cancelled, otherwise 0.";
 
-    /// Includes parked events.
+    /// Includes parked events. More than 20,000 events are estimated, except on SQLite.
     PENDING: Gauge("outbox_pending_events", ["database"]),
         "Events that are committed but not yet published.";
-
-    /// A large backlog is estimated instead of counted.
-    PENDING_IS_ESTIMATED: Gauge("outbox_pending_events_estimated", ["database"]),
-        "1 if the number of pending events is an estimate, otherwise 0.";
 
     /// Typically milliseconds while the relay and broker are healthy. NaN if the age is unknown.
     OLDEST_READY_AGE_SECONDS: Gauge("outbox_oldest_ready_age_seconds", ["database"]),
@@ -199,10 +195,6 @@ define_metrics! {
     CONSUMER_LAG_EVENTS: Gauge("outbox_consumer_lag_events", ["database", "consumer"]),
         "Events in the broker that the consumer has yet to process.";
 
-    /// NaN before its first event.
-    CONSUMER_IDLE_SECONDS: Gauge("outbox_consumer_idle_seconds", ["database", "consumer"]),
-        "Time since the consumer last applied or skipped an event.";
-
     CONSUMER_LOST_MESSAGES: Gauge("outbox_consumer_lost_messages", ["database", "consumer"]),
         "1 for an hour after the broker is found to have dropped unread messages, otherwise 0.";
 
@@ -229,18 +221,7 @@ define_metrics! {
 
     /// Estimated on MariaDB and unavailable on SQLite.
     TABLE_BYTES: Gauge("outbox_table_bytes", ["database", "table"]),
-        "Size of a table, excluding its indexes.";
-
-    /// Estimated on MariaDB and unavailable on SQLite.
-    INDEX_BYTES: Gauge("outbox_index_bytes", ["database", "table"]),
-        "Size of a table's indexes.";
-
-    DEAD_ROWS: Gauge("outbox_dead_rows", ["database", "table"]),
-        "Dead rows awaiting VACUUM (PostgreSQL only).";
-
-    /// When the queue is full, transactions that send notifications fail to commit.
-    NOTIFY_QUEUE_USAGE: Gauge("outbox_notify_queue_usage_ratio", ["database"]),
-        "Fraction of the notification queue in use (PostgreSQL only).";
+        "Size of a table and its indexes.";
 
     /// This and the other slot metrics cover every logical replication slot of a PostgreSQL database.
     SLOT_LAG_BYTES: Gauge("outbox_slot_lag_bytes", ["database", "slot"]),

@@ -6,7 +6,7 @@
 //!
 //! `outbox_append` repeats the append in SQL. Lanes use SHA-256 because PostgreSQL has it built in. The function
 //! accepts only names in `outbox_aggregates`, since an unknown one could be a rename. `migrate` fills that table, so
-//! saves never touch it. A trigger against direct inserts would slow every save, so `doctor` reports them instead.
+//! saves never touch it. A trigger against direct inserts would slow every save, so there is none.
 
 use std::{
     borrow::Cow,

@@ -13,47 +13,34 @@ use crate::{
 /// The maximum number of rows in each of the two samples of [`parked_groups`].
 const PARKED_SAMPLE: i64 = 20_000;
 
-/// Tables that grow, or that are updated so often that dead rows would slow them down.
+/// Tables that grow, or that are updated often enough to bloat.
 const MONITORED_TABLES: &str = "'outbox_events', 'outbox_pending', 'outbox_published', 'outbox_holds',
     'outbox_sequences', 'outbox_lanes', 'outbox_idempotency_keys', 'consumer_processed', 'consumer_parked',
     'consumer_positions', 'consumer_effects', 'consumer_sagas', 'consumer_repairs', 'outbox_feed', 'outbox_audit',
     'outbox_timers', 'outbox_repairs'";
 
-/// The size of a table. Values that the database does not report are `None`; MySQL reports estimates.
 #[derive(Debug, FromRow)]
-#[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "only metrics report dead rows"))]
 pub(crate) struct TableStats {
     pub(crate) name: String,
-    pub(crate) data_bytes: Option<i64>,
-    pub(crate) index_bytes: Option<i64>,
-    pub(crate) dead_rows: Option<i64>,
-}
-
-impl TableStats {
-    pub(crate) fn total_bytes(&self) -> Option<i64> {
-        Some(self.data_bytes? + self.index_bytes?)
-    }
+    /// The size with indexes, from the catalog. MySQL estimates it, and SQLite does not report it.
+    pub(crate) bytes: Option<i64>,
 }
 
 /// Returns the monitored tables that exist and on which the role has a privilege.
 pub(crate) async fn tables(db: &DatabaseConnection) -> Result<Vec<TableStats>, StoreError> {
     let sql = match Dialect::of(db)? {
         Dialect::Postgres => format!(
-            "SELECT CAST(s.relname AS text) AS name, pg_table_size(s.relid) AS data_bytes,
-               pg_indexes_size(s.relid) AS index_bytes, s.n_dead_tup AS dead_rows
+            "SELECT CAST(s.relname AS text) AS name, pg_total_relation_size(s.relid) AS bytes
              FROM pg_stat_user_tables s
              WHERE pg_table_is_visible(s.relid) AND has_table_privilege(s.relid, 'SELECT, INSERT')
                AND s.relname IN ({MONITORED_TABLES})"
         ),
         Dialect::MySql => format!(
-            "SELECT CAST(table_name AS CHAR) AS name, CAST(data_length AS SIGNED) AS data_bytes,
-               CAST(index_length AS SIGNED) AS index_bytes, CAST(NULL AS SIGNED) AS dead_rows
+            "SELECT CAST(table_name AS CHAR) AS name, CAST(data_length + index_length AS SIGNED) AS bytes
              FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name IN ({MONITORED_TABLES})"
         ),
         Dialect::Sqlite => format!(
-            "SELECT name, CAST(NULL AS INTEGER) AS data_bytes, CAST(NULL AS INTEGER) AS index_bytes,
-               CAST(NULL AS INTEGER) AS dead_rows
-             FROM sqlite_master WHERE type = 'table' AND name IN ({MONITORED_TABLES})"
+            "SELECT name, NULL AS bytes FROM sqlite_master WHERE type = 'table' AND name IN ({MONITORED_TABLES})"
         ),
     };
     fetch(db, &sql, &[]).await
@@ -115,14 +102,6 @@ pub(crate) async fn lanes(db: &DatabaseConnection) -> Result<Vec<LaneOwner>, Sto
         "SELECT lane, CASE WHEN claim_until > {now} THEN claimed_by END AS relay FROM outbox_lanes ORDER BY lane"
     );
     fetch(db, &sql, &[]).await
-}
-
-/// Returns the used fraction of PostgreSQL's notification queue, or `None` on other databases.
-pub(crate) async fn notification_queue_usage(db: &DatabaseConnection) -> Result<Option<f64>, StoreError> {
-    if Dialect::of(db)? != Dialect::Postgres {
-        return Ok(None);
-    }
-    fetch_one(db, "SELECT pg_notification_queue_usage() AS usage", &[]).await.map(Some)
 }
 
 /// The events that one consumer has parked for one reason.

@@ -76,7 +76,6 @@ async fn gauges_reflect_table_contents(db: TestDb) {
     sample(&sampler, &recorder).await;
     let values = gauges(&snapshotter);
     assert_eq!(values["outbox_pending_events{}"], 6.0);
-    assert_eq!(values["outbox_pending_events_estimated{}"], 0.0);
     assert!(values["outbox_oldest_ready_age_seconds{}"] >= 7_200.0, "{values:?}");
     assert_eq!(values["outbox_live_relays{}"], 0.0);
     assert_eq!(values["outbox_unclaimed_lanes{}"], 64.0);
@@ -84,7 +83,6 @@ async fn gauges_reflect_table_contents(db: TestDb) {
     assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 6.0);
     let size_gauges = values.keys().filter(|name| name.starts_with(metrics::TABLE_BYTES)).count();
     assert_eq!(size_gauges > 0, db.kind != Kind::Sqlite, "{values:?}");
-    assert_eq!(values.contains_key("outbox_notify_queue_usage_ratio{}"), db.kind == Kind::Postgres);
 
     // The age is unknown when events are pending, but none is sampled.
     db.run("UPDATE outbox_pending SET held = true").await;

@@ -147,7 +147,6 @@ async fn missing_relay_is_reported(db: TestDb) {
     fixtures::create_tables(&db).await;
     let doctor = outbox(&db, &["doctor"]).await;
     assert!(doctor.stdout.contains("no relay is running, with 0 events pending"), "{doctor:?}");
-    assert!(!doctor.stdout.contains("may not"), "{doctor:?}");
     save_orders(&db, 3, 1).await;
     let doctor = outbox(&db, &["doctor"]).await;
     assert!(doctor.stdout.contains("no relay is running, with 3 events pending"), "{doctor:?}");
@@ -204,22 +203,6 @@ async fn migrate_shares_its_ledger_with_the_library(kind: Kind) {
     outbox_ok(&db, &["migrate", "--part", "outbox"]).await;
     db.migrate().await;
     assert_eq!(outbox_ok(&db, &["migrate"]).await.stdout, "The schema is up to date.\n");
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn doctor_reports_missing_index(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    db.run(db.by_kind(
-        "DROP INDEX outbox_pending_reading",
-        "DROP INDEX outbox_pending_reading",
-        "DROP INDEX outbox_pending_reading ON outbox_pending",
-    ))
-    .await;
-    let doctor = outbox(&db, &["doctor", "--json"]).await;
-    assert_eq!(doctor.code, ExitCode::from(3));
-    let found = doctor.json();
-    let indexes = found.as_array().unwrap().iter().find(|found| found["subject"] == "indexes").unwrap();
-    assert!(indexes["found"].as_str().unwrap().contains("outbox_pending_reading on outbox_pending"), "{indexes}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -217,25 +217,6 @@ async fn sequences_finding(db: &TestDb) -> admin::unstable::Finding {
         .unwrap()
 }
 
-#[databases(sqlite, postgres, mariadb)]
-async fn doctor_reports_direct_inserts(db: TestDb) {
-    fixtures::create_tables(&db).await;
-    Tally::open(1, 0).save(&db.conn).await.unwrap();
-    assert_eq!(sequences_finding(&db).await.severity, Severity::Good);
-    let copied = "aggregate_type, producer_id, sequence_name, event_type, schema_version, payload, occurred_at";
-    for (id, sequence) in [(1, 2), (2, 1)] {
-        db.run(&format!(
-            "INSERT INTO outbox_events (event_id, aggregate_id, sequence_id, aggregate_sequence, {copied})
-             SELECT '00000000-0000-7000-8000-00000000000{id}', '{id}', '{id}', {sequence}, {copied}
-             FROM outbox_events WHERE aggregate_sequence = 1"
-        ))
-        .await;
-    }
-    let finding = sequences_finding(&db).await;
-    assert_eq!(finding.severity, Severity::Problem);
-    assert!(finding.found.contains("tally/1") && finding.found.contains("tally/2"), "{finding:?}");
-}
-
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn migrate_rejects_a_chain_of_renames(db: TestDb) {
     for row in ["'indicator', 'meter'", "'dial', 'needle'"] {
