@@ -2,7 +2,6 @@
 
 use std::{fmt::Write as _, time::Duration};
 
-use indicatif::ProgressBar;
 use outbox_runtime::admin::{
     self, Schema,
     repair::Audit,
@@ -120,15 +119,7 @@ fn configure(db: &DatabaseConnection, outboxes: &[DatabaseConnection], args: &Ve
 }
 
 async fn verify(verify: Verify) -> Result<Report, CliError> {
-    let bar = ProgressBar::new(0);
-    let progress_bar = bar.clone();
-    let verify = verify.on_progress(move |progress| {
-        progress_bar.set_length(progress.total.max(progress.sequences));
-        progress_bar.set_position(progress.sequences);
-    });
-    let report = Box::pin(verify.run()).await;
-    bar.finish_and_clear();
-    Ok(report?)
+    Ok(Box::pin(verify.run()).await?)
 }
 
 fn explain(state: EventState, is_projection: bool) -> &'static str {

@@ -18,12 +18,7 @@ use crate::{
             sagas::Sagas,
         },
         migrations::Schema,
-        outbox::{
-            append::intern,
-            erasure,
-            log::{Publication, publication_state},
-            names,
-        },
+        outbox::{append::intern, erasure, log::is_pending, names},
         stats::database::database_name,
     },
     telemetry::propagation,
@@ -138,7 +133,7 @@ pub async fn report(
     for entry in entries {
         let (mut unpublished, mut consumers) = (Vec::new(), Vec::new());
         for &marker in &entry.erasure.markers {
-            if Box::pin(publication_state(db, marker)).await? == Publication::Pending {
+            if Box::pin(is_pending(db, marker)).await? {
                 unpublished.push(marker);
             }
         }

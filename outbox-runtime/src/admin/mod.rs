@@ -20,7 +20,6 @@ mod owner;
 pub(crate) mod periodic;
 mod positions;
 mod producer;
-mod publication;
 #[doc(alias("dead letter", "dead letter queue", "DLQ", "error queue"))]
 pub mod repair;
 pub mod sagas;
@@ -46,7 +45,6 @@ pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys
 pub use migrations::{check_schema, drop_tables};
 pub use owner::reset_owner;
 pub use producer::{copy_sequence, producer_id, set_producer_id};
-pub use publication::wait_for_publication;
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;
 pub use subscriptions::{close_feed, reopen_feed, subscriptions, unsubscribe};
@@ -58,4 +56,4 @@ pub use crate::store::{
     inbox::{instances::ConsumerState, record::ConsumerProgress},
     stats::consumers::{ConsumerHealth, ConsumerInstance},
 };
-pub use crate::store::{migrations::Schema, outbox::log::Publication, stats::subscriptions::SubscriptionInfo};
+pub use crate::store::{migrations::Schema, stats::subscriptions::SubscriptionInfo};

@@ -46,7 +46,7 @@ pub(crate) async fn run(VerifyArguments { sequences, options }: &VerifyArguments
     let run_once = async |side| -> Result<f64> {
         let started = Instant::now();
         if side == Side::Ours {
-            let report = Verify::new(db.clone(), "bench").outbox(db.clone()).on_progress(|_| {}).run().await?;
+            let report = Verify::new(db.clone(), "bench").outbox(db.clone()).run().await?;
             ensure!(report.verdict() == Verdict::Complete && report.sequences == u64::from(*sequences), "{report:?}");
         } else {
             for sql in PLAIN_READS {

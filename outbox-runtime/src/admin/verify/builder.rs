@@ -1,6 +1,6 @@
 //! The public API for configuring and running a verification.
 
-use std::{collections::BTreeSet, fmt, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
@@ -9,7 +9,7 @@ use super::{
     barrier::Barrier,
     classify::Reader,
     missed,
-    report::{Action, EventState, MAX_CANDIDATES, Report, VerifyProgress},
+    report::{Action, EventState, MAX_CANDIDATES, Report},
     resolve,
     scan::Scan,
     sides::{Origin, Prefix, Subject},
@@ -29,23 +29,23 @@ use crate::{
     },
 };
 
-type ProgressCallback = Box<dyn Fn(VerifyProgress) + Send + Sync>;
-
 /// Configures and runs a verification of one consumer. See the [module documentation](super).
 ///
 /// An ordered consumer's position accounts for all earlier events, including gaps that were accepted. If the consumer
 /// has ever been unordered or joined mid-stream, every event is looked up in the inbox instead, which takes longer.
+#[derive(derive_more::Debug)]
 #[must_use = "a verification does nothing until `run` is called"]
 #[doc(alias("reconcile", "completeness", "lost events"))]
 pub struct Verify {
+    #[debug(skip)]
     db: DatabaseConnection,
     consumer: String,
+    #[debug(skip)]
     outboxes: Vec<DatabaseConnection>,
     aggregate_types: BTreeSet<String>,
     wait: Duration,
     assumes_drained: bool,
     since: Option<DateTime<Utc>>,
-    on_progress: Option<ProgressCallback>,
 }
 
 impl Verify {
@@ -59,7 +59,6 @@ impl Verify {
             wait: Duration::from_mins(1),
             assumes_drained: false,
             since: None,
-            on_progress: None,
         }
     }
 
@@ -105,13 +104,6 @@ impl Verify {
     /// deleted, the time of its inbox row counts.
     pub fn since(mut self, time: DateTime<Utc>) -> Self {
         self.since = Some(time);
-        self
-    }
-
-    /// Sets a callback that runs after each page of up to 5,000 sequences. It must not block.
-    #[doc(hidden)]
-    pub fn on_progress(mut self, callback: impl Fn(VerifyProgress) + Send + Sync + 'static) -> Self {
-        self.on_progress = Some(Box::new(callback));
         self
     }
 
@@ -187,20 +179,11 @@ impl Verify {
         let received = store::received_names(&self.db, &subject.name).await?;
         let mut selected = self.select(subject, &origins, &received, &mut report).await?;
         selected.retain(|(_, name)| subject.record.reads(name));
-        let mut total = 0;
-        for prefix in &selected {
-            total += origins.iter().filter_map(|origin| origin.stored.get(prefix)).sum::<u64>();
-        }
-        let on_page = |sequences: u64| {
-            if let Some(callback) = &self.on_progress {
-                callback(VerifyProgress { sequences, total });
-            }
-        };
         let (mut scans, mut capacity, selects_all) = (Vec::new(), MAX_CANDIDATES, self.aggregate_types.is_empty());
         for prefix in &selected {
             let reader = Reader::new(&subject.record, prefix, received.contains(prefix));
             let mut scan = Scan::new(subject, &origins, prefix, reader, capacity);
-            Box::pin(scan.run(&mut report, &on_page)).await?;
+            Box::pin(scan.run(&mut report)).await?;
             capacity -= scan.undecided().len();
             scans.push(scan);
         }
@@ -241,7 +224,7 @@ impl Verify {
         report: &mut Report,
     ) -> Result<BTreeSet<Prefix>, AdminError> {
         let record = &subject.record;
-        let stored: BTreeSet<Prefix> = origins.iter().flat_map(|origin| origin.stored.keys().cloned()).collect();
+        let stored: BTreeSet<Prefix> = origins.iter().flat_map(|origin| origin.stored.iter().cloned()).collect();
         // A restored outbox may lack a name that the consumer has.
         let (mut read, mut others) = (BTreeSet::new(), BTreeSet::new());
         for (id, name) in received.iter().cloned() {
@@ -277,11 +260,5 @@ impl Verify {
             }
         }
         unknown.pop_first().map_or(Ok(selected), |name| Err(AdminError::UnknownAggregateType(name)))
-    }
-}
-
-impl fmt::Debug for Verify {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Verify").field("consumer", &self.consumer).finish_non_exhaustive()
     }
 }

@@ -28,7 +28,7 @@ mod wait;
 pub use builder::Verify;
 pub use report::Report;
 #[doc(hidden)]
-pub use report::{Action, EventRange, EventState, VerifyProgress};
+pub use report::{Action, EventRange, EventState};
 
 pub use crate::store::inbox::record::Verdict;
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! The progress and result of a verification.
+//! The result of a verification.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -209,14 +209,4 @@ impl Report {
         self.add_range(range.state, &range.ordering_key, sequence, sequence);
         range.append_to(&mut self.candidates.gaps, MAX_CANDIDATES);
     }
-}
-
-/// The progress of a verification.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct VerifyProgress {
-    /// The number of sequences that have been compared.
-    pub sequences: u64,
-    /// The number of sequences at the start, including each copy of a moved one. New ones may be compared too.
-    pub total: u64,
 }

@@ -21,7 +21,6 @@ use crate::{
     },
 };
 
-const EVENTS_PER_DISMISSAL: usize = 1_000;
 /// The budget for reading one event. A larger event takes a second query.
 const READ_BYTES: usize = 16 * 1024 * 1024;
 
@@ -79,11 +78,7 @@ async fn dismiss(subject: &Subject, found: &Candidates) -> Result<u64, StoreErro
     let mut events = found.unlogged.clone();
     events.extend(found.missed.iter().map(|event| (event.event_id, event.recorded_at)));
     let ids: Vec<Uuid> = events.into_iter().filter(|(_, time)| subject.selects(*time)).map(|(id, _)| id).collect();
-    let mut dismissed = 0;
-    for chunk in ids.chunks(EVENTS_PER_DISMISSAL) {
-        dismissed += Box::pin(missed::dismiss(&subject.db, &subject.name, chunk)).await?;
-    }
-    Ok(dismissed)
+    Box::pin(missed::dismiss(&subject.db, &subject.name, &ids)).await
 }
 
 async fn acknowledge(subject: &Subject, found: &Candidates) -> Result<u64, StoreError> {

@@ -73,7 +73,7 @@ impl<'a> Scan<'a> {
         reader: Reader<'a>,
         capacity: usize,
     ) -> Self {
-        let holders = origins.iter().filter(|origin| origin.stored.contains_key(prefix)).collect();
+        let holders = origins.iter().filter(|origin| origin.stored.contains(prefix)).collect();
         let (producer_id, name) = (prefix.0.as_str(), prefix.1.as_str());
         let prefix = format!("{producer_id}/{name}/");
         Self { subject, reader, origins, holders, producer_id, name, prefix, undecided: Vec::new(), capacity }
@@ -102,12 +102,7 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// Calls `on_page` with the number of sequences in the report.
-    pub(super) async fn run(
-        &mut self,
-        report: &mut Report,
-        on_page: &(dyn Fn(u64) + Send + Sync),
-    ) -> Result<(), AdminError> {
+    pub(super) async fn run(&mut self, report: &mut Report) -> Result<(), AdminError> {
         let (holders, mut matched) = (self.holders.clone(), 0_u64);
         for (index, holder) in holders.iter().enumerate() {
             let mut after: Option<String> = None;
@@ -117,7 +112,6 @@ impl<'a> Scan<'a> {
                 let page = self.merge_copies(index, page).await?;
                 matched += self.compare(&page, report).await?;
                 report.sequences += page.len() as u64;
-                on_page(report.sequences);
                 if after.is_none() {
                     break;
                 }

@@ -1,6 +1,6 @@
 //! The consumer and the outboxes, as they were when a verification began.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
@@ -84,8 +84,8 @@ pub(super) struct Origin {
     /// The database's time before any sequence was read.
     pub(super) clock: DateTime<Utc>,
     server: i64,
-    /// The number of sequences by producer ID and name.
-    pub(super) stored: BTreeMap<Prefix, u64>,
+    /// The producer IDs and names of its sequences.
+    pub(super) stored: BTreeSet<Prefix>,
 }
 
 impl Origin {
@@ -93,14 +93,14 @@ impl Origin {
         Schema::Outbox.check(db).await?;
         Schema::Outbox.check_settings(db).await?;
         let (producer_id, clock, server) = (producer::id(db).await?, store::now(db).await?, store::server(db).await?);
-        let mut stored = BTreeMap::new();
+        let mut stored = BTreeSet::new();
         for name in names::sequence_names(db).await? {
-            let mut counts = store::count_sequences(db, &name).await?;
+            let mut producers = store::producers(db, &name).await?;
             // The name is only in the log.
-            if counts.is_empty() {
-                counts.insert(producer_id.clone(), 0);
+            if producers.is_empty() {
+                producers.push(producer_id.clone());
             }
-            stored.extend(counts.into_iter().map(|(id, count)| ((id, name.clone()), count)));
+            stored.extend(producers.into_iter().map(|id| (id, name.clone())));
         }
         Ok(Self { db: db.clone(), producer_id, clock, server, stored })
     }

@@ -9,7 +9,7 @@ use sea_orm::{
 };
 use uuid::Uuid;
 
-use super::{debezium, names};
+use super::names;
 use crate::{
     db::{
         Column, Dialect, FromRow, StoreError,
@@ -25,35 +25,11 @@ pub(crate) async fn event_exists(db: &DatabaseConnection, event_id: Uuid) -> Res
     Ok(autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?.is_some())
 }
 
-/// Whether an event has been published.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Publication {
-    /// The broker has acknowledged the event, or its skip marker.
-    Published,
-    /// The event is committed and is waiting for a relay or a [repair](crate::admin::repair).
-    Pending,
-    /// The event is committed and is left to [Debezium](crate::admin::debezium), which may or may not have published it.
-    Delegated,
-    /// The event has not been committed, or was published and then deleted from the log.
-    Unknown,
-}
-
-/// Returns the event's state. An event is published if it is in the log and has no pending row.
-pub(crate) async fn publication_state(db: &DatabaseConnection, event_id: Uuid) -> Result<Publication, StoreError> {
+/// Returns whether the event is in the queue.
+pub(crate) async fn is_pending(db: &DatabaseConnection, event_id: Uuid) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    // Leaving Debezium's mode queues the whole log, so read the mode before the queue.
-    let was_delegated = debezium::slot(db).await?.is_some();
-    // In the opposite order, an event that commits between the two queries would appear published.
-    let is_logged = event_exists(db, event_id).await?;
-    let statement = dialect.statement("SELECT 1 FROM outbox_pending WHERE event_id = $1", [dialect.uuid(event_id)]);
-    let is_pending = autocommit::query_one(db, &statement).await?.is_some();
-    Ok(match (is_pending, is_logged) {
-        (true, _) => Publication::Pending,
-        (false, true) if was_delegated || debezium::slot(db).await?.is_some() => Publication::Delegated,
-        (false, true) => Publication::Published,
-        (false, false) => Publication::Unknown,
-    })
+    let sql = "SELECT 1 FROM outbox_pending WHERE event_id = $1";
+    Ok(autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?.is_some())
 }
 
 /// The state of an event in the log.

@@ -1,7 +1,7 @@
 //! Reads both sides of a verification. No statement combines them, because they may be in different databases.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    collections::{BTreeSet, HashSet},
     time::Duration,
 };
 
@@ -36,11 +36,9 @@ pub(crate) async fn server(db: &DatabaseConnection) -> Result<i64, StoreError> {
     fetch_one(db, &sql, &[]).await
 }
 
-/// Counts the sequences named `name` by their producer ID.
-pub(crate) async fn count_sequences(db: &DatabaseConnection, name: &str) -> Result<BTreeMap<String, u64>, StoreError> {
-    let sql =
-        "SELECT producer_id, count(*) AS total FROM outbox_sequences WHERE sequence_name = $1 GROUP BY producer_id";
-    Ok(fetch::<(String, u64)>(db, sql, &[name.into()]).await?.into_iter().collect())
+/// Returns the producer IDs of the sequences named `name`.
+pub(crate) async fn producers(db: &DatabaseConnection, name: &str) -> Result<Vec<String>, StoreError> {
+    fetch(db, "SELECT DISTINCT producer_id FROM outbox_sequences WHERE sequence_name = $1", &[name.into()]).await
 }
 
 /// Returns the next page of a producer's sequences named `name` with their last numbers, in the database's order.

@@ -6,7 +6,7 @@ use chrono::Utc;
 use outbox_runtime::{
     Envelope,
     admin::{
-        self, AdminError, Cleanup, CleanupError, Publication, Schema, debezium,
+        self, AdminError, Cleanup, CleanupError, Schema, debezium,
         repair::{self, Change, Target},
         unstable::{
             Severity, SlotState,
@@ -55,7 +55,7 @@ async fn events_bypass_the_queue_and_are_not_reported_as_published() {
     for _ in 0..2 {
         outbox_ok(&db, &["debezium", "enable", "--slot", "shop"]).await;
     }
-    let event_id = Tally::open(1, 0).save(&old_snapshot).await.unwrap().events[0].event_id;
+    Tally::open(1, 0).save(&old_snapshot).await.unwrap();
     old_snapshot.commit().await.unwrap();
     save_orders(&db, 2, 2).await;
     db.run("SET LOCAL session_replication_role = replica; SELECT outbox_append('tally', '1', 'tally.paid', 1, '{}')")
@@ -69,7 +69,6 @@ async fn events_bypass_the_queue_and_are_not_reported_as_published() {
 
     let listed = events::list(&db.conn, &EventFilter::default(), 10).await.unwrap();
     assert_eq!(listed.into_iter().map(|event| event.state).collect::<Vec<_>>(), vec![EventState::Delegated; 8]);
-    assert_eq!(admin::wait_for_publication(&db.conn, event_id, Duration::MAX).await.unwrap(), Publication::Delegated);
     assert_eq!(admin::unstable::status(&db.conn).await.unwrap().slots[0].state, SlotState::Missing);
     let status = outbox_ok(&db, &["status"]).await.stdout;
     assert!(status.contains("Debezium") && !status.contains("No relay"), "{status}");

@@ -10,7 +10,6 @@ mod erasure_report;
 mod missed;
 mod periodic;
 mod producer_id;
-pub mod publication;
 pub mod repair_inbox;
 pub mod repair_outbox;
 mod roles;

@@ -1,6 +1,9 @@
 //! Every committed event is published, in order within its aggregate.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use sea_orm::TransactionTrait as _;
 use uuid::Uuid;
@@ -50,6 +53,20 @@ async fn backlog_of_many_aggregates_is_published_once_in_order(db: TestDb) {
     relay.stop().await.unwrap();
 }
 
+#[databases(sqlite, postgres, mariadb)]
+async fn event_stays_pending_until_it_is_acknowledged(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let publisher = Gated::new();
+    let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
+    save_orders(&db, 1, 1).await;
+    publisher.wait_for_arrivals(1).await;
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    assert_eq!(db.rows("outbox_pending").await, 1);
+    publisher.let_through(1);
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn backlog_of_one_aggregate_is_published_in_order(db: TestDb) {
     fixtures::create_tables(&db).await;
@@ -71,7 +88,7 @@ async fn slow_aggregate_does_not_delay_others(db: TestDb) {
     let gated = Gated::new();
     let publisher = SlowForAggregate { slow: slow.clone(), gated: gated.clone(), others: Recorder::new() };
     let relay = fast_relay(&db.conn, publisher.clone())
-        .publish_timeout(std::time::Duration::from_millis(1_100))
+        .publish_timeout(Duration::from_millis(1_100))
         .fetch_size(20)
         .start()
         .await

@@ -13,7 +13,7 @@ use sea_orm::{ConnectionTrait as _, DbErr};
 use crate::{
     fixtures::{
         self,
-        tally::{self, Paid, Tally},
+        tally::{self, Paid},
     },
     relay::{long_lease_relay, save_orders},
     support::{Kind, TestDb, publisher::Recorder},

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, Projection, RetryPolicy, Tx, admin,
     admin::{
-        Cleanup, IDEMPOTENCY_KEY_RETENTION, Publication, Sampler, delete_expired_idempotency_keys,
+        Cleanup, IDEMPOTENCY_KEY_RETENTION, Sampler, delete_expired_idempotency_keys,
         repair::{self, Audit, Change, RepairFilter, Target},
         unstable::{Severity, events},
     },
@@ -78,8 +78,6 @@ async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     within(status.wait_for(|status| status.quarantined == 8)).await.unwrap();
     repair::apply(db, Target::Outbox, held[0].event_id, None, Change::Skip, AUDIT).await.unwrap();
     repair::apply(db, Target::Outbox, held[4].event_id, None, Change::Skip, AUDIT).await.unwrap();
-    let published = admin::wait_for_publication(db, held[4].event_id, Duration::from_secs(20)).await.unwrap();
-    assert_eq!(published, Publication::Published);
     within(status.wait_for(|status| status.published == 75)).await.unwrap();
     relay.stop().await.unwrap();
     inspect(db).await;

@@ -1,10 +1,7 @@
 //! Privileges of the `outbox_writer` role.
 
-use std::time::Duration;
-
 use outbox_runtime::{
-    MigrateOptions, Tx,
-    admin::{self, Publication},
+    MigrateOptions, Tx, admin,
     aggregate::{Append as _, IdempotencyKey, LoadError, SaveError, TxPolicy, save_all},
     notify::Notifier,
     transact, transact_once,
@@ -92,7 +89,6 @@ async fn use_idempotency_key(_: &RoleFixture, Client { db, .. }: &Client) {
     };
     let event_id = place().await;
     assert_eq!(place().await, event_id);
-    assert_eq!(admin::wait_for_publication(db, event_id, Duration::ZERO).await.unwrap(), Publication::Pending);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
