@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::{error::AdminError, migrations::installed_schemas, repair::Audit, subscriptions::unsubscribe};
 use crate::{
-    db::{Dialect, StoreError, TxError, begin, read_committed},
+    db::{Dialect, StoreError, TxError, begin, execute_audited, read_committed},
     store::{
         inbox::{
             record::Record,
@@ -194,14 +194,5 @@ async fn execute(
     statements: Vec<Statement>,
 ) -> Result<bool, StoreError> {
     let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), None, [kind, audit.actor, audit.reason]);
-    let tx = begin(db, read_committed(db)).await?;
-    let mut is_changed = false;
-    for statement in statements {
-        is_changed |= tx.execute_raw(statement).await?.rows_affected() > 0;
-    }
-    if is_changed {
-        tx.execute_raw(entry).await?;
-    }
-    tx.commit().await.map_err(TxError::from_commit)?;
-    Ok(is_changed)
+    execute_audited(db, statements, entry).await
 }

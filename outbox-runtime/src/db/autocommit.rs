@@ -6,7 +6,7 @@
 use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, QueryResult, Statement, StreamTrait};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, QueryResult, SqlErr, Statement, StreamTrait};
 
 use super::{
     classify::{is_connection_lost, is_immediately_retryable},
@@ -98,6 +98,15 @@ pub(crate) async fn fetch_one<T: FromRow>(
 /// Returns the number of affected rows. Does not retry after a lost connection.
 pub(crate) async fn execute(db: &DatabaseConnection, statement: &Statement) -> Result<u64, StoreError> {
     run_with_retry(db.into(), || statement.clone(), &Execute).await
+}
+
+/// Runs an `INSERT` that [counts only a new row](super::Dialect::count_new), and returns whether there was one.
+pub(crate) async fn insert_new(db: &DatabaseConnection, statement: &Statement) -> Result<bool, StoreError> {
+    let result = execute(db, statement).await;
+    match result.as_ref().err().and_then(StoreError::database_error).and_then(sea_orm::DbErr::sql_err) {
+        Some(SqlErr::UniqueConstraintViolation(_)) => Ok(false),
+        _ => Ok(result? > 0),
+    }
 }
 
 /// Fails with [`StoreError::Setting`] if autocommit is off, which only MySQL allows.

@@ -123,22 +123,42 @@ impl Dialect {
         if self == Self::Postgres { r#" COLLATE "C""# } else { "" }
     }
 
-    /// Returns the source of an `INSERT` whose row count tells whether `row` is new. `key` finds it in `table p`.
+    /// Returns the clause with which an `INSERT` keeps an existing row. The row count is then meaningless.
     ///
-    /// On MySQL, a concurrent insert causes a unique violation. `INSERT IGNORE` would hide unrelated errors, and the row
-    /// count of `ON DUPLICATE KEY` depends on a connection flag.
-    pub(crate) fn unless_present(self, table: &str, row: &str, key: &str) -> String {
+    /// MySQL assigns `column` to itself, which requires the privilege to update it. `INSERT IGNORE` would also hide
+    /// unrelated errors.
+    pub(crate) fn keep_existing(self, column: &str) -> String {
         match self {
-            Self::MySql => format!("SELECT {row} FROM DUAL WHERE NOT EXISTS (SELECT 1 FROM {table} p WHERE {key})"),
-            Self::Postgres | Self::Sqlite => format!("VALUES ({row}) ON CONFLICT DO NOTHING"),
+            Self::MySql => format!("ON DUPLICATE KEY UPDATE {column} = {column}"),
+            Self::Postgres | Self::Sqlite => "ON CONFLICT DO NOTHING".into(),
         }
     }
 
-    /// Returns an `INSERT` of validated rows that other processes may insert at the same time.
-    pub(crate) fn insert_or_ignore(self, table_and_values: &str) -> String {
+    /// Like [`keep_existing`](Self::keep_existing), but locks the row with the same `key` on PostgreSQL too. It creates
+    /// no new version of the row.
+    pub(crate) fn lock_existing(self, key: &str, column: &str) -> String {
         match self {
-            Self::MySql => format!("INSERT IGNORE INTO {table_and_values}"),
-            Self::Postgres | Self::Sqlite => format!("INSERT INTO {table_and_values} ON CONFLICT DO NOTHING"),
+            Self::Postgres => format!("{} WHERE false", self.upsert(key, &[column])),
+            Self::MySql | Self::Sqlite => self.keep_existing(column),
+        }
+    }
+
+    /// Returns the clause of an `INSERT` whose row count tells whether the row is new.
+    ///
+    /// MySQL has none, because sqlx sets `CLIENT_FOUND_ROWS`, with which `ON DUPLICATE KEY` also counts an existing row.
+    /// There, an existing row causes a unique violation. A statement that must not fail reports the row through
+    /// `LAST_INSERT_ID` instead.
+    pub(crate) fn count_new(self) -> &'static str {
+        if self == Self::MySql { "" } else { "ON CONFLICT DO NOTHING" }
+    }
+
+    /// Returns the condition that the pair of `columns` follows the pair of `values`, for keyset pagination.
+    pub(crate) fn follows(self, columns: [&str; 2], values: [&str; 2]) -> String {
+        let ([major, minor], [major_value, minor_value]) = (columns, values);
+        match self {
+            // MariaDB cannot seek in an index with a row comparison.
+            Self::MySql => format!("({major} > {major_value} OR {major} = {major_value} AND {minor} > {minor_value})"),
+            Self::Postgres | Self::Sqlite => format!("({major}, {minor}) > ({major_value}, {minor_value})"),
         }
     }
 

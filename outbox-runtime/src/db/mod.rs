@@ -1,5 +1,6 @@
 //! Database plumbing that is independent of the library's tables: transactions, pools and error classification.
 
+mod audited;
 pub(crate) mod autocommit;
 mod classify;
 pub(crate) mod copy;
@@ -16,6 +17,7 @@ mod schemas;
 mod timeout;
 mod transaction;
 
+pub(crate) use audited::execute_audited;
 pub(crate) use classify::{
     database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_transient,
     may_be_missing_table, mysql_number,

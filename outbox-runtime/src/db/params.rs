@@ -1,8 +1,10 @@
 //! Numbers placeholders, so that each value is written next to its use.
 
+use std::time::Duration;
+
 use sea_orm::{Statement, Value};
 
-use super::Dialect;
+use super::dialect::{Dialect, millis};
 
 #[derive(Default)]
 pub(crate) struct Params(pub(crate) Vec<Value>);
@@ -19,7 +21,7 @@ impl Params {
     }
 }
 
-/// An `INSERT` of one row.
+/// The columns of one row, for an `INSERT` or an [`UPDATE`](Self::into_update).
 pub(crate) struct Insert {
     dialect: Dialect,
     table: &'static str,
@@ -37,7 +39,18 @@ impl Insert {
         self.sql(column, |params| params.bind(value))
     }
 
-    /// Sets `column` to an SQL expression.
+    /// Sets `column` to an SQL expression without parameters.
+    pub(crate) fn expr(self, column: &'static str, sql: &str) -> Self {
+        self.sql(column, |_| sql.into())
+    }
+
+    /// Sets `column` to the time `delay` from now by the database clock, or to null.
+    pub(crate) fn after(self, column: &'static str, delay: Option<Duration>) -> Self {
+        let dialect = self.dialect;
+        self.sql(column, |params| dialect.after(&params.bind(delay.map(millis))))
+    }
+
+    /// Sets `column` to an SQL expression that binds parameters.
     pub(crate) fn sql(mut self, column: &'static str, sql: impl FnOnce(&mut Params) -> String) -> Self {
         self.columns.push(column);
         self.row.push(sql(&mut self.params));
@@ -48,12 +61,34 @@ impl Insert {
         self.source(|row, _| format!("VALUES ({row}) {on_conflict}"))
     }
 
-    /// See [`Dialect::unless_present`].
+    /// Overwrites the other columns if a row with the same `key` exists.
+    pub(crate) fn upsert(self, key: &[&str]) -> Statement {
+        let others: Vec<_> = self.columns.iter().copied().filter(|column| !key.contains(column)).collect();
+        let on_conflict = self.dialect.upsert(&key.join(", "), &others);
+        self.build(&on_conflict)
+    }
+
+    /// Inserts the row unless its `key` exists, which the [row count](Dialect::count_new) tells. On MySQL, only a
+    /// concurrent insert causes a unique violation.
     pub(crate) fn unless_present(self, key: &[&str]) -> Statement {
-        let pairs = self.columns.iter().zip(&self.row).filter(|(column, _)| key.contains(*column));
-        let key: Vec<_> = pairs.map(|(column, value)| format!("p.{column} = {value}")).collect();
-        let (dialect, table) = (self.dialect, self.table);
-        self.source(|row, _| dialect.unless_present(table, row, &key.join(" AND ")))
+        if self.dialect != Dialect::MySql {
+            let on_conflict = self.dialect.count_new();
+            return self.build(on_conflict);
+        }
+        let (table, key) = (self.table, self.equations(|column| key.contains(column)).join(" AND "));
+        self.source(|row, _| format!("SELECT {row} FROM DUAL WHERE NOT EXISTS (SELECT 1 FROM {table} WHERE {key})"))
+    }
+
+    /// Returns an `UPDATE` of the other columns, in their order, for the row with this `key`.
+    pub(crate) fn into_update(self, key: &[&str]) -> Statement {
+        let assignments = self.equations(|column| !key.contains(column)).join(", ");
+        let key = self.equations(|column| key.contains(column)).join(" AND ");
+        self.dialect.statement(format!("UPDATE {} SET {assignments} WHERE {key}", self.table), self.params.0)
+    }
+
+    fn equations(&self, is_included: impl Fn(&&'static str) -> bool) -> Vec<String> {
+        let pairs = self.columns.iter().zip(&self.row).filter(|(column, _)| is_included(column));
+        pairs.map(|(column, value)| format!("{column} = {value}")).collect()
     }
 
     /// Ends the statement with the `SELECT` or `VALUES` that `source` makes from the row.

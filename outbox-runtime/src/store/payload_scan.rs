@@ -61,12 +61,7 @@ pub(crate) async fn parked(
     mut visit: impl FnMut(&str, Uuid, Option<Envelope>) + Send,
 ) -> Result<(), StoreError> {
     let (dialect, mut consumer, mut id) = (Dialect::of(db)?, String::new(), Uuid::nil());
-    // MariaDB cannot seek in an index with a row comparison.
-    let after = if dialect == Dialect::MySql {
-        "consumer_name > $1 OR consumer_name = $1 AND event_id > $2"
-    } else {
-        "(consumer_name, event_id) > ($1, $2)"
-    };
+    let after = dialect.follows(["consumer_name", "event_id"], ["$1", "$2"]);
     let sql = format!(
         "SELECT consumer_name, event_id, envelope FROM consumer_parked
          WHERE {after} ORDER BY consumer_name, event_id LIMIT {PAGE_ROWS}"

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::quarantined::{Count, Group, QuarantinedEvent, RepairFilter};
 use crate::{
     db::{
-        Dialect, FromRow, StoreError,
+        Dialect, FromRow, Params, StoreError,
         autocommit::{self, Plan},
     },
     event::{ERASED_TEXT, SKIPPED_EVENT, UNREADABLE_EVENT, is_sensitive},
@@ -166,31 +166,22 @@ impl Selection<'_> {
     /// Returns a condition on the [table](Self::table) and its parameters. A consumer's name is `$1`.
     pub(super) fn condition(&self, dialect: Dialect) -> (String, Vec<Value>) {
         let RepairFilter { event_type, reason, error, error_group, .. } = self.filter;
+        let mut params = Params::default();
+        let aggregate_type = if self.consumer.is_some() { "aggregate_type =" } else { "sequence_name =" };
+        let position = if dialect == Dialect::Postgres { "strpos" } else { "instr" };
+        let has_error = |text: String| format!(" AND {position}(last_error, {text}) > 0");
         let conditions = [
-            ("consumer_name = ?", self.consumer.map(Value::from)),
-            (
-                if self.consumer.is_some() { "aggregate_type = ?" } else { "sequence_name = ?" },
-                self.aggregate_type.as_deref().map(Value::from),
-            ),
-            ("COALESCE(event_type, '') = ?", event_type.map(Value::from)),
-            ("reason = ?", reason.map(|reason| reason.as_str().into())),
-            (
-                if dialect == Dialect::Postgres { "strpos(last_error, ?) > 0" } else { "instr(last_error, ?) > 0" },
-                error.map(Value::from),
-            ),
-            ("COALESCE(error_group, 'none') = ?", error_group.map(Value::from)),
-            ("changed_at <= ?", self.changed_until.map(|time| dialect.timestamp(time))),
-            ("event_id > ?", self.after.map(|id| dialect.uuid(id))),
-            ("event_id = ?", self.event_id.map(|id| dialect.uuid(id))),
+            params.and("consumer_name =", self.consumer),
+            params.and(aggregate_type, self.aggregate_type.as_deref()),
+            params.and("COALESCE(event_type, '') =", event_type),
+            params.and("reason =", reason.map(|reason| reason.as_str().to_owned())),
+            error.map(|text| has_error(params.bind(text))).unwrap_or_default(),
+            params.and("COALESCE(error_group, 'none') =", error_group),
+            params.and("changed_at <=", self.changed_until.map(|time| dialect.timestamp(time))),
+            params.and("event_id >", self.after.map(|id| dialect.uuid(id))),
+            params.and("event_id =", self.event_id.map(|id| dialect.uuid(id))),
         ];
-        let (mut sql, mut values) = (vec!["reason <> 'behind_parked'".to_owned()], Vec::new());
-        for (condition, value) in conditions {
-            if let Some(value) = value {
-                values.push(value);
-                sql.push(condition.replace('?', &format!("${}", values.len())));
-            }
-        }
-        (sql.join(" AND "), values)
+        (format!("reason <> 'behind_parked'{}", conditions.concat()), params.0)
     }
 
     /// Returns SQL for the number of repairs of the event in row `q`.

@@ -12,7 +12,7 @@ use super::{
     scan::{Cursor, ExpiredBatch},
 };
 use crate::{
-    db::{Decode as _, Dialect, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
+    db::{Decode as _, Dialect, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
     store::inbox::registry::Registry,
 };
 
@@ -37,45 +37,31 @@ pub(crate) async fn scan(
 ) -> Result<ExpiredBatch, StoreError> {
     let dialect = lease.dialect();
     let cutoff = cutoff(dialect);
-    let expired = match dialect {
+    let tiebreaker = if dialect == Dialect::Sqlite { "rowid" } else { "event_id" };
+    let (columns, index) = ("event_id, missed_type, processed_at", dialect.force_index("consumer_processed_age"));
+    let after = dialect.follows(["processed_at", tiebreaker], ["$3", "$4"]);
+    let rows = format!("FROM consumer_processed {index} WHERE consumer_name = $1 AND {after} AND processed_at <");
+    let oldest = if dialect == Dialect::Postgres {
         // The clock is volatile, so it only bounds the index scan from inside a subquery. The index does not order
         // the events of a batch, which share a time, so the scan reads the last batch completely.
-        Dialect::Postgres => format!(
-            "SELECT event_id, missed_type, processed_at FROM (
-               SELECT event_id, missed_type, processed_at FROM consumer_processed
-               WHERE consumer_name = $1 AND processed_at < (SELECT {cutoff}) AND (processed_at, event_id) > ($3, $4)
-               ORDER BY processed_at FETCH FIRST ($5) ROWS WITH TIES) oldest
-             ORDER BY processed_at, event_id LIMIT $5"
-        ),
-        Dialect::MySql => format!(
-            "SELECT event_id, missed_type, processed_at FROM consumer_processed FORCE INDEX (consumer_processed_age)
-             WHERE consumer_name = $1 AND processed_at < {cutoff}
-               AND (processed_at > $3 OR (processed_at = $3 AND event_id > $4))
-             ORDER BY processed_at, event_id LIMIT $5"
-        ),
-        Dialect::Sqlite => format!(
-            "SELECT event_id, missed_type, processed_at, rowid AS row_id FROM consumer_processed
-             WHERE consumer_name = $1 AND processed_at < {cutoff} AND (processed_at, rowid) > ($3, $4)
-             ORDER BY processed_at, rowid LIMIT $5"
-        ),
+        let order = "ORDER BY processed_at FETCH FIRST ($5) ROWS WITH TIES";
+        format!("FROM (SELECT {columns} {rows} (SELECT {cutoff}) {order}) oldest")
+    } else {
+        format!("{rows} {cutoff}")
     };
-    let tiebreaker = if dialect == Dialect::Sqlite { "e.row_id" } else { "e.event_id" };
     let sql = format!(
-        "SELECT e.event_id, e.processed_at AS stored_at, {tiebreaker} AS tiebreaker, {NOT_PARKED} AS deletable,
-           e.missed_type
-         FROM ({expired}) e ORDER BY e.processed_at, {tiebreaker}"
+        "SELECT e.event_id, e.missed_type, e.processed_at AS stored_at, e.tiebreaker, {NOT_PARKED} AS deletable
+         FROM (SELECT {columns}, {tiebreaker} AS tiebreaker {oldest} ORDER BY processed_at, {tiebreaker} LIMIT $5) e
+         ORDER BY e.processed_at, e.tiebreaker"
     );
     let [after_time, after_id] = cursor.values(dialect);
     let values: [Value; 5] =
         [lease.task_name().into(), retention_ms.into(), after_time, after_id, i64::from(limit).into()];
     let statement = dialect.statement(sql, values);
     let rows = autocommit::query_all(lease.db(), || statement.clone()).await?;
-    let (mut batch, mut missed) = (ExpiredBatch::decode(dialect, &rows, limit)?, HashMap::new());
-    for row in rows {
-        if let Some(event_type) = row.get::<Option<String>>("missed_type")? {
-            missed.insert(row.get::<Uuid>("event_id")?, event_type);
-        }
-    }
+    let mut batch = ExpiredBatch::decode(dialect, &rows, limit)?;
+    let types = rows.decode::<(Uuid, Option<String>)>()?;
+    let missed: HashMap<_, _> = types.into_iter().filter_map(|(id, event_type)| Some((id, event_type?))).collect();
     if !missed.is_empty() {
         let record = Registry::of(lease.db(), lease.task_name())?.load(lease.db()).await?.record;
         batch.deletable.retain(|id| missed.get(id).is_none_or(|event_type| !record.handles(event_type)));

@@ -105,7 +105,7 @@ impl CleanupTask {
         }
         let table = self.table;
         if table == LOG_TABLE {
-            let sql = format!("INSERT INTO {table} (task) VALUES ($1) {}", self.dialect.upsert("task", &["task"]));
+            let sql = format!("INSERT INTO {table} (task) VALUES ($1) {}", self.dialect.keep_existing("task"));
             autocommit::execute(&self.db, &self.dialect.statement(sql, [self.name().into()])).await?;
         }
         self.load().await?.ok_or(StoreError::RowMissing { table })

@@ -27,12 +27,19 @@ use crate::{
 /// Tables whose rows are deleted with their event.
 const DEPENDENT_TABLES: [&str; 2] = ["outbox_repairs", "outbox_published"];
 
-/// Returns SQL for the effective retention in microseconds.
-fn mysql_retention() -> String {
-    format!("GREATEST($1, {}) * 1000", longest_retention(Dialect::MySql))
+/// Returns SQL for the effective retention and for half of it, as intervals. On PostgreSQL, the query must join `k`.
+fn retention(dialect: Dialect) -> [String; 2] {
+    match dialect {
+        Dialect::Postgres => ["", " / 2"].map(|share| format!("k.retention{share}")),
+        Dialect::MySql => {
+            let micros = format!("GREATEST($1, {}) * 1000", longest_retention(dialect));
+            ["", " DIV 2"].map(|share| format!("INTERVAL ({micros}{share}) MICROSECOND"))
+        }
+        Dialect::Sqlite => ["", " / 2"].map(|share| format!("(SELECT retention FROM k){share}")),
+    }
 }
 
-/// Returns a `WITH` clause that defines the effective retention as `k.retention`. MySQL uses [`mysql_retention`].
+/// Returns a `WITH` clause that defines the effective retention as `k.retention`. MySQL needs none.
 fn retention_cte(dialect: Dialect) -> String {
     if dialect == Dialect::MySql {
         return String::new();
@@ -48,28 +55,12 @@ fn retention_cte(dialect: Dialect) -> String {
 fn deletable_condition(dialect: Dialect) -> String {
     let now = dialect.now();
     // `OFFSET 0` keeps PostgreSQL from hashing the subquery's whole table for each batch.
-    let barrier = if dialect == Dialect::Postgres { " OFFSET 0" } else { "" };
-    let late_publication = match dialect {
-        Dialect::Postgres => format!(
-            "SELECT 1 FROM outbox_published u CROSS JOIN k WHERE u.event_id = e.event_id
-               AND u.published_at >= {now} - k.retention
-               AND u.published_at > e.recorded_at + k.retention / 2"
-        ),
-        Dialect::MySql => format!(
-            "SELECT 1 FROM outbox_published u WHERE u.event_id = e.event_id
-               AND u.published_at >= {now} - INTERVAL ({retention}) MICROSECOND
-               AND u.published_at > e.recorded_at + INTERVAL ({retention} DIV 2) MICROSECOND",
-            retention = mysql_retention()
-        ),
-        Dialect::Sqlite => format!(
-            "SELECT 1 FROM outbox_published u WHERE u.event_id = e.event_id
-               AND u.published_at >= {now} - (SELECT retention FROM k)
-               AND u.published_at > e.recorded_at + (SELECT retention FROM k) / 2"
-        ),
-    };
+    let (barrier, join) = if dialect == Dialect::Postgres { (" OFFSET 0", " CROSS JOIN k") } else { ("", "") };
+    let [retention, half] = retention(dialect);
     format!(
         "(NOT EXISTS (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id{barrier})
-          AND NOT EXISTS ({late_publication}{barrier}))"
+          AND NOT EXISTS (SELECT 1 FROM outbox_published u{join} WHERE u.event_id = e.event_id
+            AND u.published_at >= {now} - {retention} AND u.published_at > e.recorded_at + {half}{barrier}))"
     )
 }
 
@@ -86,27 +77,14 @@ pub(crate) async fn scan(
     let dialect = lease.dialect();
     let (now, cte, mut deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
     // Ending the scan there avoids a read of the feed for every page of a long backlog.
-    let unread = oldest_unread(dialect);
-    let expired = match dialect {
+    let (unread, [retention, _]) = (oldest_unread(dialect), retention(dialect));
+    let (age, is_expired) = match dialect {
         // The clock is volatile, so it only bounds the index scan from inside a subquery.
-        Dialect::Postgres => format!(
-            "SELECT event_id, recorded_at, age(xmin) AS age FROM outbox_events
-             WHERE recorded_at < (SELECT LEAST({now} - retention, {unread}) FROM k)
-               AND (recorded_at, event_id) > ($2, $3)
-             ORDER BY recorded_at, event_id LIMIT $4"
-        ),
-        Dialect::MySql => format!(
-            "SELECT event_id, recorded_at FROM outbox_events FORCE INDEX (outbox_events_recorded)
-             WHERE recorded_at < {now} - INTERVAL ({retention}) MICROSECOND AND recorded_at < {unread}
-               AND (recorded_at > $2 OR (recorded_at = $2 AND event_id > $3))
-             ORDER BY recorded_at, event_id LIMIT $4",
-            retention = mysql_retention()
-        ),
-        Dialect::Sqlite => format!(
-            "SELECT event_id, recorded_at, rowid AS row_id FROM outbox_events
-             WHERE recorded_at < min({now} - (SELECT retention FROM k), {unread}) AND (recorded_at, rowid) > ($2, $3)
-             ORDER BY recorded_at, rowid LIMIT $4"
-        ),
+        Dialect::Postgres => {
+            (", age(xmin) AS age", format!("recorded_at < (SELECT LEAST({now} - {retention}, {unread}) FROM k)"))
+        }
+        Dialect::MySql => ("", format!("recorded_at < {now} - {retention} AND recorded_at < {unread}")),
+        Dialect::Sqlite => ("", format!("recorded_at < min({now} - {retention}, {unread})")),
     };
     let [after_time, after_id] = cursor.values(dialect);
     let mut values = vec![retention_ms.into(), after_time, after_id, i64::from(limit).into()];
@@ -118,10 +96,14 @@ pub(crate) async fn scan(
         );
         values.push(horizon.into());
     }
-    let tiebreaker = if dialect == Dialect::Sqlite { "e.row_id" } else { "e.event_id" };
+    let tiebreaker = if dialect == Dialect::Sqlite { "rowid" } else { "event_id" };
+    let after = dialect.follows(["recorded_at", tiebreaker], ["$2", "$3"]);
+    let index = dialect.force_index("outbox_events_recorded");
     let sql = format!(
-        "{cte} SELECT e.event_id, e.recorded_at AS stored_at, {tiebreaker} AS tiebreaker, ({deletable}) AS deletable
-         FROM ({expired}) e ORDER BY e.recorded_at, {tiebreaker}"
+        "{cte} SELECT e.event_id, e.recorded_at AS stored_at, e.tiebreaker, ({deletable}) AS deletable
+         FROM (SELECT event_id, recorded_at, {tiebreaker} AS tiebreaker{age} FROM outbox_events {index}
+               WHERE {is_expired} AND {after} ORDER BY recorded_at, {tiebreaker} LIMIT $4) e
+         ORDER BY e.recorded_at, e.tiebreaker"
     );
     let statement = dialect.statement(sql, values);
     let rows = autocommit::query_all(Plan::Custom(lease.db()), || statement.clone()).await?;
@@ -180,11 +162,7 @@ async fn delete_postgres(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uui
 async fn check_and_delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
     let (db, dialect) = (lease.db(), lease.dialect());
     let (now, cte, deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
-    let retention = if dialect == Dialect::MySql {
-        format!("INTERVAL ({}) MICROSECOND", mysql_retention())
-    } else {
-        "(SELECT retention FROM k)".to_owned()
-    };
+    let [retention, _] = retention(dialect);
     let events = |list: &str| {
         format!("{} j {} outbox_events e ON e.event_id = j.event_id", dialect.uuid_table(list), dialect.ordered_join())
     };

@@ -11,7 +11,7 @@ use super::{
     scope::{ConsumerScope, aggregate_key_of},
 };
 use crate::{
-    db::{FromRow, Row as _, StoreError, Tx, autocommit, dialect::millis},
+    db::{Decode as _, FromRow, StoreError, Tx, autocommit},
     event::Envelope,
 };
 
@@ -70,37 +70,31 @@ impl Attempts {
 
     /// Stores a failure. The transaction must hold the position lock.
     pub(crate) async fn record(&self, tx: &Tx, event: &Envelope, attempt: u32, error: &str) -> Result<(), DbErr> {
-        const UPDATED: [&str; 7] =
-            ["call_id", "attempt_count", "event_type", "last_error", "instance_label", "ended_at", "expires_at"];
-
         let (dialect, context) = (self.scope.dialect(), &event.context);
-        let (now, retention, columns) = (dialect.now(), dialect.interval("$11"), UPDATED.join(", "));
-        let upsert = dialect.upsert("consumer_name, event_id, step", &UPDATED);
-        let sql = format!(
-            "INSERT INTO consumer_effects
-               (consumer_name, event_id, step, state, busy_until, aggregate_key, aggregate_sequence, {columns})
-             VALUES ($1, $2, $3, 'attempt', {now}, $4, $5, $6, $7, $8, $9, $10, {now}, {now} + {retention}) {upsert}"
-        );
-        let values: [Value; 9] = [
-            self.next_step(tx, context.event_id).await?.into(),
-            storable(&aggregate_key_of(context), 640),
-            context.aggregate_sequence.into(),
-            dialect.uuid(self.instance_id),
-            i32::try_from(attempt).unwrap_or(i32::MAX).into(),
-            storable(&event.event_type, 255),
-            error.into(),
-            LABEL.clone().into(),
-            millis(RETENTION).into(),
-        ];
-        tx.execute_raw(self.scope.event_statement(sql, context.event_id, values)).await.map(drop)
+        let step = self.next_step(tx, context.event_id).await?;
+        let row = self.scope.event_row("consumer_effects", context.event_id);
+        let upsert = row
+            .value("step", step)
+            .expr("state", "'attempt'")
+            .expr("busy_until", dialect.now())
+            .value("aggregate_key", storable(&aggregate_key_of(context), 640))
+            .value("aggregate_sequence", context.aggregate_sequence)
+            .value("call_id", dialect.uuid(self.instance_id))
+            .value("attempt_count", i32::try_from(attempt).unwrap_or(i32::MAX))
+            .value("event_type", storable(&event.event_type, 255))
+            .value("last_error", error)
+            .value("instance_label", LABEL.clone())
+            .expr("ended_at", dialect.now())
+            .after("expires_at", Some(RETENTION))
+            .upsert(&["consumer_name", "event_id", "step"]);
+        tx.execute_raw(upsert).await.map(drop)
     }
 
     /// Returns an unused step name, or else that of the oldest attempt. Attempt numbers repeat after a repair.
     async fn next_step(&self, tx: &Tx, event_id: Uuid) -> Result<String, DbErr> {
         let sql = "SELECT step FROM consumer_effects
                    WHERE consumer_name = $1 AND event_id = $2 AND state = 'attempt' ORDER BY ended_at, attempt_count";
-        let rows = tx.query_all_raw(self.scope.event_statement(sql, event_id, [])).await?;
-        let used = rows.iter().map(|row| row.try_get("", "step")).collect::<Result<Vec<String>, _>>()?;
+        let used = tx.query_all_raw(self.scope.event_statement(sql, event_id, [])).await?.decode::<String>()?;
         // No step of an effect can have such a name.
         let unused = (0..KEPT_PER_EVENT).map(|slot| format!("#{slot}")).find(|step| !used.contains(step));
         Ok(unused.or_else(|| used.into_iter().next()).unwrap_or_default())
@@ -114,9 +108,8 @@ impl Attempts {
         let sql = format!("SELECT expires_at {ROWS} (SELECT {}) ORDER BY 1 LIMIT {DELETE_BATCH}", dialect.now());
         let select = self.scope.statement(sql, []);
         loop {
-            let Some(last) = autocommit::query_all(db, || select.clone()).await?.pop() else { return Ok(()) };
-            let until = dialect.timestamp(last.get("expires_at")?);
-            let delete = self.scope.statement(format!("DELETE {ROWS} $2"), [until]);
+            let Some(last) = autocommit::fetch_all(db, &select).await?.pop() else { return Ok(()) };
+            let delete = self.scope.statement(format!("DELETE {ROWS} $2"), [dialect.timestamp(last)]);
             if autocommit::execute(db, &delete).await? < DELETE_BATCH {
                 return Ok(());
             }

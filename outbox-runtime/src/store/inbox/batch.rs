@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::scope::{ConsumerScope, parked_for};
 use crate::db::{
-    Dialect, Row as _,
+    Decode as _, Dialect, Params,
     dialect::{json_list, mysql::BINARY},
 };
 
@@ -75,7 +75,14 @@ impl Batches {
         server: Option<i64>,
     ) -> Result<HashSet<String>, DbErr> {
         let dialect = Dialect::Postgres;
-        let timeouts = self.scope.timeouts_on("$7");
+        let mut params = Params(vec![self.scope.consumer().into()]);
+        let keys = params.bind(dialect.list(ranges.iter().map(|range| range.key.clone())));
+        let afters = params.bind(dialect.list(ranges.iter().map(|range| range.after)));
+        let lasts = params.bind(dialect.list(ranges.iter().map(|range| range.last)));
+        let events = || ranges.iter().flat_map(|range| range.event_ids.iter().map(|id| (*id, &range.key)));
+        let event_ids = params.bind(dialect.list(events().map(|(id, _)| id)));
+        let event_keys = params.bind(dialect.list(events().map(|(_, key)| key.clone())));
+        let timeouts = self.scope.timeouts_on(&params.bind(server));
         let parked = parked_for(dialect, "r.key");
         // Subqueries with a limit do one index lookup per row. Those around the arrays hide their lengths, so that the
         // server does not replan small batches, and drives the update from `ready`, which locks rows in key order.
@@ -87,7 +94,7 @@ impl Batches {
         let sql = format!(
             "WITH timeouts AS MATERIALIZED ({timeouts}), ready AS MATERIALIZED (
                SELECT r.key, r.last, b.ctid AS seen_ctid, b.xmin AS seen_xmin
-               FROM unnest((SELECT $2::text[]), (SELECT $3::bigint[]), (SELECT $4::bigint[]))
+               FROM unnest((SELECT {keys}::text[]), (SELECT {afters}::bigint[]), (SELECT {lasts}::bigint[]))
                  WITH ORDINALITY AS r (key, after, last, ord)
                LEFT JOIN LATERAL (SELECT ctid, xmin, last_sequence FROM consumer_positions
                  WHERE consumer_name = $1 AND ordering_key = r.key LIMIT 1) b ON true
@@ -106,21 +113,13 @@ impl Batches {
                SELECT ordering_key FROM inserted UNION ALL SELECT ordering_key FROM updated
              ), recorded AS (
                INSERT INTO consumer_processed (consumer_name, event_id)
-               SELECT $1, e.event_id FROM unnest((SELECT $5::uuid[]), (SELECT $6::text[])) AS e (event_id, key)
+               SELECT $1, e.event_id
+               FROM unnest((SELECT {event_ids}::uuid[]), (SELECT {event_keys}::text[])) AS e (event_id, key)
                WHERE (e.key IN (SELECT ordering_key FROM advanced)) IS TRUE ORDER BY e.event_id
              )
              SELECT ordering_key FROM advanced"
         );
-        let values = [
-            dialect.list(ranges.iter().map(|range| range.key.clone())),
-            dialect.list(ranges.iter().map(|range| range.after)),
-            dialect.list(ranges.iter().map(|range| range.last)),
-            dialect.list(ranges.iter().flat_map(|range| range.event_ids.iter().copied())),
-            dialect.list(ranges.iter().flat_map(|range| range.event_ids.iter().map(|_| range.key.clone()))),
-            server.into(),
-        ];
-        let rows = tx.query_all_raw(self.scope.statement(sql, values)).await?;
-        rows.iter().map(|row| row.get(0)).collect()
+        Ok(tx.query_all_raw(dialect.statement(sql, params.0)).await?.decode::<String>()?.into_iter().collect())
     }
 
     /// Locks the positions. Creates missing ones at `sequence` and sets the others to the SQL expression `updated`.
@@ -162,14 +161,9 @@ impl Batches {
              FROM {table} ORDER BY {index}"
         );
         let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode(&ranges, |_| 0)])).await?;
-        let mut next = Vec::new();
-        for (range, row) in ranges.into_iter().zip(&rows) {
-            let position: Option<i64> = row.get("last_sequence")?;
-            if position.unwrap_or(0) == range.after && !row.get::<bool>("has_parked")? {
-                next.push(range);
-            }
-        }
-        Ok(next)
+        let found = ranges.into_iter().zip(rows.decode::<(Option<i64>, bool)>()?);
+        let next = found.filter(|(range, (position, has_parked))| position.unwrap_or(0) == range.after && !has_parked);
+        Ok(next.map(|(range, _)| range).collect())
     }
 }
 

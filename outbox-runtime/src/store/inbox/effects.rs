@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, SqlErr, Statement, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
 use uuid::Uuid;
 
 use super::scope::{ConsumerScope, aggregate_key_of};
 use crate::{
-    db::{Insert, Row as _, StoreError, autocommit, dialect::millis},
+    db::{Row as _, StoreError, autocommit, dialect::millis},
     event::{ERASED_TEXT, EventContext},
 };
 
@@ -72,28 +72,16 @@ impl EffectJournal {
         call: NewCall,
         event: &EventContext,
     ) -> Result<bool, StoreError> {
-        let statement = self.insert_statement(step, call, event);
-        match autocommit::execute(db, &statement).await {
-            // On MySQL, two instances can both pass the `NOT EXISTS` check.
-            Err(StoreError::Db(error)) if matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))) => {
-                Ok(false)
-            }
-            inserted => Ok(inserted? == 1),
-        }
-    }
-
-    fn insert_statement(&self, step: &str, call: NewCall, event: &EventContext) -> Statement {
-        let dialect = self.scope.dialect();
-        Insert::new(dialect, "consumer_effects")
-            .value("consumer_name", self.scope.consumer())
-            .value("event_id", dialect.uuid(self.event_id))
+        let row = self.scope.event_row("consumer_effects", self.event_id);
+        let insert = row
             .value("step", step)
-            .sql("state", |_| "'started'".into())
-            .value("call_id", dialect.uuid(call.id))
-            .sql("busy_until", |params| dialect.after(&params.bind(millis(call.timeout))))
+            .expr("state", "'started'")
+            .value("call_id", self.scope.dialect().uuid(call.id))
+            .after("busy_until", Some(call.timeout))
             .value("aggregate_key", aggregate_key_of(event))
             .value("aggregate_sequence", event.aggregate_sequence)
-            .unless_present(&["consumer_name", "event_id", "step"])
+            .unless_present(&["consumer_name", "event_id", "step"]);
+        autocommit::insert_new(db, &insert).await
     }
 
     /// Records that another call is about to be made. Returns `false` if the step has succeeded or `previous_call_id`

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::{
     envelope,
+    repair::audit_entry,
     scope::{ConsumerScope, aggregate_key_of, parked_for},
 };
 use crate::{
@@ -269,12 +270,12 @@ impl Erasures {
     }
 
     async fn insert(&self, tx: &Tx, event: &Envelope, kind: &str, original: serde_json::Value) -> Result<Uuid, DbErr> {
-        let sql = "INSERT INTO consumer_repairs (consumer_name, aggregate_key, aggregate_sequence, event_id, repair_id,
-                     kind, original, actor, reason)
-                   VALUES ($1, $2, $3, $4, $5, $6, $7, 'producer', 'erased')";
-        let (dialect, repair_id) = (self.scope.dialect(), Uuid::now_v7());
-        let values = [dialect.uuid(event.context.event_id), dialect.uuid(repair_id), kind.into(), original.into()];
-        tx.execute_raw(self.aggregate_statement(sql.to_owned(), event, values)).await?;
+        let (context, repair_id, fields) = (&event.context, Uuid::now_v7(), [kind, "producer", "erased"]);
+        let entry = audit_entry(self.scope.dialect(), self.scope.consumer(), context.event_id, repair_id, fields)
+            .value("aggregate_key", aggregate_key_of(context))
+            .value("aggregate_sequence", context.aggregate_sequence)
+            .value("original", original);
+        tx.execute_raw(entry.build("")).await?;
         Ok(repair_id)
     }
 

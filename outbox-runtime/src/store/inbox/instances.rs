@@ -158,8 +158,8 @@ impl InstanceRow {
             .sql("loss_at", |params| dialect.ago(&params.bind(report.loss_age.map(millis))))
             .value("drained_at", if report.drained_at.is_some() { drained_at } else { drained_at.as_null() })
             .value("instance_label", LABEL.clone())
-            .sql("heartbeat_at", |_| now.into())
-            .sql("started_at", |_| now.into())
+            .expr("heartbeat_at", now)
+            .expr("started_at", now)
             .build(&format!("{upsert}, heartbeat_at = {now}"));
         autocommit::execute(db, &insert).await.map(drop)
     }

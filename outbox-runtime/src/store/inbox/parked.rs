@@ -12,9 +12,7 @@ use super::{
 };
 use crate::{
     db::{
-        Decode as _, Dialect, Insert, Row as _, StoreError, TxError, autocommit, begin,
-        dialect::{millis, mysql},
-        read_committed,
+        Decode as _, Dialect, Insert, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed,
     },
     event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, reply_to},
     store::quarantine::error_group,
@@ -48,17 +46,6 @@ pub(crate) struct ParkState {
     /// The delay until the event is due, or `None` to schedule no retry.
     pub(crate) retry_after: Option<Duration>,
     pub(crate) error: Option<String>,
-}
-
-impl ParkState {
-    fn values(&self) -> [Value; 4] {
-        let attempts = i32::try_from(self.attempts).unwrap_or(i32::MAX);
-        [self.reason.into_str().into(), attempts.into(), self.retry_after.map(millis).into(), self.error.clone().into()]
-    }
-
-    fn error_group(&self) -> Value {
-        self.error.as_deref().map(error_group).into()
-    }
 }
 
 /// A parked event, with the columns needed to retry it.
@@ -121,25 +108,18 @@ impl ParkedEvents {
         event: &Envelope,
         state: &ParkState,
     ) -> Result<bool, DbErr> {
-        let (dialect, context) = (self.scope.dialect(), &event.context);
-        let [reason, attempts, delay, error] = state.values();
+        let context = &event.context;
         // No saga reads a type that the column cannot store.
         let is_storable = event.event_type.len() <= MAX_EVENT_TYPE && !event.event_type.contains('\0');
-        let insert = Insert::new(dialect, "consumer_parked")
-            .value("consumer_name", self.scope.consumer())
-            .value("event_id", dialect.uuid(context.event_id))
+        let insert = self
+            .row(context.event_id, state)
             .value("aggregate_type", &context.aggregate_type)
             .value("aggregate_id", &context.aggregate_id)
             .value("aggregate_sequence", context.aggregate_sequence)
             .value("envelope", envelope::encode(event)?)
-            .value("reason", reason)
-            .value("attempt_count", attempts)
-            .sql("retry_at", |params| dialect.after(&params.bind(delay)))
-            .value("last_error", error)
             .value("ordering_key", context.ordering_key().to_string())
             .value("event_type", is_storable.then(|| event.event_type.clone()))
             .value("reply_to", reply_to(&context.headers).map(|id| id.to_string()))
-            .value("error_group", state.error_group())
             .unless_present(&["consumer_name", "event_id"]);
         Ok(tx.execute_raw(insert).await?.rows_affected() == 1)
     }
@@ -150,15 +130,17 @@ impl ParkedEvents {
         event_id: Uuid,
         state: &ParkState,
     ) -> Result<(), DbErr> {
-        let dialect = self.scope.dialect();
-        let (now, due) = (dialect.now(), dialect.after("$5"));
-        let sql = format!(
-            "UPDATE consumer_parked SET reason = $3, attempt_count = $4, retry_at = {due}, last_error = $6,
-               error_group = $7, changed_at = {now}
-             WHERE consumer_name = $1 AND event_id = $2"
-        );
-        let values = state.values().into_iter().chain([state.error_group()]);
-        tx.execute_raw(self.scope.event_statement(sql, event_id, values)).await.map(drop)
+        let row = self.row(event_id, state).expr("changed_at", self.scope.dialect().now());
+        tx.execute_raw(row.into_update(&["consumer_name", "event_id"])).await.map(drop)
+    }
+
+    fn row(&self, event_id: Uuid, state: &ParkState) -> Insert {
+        let row = self.scope.event_row("consumer_parked", event_id);
+        row.value("reason", state.reason.into_str())
+            .value("attempt_count", i32::try_from(state.attempts).unwrap_or(i32::MAX))
+            .after("retry_at", state.retry_after)
+            .value("last_error", state.error.clone())
+            .value("error_group", state.error.as_deref().map(error_group))
     }
 
     pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {

@@ -44,10 +44,8 @@ impl ProcessedEvents {
         event_id: Uuid,
         is_skipped: bool,
     ) -> Result<bool, DbErr> {
-        let key = "p.consumer_name = $1 AND p.event_id = $2";
-        let source = self.scope.dialect().unless_present("consumer_processed", "$1, $2, $3", key);
-        let sql = format!("INSERT INTO consumer_processed (consumer_name, event_id, skipped) {source}");
-        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, [is_skipped.into()])).await?.rows_affected() == 1)
+        let row = self.scope.event_row("consumer_processed", event_id).value("skipped", is_skipped);
+        Ok(tx.execute_raw(row.unless_present(&["consumer_name", "event_id"])).await?.rows_affected() == 1)
     }
 
     /// Like [`insert`](Self::insert), but replaces the row of a missed event.

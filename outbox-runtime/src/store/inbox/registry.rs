@@ -110,7 +110,8 @@ impl Registry {
 
     /// Creates the row with an empty record, unless it exists.
     pub(crate) async fn create(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let sql = self.scope.dialect().insert_or_ignore("consumer_registry (consumer_name, record) VALUES ($1, '{}')");
+        let keep = self.scope.dialect().keep_existing("record");
+        let sql = format!("INSERT INTO {TABLE} (consumer_name, record) VALUES ($1, '{{}}') {keep}");
         autocommit::execute(db, &self.scope.statement(sql, [])).await.map(drop)
     }
 

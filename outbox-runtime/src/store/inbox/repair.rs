@@ -115,12 +115,21 @@ pub(crate) fn audit_statement(
     owner: &str,
     event_id: Uuid,
     subject: Option<&str>,
-    [kind, actor, reason]: [&str; 3],
+    fields: [&str; 3],
 ) -> Statement {
-    let sql = "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason)
-               VALUES ($1, $2, $3, $4, $5, $6, $7)";
-    let (id, event_id, subject) = (dialect.uuid(Uuid::now_v7()), dialect.uuid(event_id), json!([subject]));
-    dialect.statement(sql, [id, owner.into(), event_id, kind.into(), subject.into(), actor.into(), reason.into()])
+    audit_entry(dialect, owner, event_id, Uuid::now_v7(), fields).value("original", json!([subject])).build("")
+}
+
+/// Starts a row of `consumer_repairs` with the columns that every row has, except for `original`.
+pub(super) fn audit_entry(dialect: Dialect, owner: &str, event_id: Uuid, repair_id: Uuid, fields: [&str; 3]) -> Insert {
+    let [kind, actor, reason] = fields;
+    Insert::new(dialect, "consumer_repairs")
+        .value("consumer_name", owner)
+        .value("event_id", dialect.uuid(event_id))
+        .value("repair_id", dialect.uuid(repair_id))
+        .value("kind", kind)
+        .value("actor", actor)
+        .value("reason", reason)
 }
 
 /// Returns the sequence and ID of up to `limit` parked events that follow `event_id` in its aggregate.
@@ -374,19 +383,14 @@ impl ParkedRepair {
         let dialect = self.scope.dialect();
         let headers = self.row.envelope.as_ref().ok().map(|event| &event.context.headers);
         let key = aggregate_key(&self.row.ordering_key, &self.row.aggregate_type, &self.row.aggregate_id, headers);
-        let insert = Insert::new(dialect, "consumer_repairs")
-            .value("repair_id", dialect.uuid(Uuid::now_v7()))
-            .sql("consumer_name", |_| "consumer_name".into())
-            .sql("event_id", |_| "event_id".into())
-            .value("kind", kind)
-            .sql("original", |_| original.into())
-            .value("actor", actor)
-            .value("reason", reason)
+        let (consumer, event_id) = (self.scope.consumer(), self.row.event_id);
+        let insert = audit_entry(dialect, consumer, event_id, Uuid::now_v7(), [kind, actor, reason])
+            .expr("original", original)
             .value("replacement", replacement)
             .value("aggregate_key", key)
             .value("aggregate_sequence", self.row.aggregate_sequence)
             .source(|row, params| {
-                let (name, id) = (params.bind(self.scope.consumer()), params.bind(dialect.uuid(self.row.event_id)));
+                let (name, id) = (params.bind(consumer), params.bind(dialect.uuid(event_id)));
                 format!("SELECT {row} FROM consumer_parked WHERE consumer_name = {name} AND event_id = {id}")
             });
         self.tx.execute_raw(insert).await.map(drop)

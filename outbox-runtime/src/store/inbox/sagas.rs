@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::scope::ConsumerScope;
 use crate::{
-    db::{Column, Decode as _, Dialect, FromRow, Params, Row as _, StoreError, autocommit, dialect::millis},
+    db::{Column, Decode as _, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit, dialect::millis},
     event::{ERASED_TEXT, Headers},
     saga::{Phase, Progress},
 };
@@ -130,7 +130,7 @@ impl Sagas {
             "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
              VALUES ($1, '', 'registration', '', '', 1, {}) {}",
             dialect.now(),
-            dialect.upsert("saga_name, saga_key", &["phase"])
+            dialect.keep_existing("phase")
         );
         autocommit::execute(db, &self.scope.statement(sql, [])).await.map(drop)
     }
@@ -159,17 +159,13 @@ impl Sagas {
         timeout: Option<Duration>,
     ) -> Result<bool, DbErr> {
         let dialect = self.scope.dialect();
-        // On MySQL, the row count depends on a connection flag, so `LAST_INSERT_ID` reports an existing revision.
+        // A unique violation would fail the delivery, so MySQL reports an existing revision. See `Dialect::count_new`.
         let (revision, on_conflict) = match dialect {
             Dialect::MySql => ("1 + LAST_INSERT_ID(0)", "ON DUPLICATE KEY UPDATE revision = LAST_INSERT_ID(revision)"),
-            Dialect::Postgres | Dialect::Sqlite => ("1", "ON CONFLICT DO NOTHING"),
+            Dialect::Postgres | Dialect::Sqlite => ("1", dialect.count_new()),
         };
-        let (now, deadline) = (dialect.now(), dialect.after("$6"));
-        let sql = format!(
-            "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at, deadline)
-             VALUES ($1, $2, $3, $4, $5, {revision}, {now}, {deadline}) {on_conflict}"
-        );
-        let result = tx.execute_raw(self.scope.key_statement(sql, key, encode(progress, headers, timeout)?)).await?;
+        let row = self.row(key, dialect.now(), progress, headers, timeout)?.expr("revision", revision);
+        let result = tx.execute_raw(row.build(on_conflict)).await?;
         Ok(if dialect == Dialect::MySql { result.last_insert_id() == 0 } else { result.rows_affected() == 1 })
     }
 
@@ -182,18 +178,33 @@ impl Sagas {
         headers: &Headers,
         timeout: Option<Duration>,
     ) -> Result<(), DbErr> {
-        let dialect = self.scope.dialect();
-        let (now, deadline) = (dialect.now(), dialect.after("$6"));
+        let now = self.scope.dialect().now();
         let stuck_since =
             if progress.stuck_reason().is_some() { &format!("COALESCE(stuck_since, {now})") } else { "NULL" };
-        let finished_at = if progress.phase().is_finished() { now } else { "NULL" };
-        let sql = format!(
-            "UPDATE consumer_sagas SET phase = $3, step = $4, record = $5, deadline = {deadline},
-               stuck_reason = $7, stuck_since = {stuck_since}, finished_at = {finished_at}, revision = revision + 1
-             WHERE saga_name = $1 AND saga_key = $2"
-        );
-        let values = encode(progress, headers, timeout)?.into_iter().chain([progress.stuck_reason.clone().into()]);
-        tx.execute_raw(self.scope.key_statement(sql, key, values)).await.map(drop)
+        let update = self
+            .row(key, progress, headers, timeout)?
+            .value("stuck_reason", progress.stuck_reason.clone())
+            .expr("stuck_since", stuck_since)
+            .expr("finished_at", if progress.phase().is_finished() { now } else { "NULL" })
+            .expr("revision", "revision + 1")
+            .into_update(&["saga_name", "saga_key"]);
+        tx.execute_raw(update).await.map(drop)
+    }
+
+    fn row(
+        &self,
+        key: &str,
+        progress: &Progress,
+        headers: &Headers,
+        timeout: Option<Duration>,
+    ) -> Result<Insert, DbErr> {
+        Ok(Insert::new(self.scope.dialect(), "consumer_sagas")
+            .value("saga_name", self.scope.consumer())
+            .value("saga_key", key)
+            .value("phase", progress.phase().to_string())
+            .value("step", progress.step())
+            .value("record", encode(progress, headers)?)
+            .after("deadline", timeout))
     }
 
     /// Stores a change to a locked instance that affects neither its position nor its deadline. The revision stays the
@@ -206,8 +217,7 @@ impl Sagas {
         headers: &Headers,
     ) -> Result<(), DbErr> {
         let sql = "UPDATE consumer_sagas SET record = $3 WHERE saga_name = $1 AND saga_key = $2";
-        let [_, _, record, _] = encode(progress, headers, None)?;
-        tx.execute_raw(self.scope.key_statement(sql, key, [record])).await.map(drop)
+        tx.execute_raw(self.scope.key_statement(sql, key, [encode(progress, headers)?.into()])).await.map(drop)
     }
 
     /// Clears the reasons of an instance's repairs in the audit log, which outlives the instance.
@@ -349,26 +359,19 @@ pub(crate) async fn list(
     limit: u32,
 ) -> Result<Vec<SagaSummary>, StoreError> {
     let dialect = Dialect::of(db)?;
+    let mut params = Params::default();
     let (after_name, after_key) = filter.after.unwrap_or_default();
-    let conditions = [
-        (filter.name.is_some(), " AND saga_name = $3"),
-        (filter.phase.is_some(), " AND phase = $4"),
-        (filter.stuck, " AND stuck_since IS NOT NULL"),
-    ];
-    let conditions: String = conditions.iter().filter(|(is_set, _)| *is_set).map(|(_, sql)| *sql).collect();
+    let (after_name, after_key) = (params.bind(after_name), params.bind(after_key));
+    let name = params.and("saga_name =", filter.name);
+    let phase = params.and("phase =", filter.phase.map(|phase| phase.to_string()));
+    let stuck = if filter.stuck { " AND stuck_since IS NOT NULL" } else { "" };
+    let limit = params.bind(i64::from(limit));
     let sql = format!(
         "SELECT saga_name, saga_key, phase, step, substr(stuck_reason, 1, 2000) AS stuck_reason, started_at, deadline
-         FROM consumer_sagas
-         WHERE saga_key <> '' AND (saga_name, saga_key) > ($1, $2){conditions} ORDER BY saga_name, saga_key LIMIT $5"
+         FROM consumer_sagas WHERE saga_key <> '' AND (saga_name, saga_key) > ({after_name}, {after_key})
+           {name}{phase}{stuck} ORDER BY saga_name, saga_key LIMIT {limit}"
     );
-    let values: [Value; 5] = [
-        after_name.into(),
-        after_key.into(),
-        filter.name.unwrap_or_default().into(),
-        filter.phase.map(|phase| phase.to_string()).unwrap_or_default().into(),
-        i64::from(limit).into(),
-    ];
-    autocommit::fetch_all(db, &dialect.statement(sql, values)).await
+    autocommit::fetch_all(db, &dialect.statement(sql, params.0)).await
 }
 
 /// Returns the sagas that have stuck or overdue instances, ordered by name. Reads only those instances.
@@ -385,11 +388,9 @@ pub(crate) async fn problems(db: &DatabaseConnection) -> Result<Vec<SagaProblems
     autocommit::fetch_all(db, &dialect.statement(sql, [])).await
 }
 
-/// Returns the parameters `$3` to `$6`: phase, step, record and timeout.
-fn encode(progress: &Progress, headers: &Headers, timeout: Option<Duration>) -> Result<[Value; 4], DbErr> {
-    let record =
-        serde_json::to_string(&Record { progress, headers }).map_err(|error| DbErr::Json(error.to_string()))?;
-    Ok([progress.phase().to_string().into(), progress.step().into(), record.into(), timeout.map(millis).into()])
+/// Returns the value of the `record` column.
+fn encode(progress: &Progress, headers: &Headers) -> Result<String, DbErr> {
+    serde_json::to_string(&Record { progress, headers }).map_err(|error| DbErr::Json(error.to_string()))
 }
 
 impl Column for Phase {

@@ -7,7 +7,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    db::{Dialect, StoreError},
+    db::{Dialect, Insert, StoreError},
     event::{EventContext, Headers, OrderingKey, TENANT_HEADER, is_shared_sequence},
 };
 
@@ -59,6 +59,12 @@ impl ConsumerScope {
 
     pub(super) fn consumer(&self) -> &str {
         &self.consumer
+    }
+
+    /// Starts the row of `table` for one event of the consumer.
+    pub(super) fn event_row(&self, table: &'static str, event_id: Uuid) -> Insert {
+        let row = Insert::new(self.dialect, table).value("consumer_name", self.consumer());
+        row.value("event_id", self.dialect.uuid(event_id))
     }
 
     /// Binds `values` from `$2` onwards.

@@ -121,13 +121,11 @@ pub(crate) async fn lock_shared_sequence(tx: &impl ConnectionTrait, sequence_nam
         return Ok(());
     }
     let dialect = dialect_of(tx)?;
-    let on_conflict = match dialect {
-        // This locks the row without creating a new version of it.
-        Dialect::Postgres => "ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = 0 WHERE false",
-        Dialect::MySql => "ON DUPLICATE KEY UPDATE last_sequence = last_sequence",
-        // SQLite allows one writer at a time.
-        Dialect::Sqlite => return Ok(()),
-    };
+    // SQLite allows one writer at a time.
+    if dialect == Dialect::Sqlite {
+        return Ok(());
+    }
+    let on_conflict = dialect.lock_existing("sequence_name, sequence_id", "last_sequence");
     let sql = format!("{INSERT_SEQUENCE} VALUES ($1, $2, 0, {OWN_ID}) {on_conflict}");
     tx.execute_raw(dialect.statement(sql, [sequence_name.into(), SHARED_SEQUENCE_ID.into()])).await.map(drop)
 }

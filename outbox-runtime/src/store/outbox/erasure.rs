@@ -194,7 +194,7 @@ impl AggregateErasure<'_> {
             .value("aggregate_id", &self.aggregate_id)
             .value("tenant", self.tenant.clone())
             .sql("aggregate_sequence", |params| format!("COALESCE(e.aggregate_sequence, {})", params.bind(last)))
-            .sql("event_type", |_| "e.event_type".into())
+            .expr("event_type", "e.event_type")
             .value("report", json!(report).to_string())
             .source(|row, params| {
                 let id = params.bind(self.dialect.uuid(marker));

@@ -3,7 +3,7 @@
 //! Positions count events. A batch starts where the last one ends, and that position is its primary key. Of two
 //! concurrent appends only one succeeds, so positions are dense and in commit order without a lock.
 
-use sea_orm::{DatabaseConnection, DbErr, QueryResult, SqlErr, Statement, Value};
+use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -85,22 +85,9 @@ pub(super) async fn initialize(db: &DatabaseConnection) -> Result<(), StoreError
     let sql = format!(
         "INSERT INTO outbox_feed (first_position, next_position, stamp, event_ids)
          SELECT 0, 1, $1, $2 FROM outbox_meta WHERE NOT EXISTS (SELECT 1 FROM outbox_feed) {}",
-        on_conflict(dialect)
+        dialect.count_new()
     );
-    insert(db, &dialect.statement(sql, [random_id().into(), Vec::<u8>::new().into()])).await.map(drop)
-}
-
-fn on_conflict(dialect: Dialect) -> &'static str {
-    if dialect == Dialect::MySql { "" } else { "ON CONFLICT DO NOTHING" }
-}
-
-/// Returns whether the row was inserted. `ON DUPLICATE KEY` could not report that.
-async fn insert(db: &DatabaseConnection, statement: &Statement) -> Result<bool, StoreError> {
-    let result = autocommit::execute(db, statement).await;
-    match result.as_ref().err().and_then(StoreError::database_error).and_then(DbErr::sql_err) {
-        Some(SqlErr::UniqueConstraintViolation(_)) => Ok(false),
-        _ => Ok(result? > 0),
-    }
+    autocommit::insert_new(db, &dialect.statement(sql, [random_id().into(), Vec::<u8>::new().into()])).await.map(drop)
 }
 
 async fn select(db: &DatabaseConnection, filter: &str, values: &[i64]) -> Result<Vec<Batch>, StoreError> {
@@ -145,7 +132,7 @@ pub(crate) async fn append(
     let oldest = autocommit::fetch_one(db, &dialect.statement(oldest, [dialect.uuids(&event_ids)])).await?;
     let bytes: Vec<u8> = event_ids.iter().flat_map(|id| id.into_bytes()).collect();
     let mut batch = Insert::new(dialect, "outbox_feed")
-        .sql("first_position", |_| "next_position".into())
+        .expr("first_position", "next_position")
         .value("oldest_at", dialect.timestamp(oldest))
         .value("next_position", end)
         .value("stamp", id.stamp)
@@ -154,15 +141,15 @@ pub(crate) async fn append(
     if dialect == Dialect::Postgres {
         // A redelivery passes on the state of the moves.
         for column in ["unseen", "sweep_xid", "sweep_until"] {
-            batch = batch.sql(column, |_| column.into());
+            batch = batch.expr(column, column);
         }
     }
     let statement = batch.source(|row, params| {
         let [position, stamp, server] = [last.id.position, last.id.stamp, last.id.server].map(|part| params.bind(part));
         let is_last = format!("first_position = {position} AND stamp = {stamp} AND {} = {server}", dialect.server());
-        format!("SELECT {row} FROM outbox_feed WHERE {is_last} {}", on_conflict(dialect))
+        format!("SELECT {row} FROM outbox_feed WHERE {is_last} {}", dialect.count_new())
     });
-    Ok(insert(db, &statement).await?.then_some(Batch { id, end, event_ids, headers }))
+    Ok(autocommit::insert_new(db, &statement).await?.then_some(Batch { id, end, event_ids, headers }))
 }
 
 /// Deletes some of the batches before `position`, which every subscription has reached. Returns whether more remain.

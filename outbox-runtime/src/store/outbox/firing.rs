@@ -62,11 +62,7 @@ pub(crate) async fn due(
     let (fire_at, timer_id) = after.map(|timer| (timer.fire_at, timer.timer_id)).unwrap_or_default();
     let mut values = vec![dialect.timestamp(fire_at), dialect.uuid(timer_id)];
     values.extend(sequence.into_iter().flat_map(|(name, id)| [name.into(), id.into()]));
-    let range = match (after, dialect) {
-        (None, _) => "true",
-        (_, Dialect::MySql) => "(fire_at > $1 OR fire_at = $1 AND timer_id > $2)",
-        _ => "(fire_at, timer_id) > ($1, $2)",
-    };
+    let range = if after.is_some() { &dialect.follows(["fire_at", "timer_id"], ["$1", "$2"]) } else { "true" };
     let filter = if sequence.is_some() { "AND sequence_name = $3 AND sequence_id = $4" } else { "" };
     // The subquery lets PostgreSQL use the clock as a bound of the index.
     let sql = format!(

@@ -39,12 +39,7 @@ impl Range {
 
     /// Returns the condition on the event `e`, and the values of `$1` to `$3`.
     fn condition(self, dialect: Dialect) -> (String, Vec<Value>) {
-        // MariaDB cannot seek in an index with a row comparison.
-        let after = if dialect == Dialect::MySql {
-            "(e.recorded_at > $1 OR e.recorded_at = $1 AND e.event_id > $2)".to_owned()
-        } else {
-            format!("(e.recorded_at, {}) > ($1, $2)", tiebreaker(dialect))
-        };
+        let after = dialect.follows(["e.recorded_at", tiebreaker(dialect)], ["$1", "$2"]);
         let values = self.after.values(dialect).into_iter().chain([dialect.timestamp(self.until)]);
         (format!("{after} AND e.recorded_at <= $3"), values.collect())
     }

@@ -29,7 +29,7 @@ use crate::{
         Decode as _, Dialect, Insert, Row as _, StoreError, TransactionGuard, TxError,
         autocommit::{self, Plan},
         begin,
-        dialect::{millis, mysql::uuid_table},
+        dialect::mysql::uuid_table,
         read_committed,
     },
     event::{ERASED_TEXT, Envelope, EventContext, Headers, SKIPPED_EVENT, is_reserved},
@@ -247,11 +247,11 @@ async fn write_failure(tx: &TransactionGuard, dialect: Dialect, hold: &NewHold) 
         .value("sequence_name", &*key.name)
         .value("sequence_id", &*key.id)
         .value("lane", key.lane)
-        .sql("event_id", |_| "p.event_id".into())
+        .expr("event_id", "p.event_id")
         .value("aggregate_sequence", hold.sequence)
         .value("state", hold.state.as_ref())
         .value("attempt_count", i32::try_from(hold.attempts).unwrap_or(i32::MAX))
-        .sql("retry_at", |params| dialect.after(&params.bind(hold.retry_after.map(millis))))
+        .after("retry_at", hold.retry_after)
         .value("last_error", error.map(str::to_owned))
         .value("error_group", error.map(error_group))
         .source(|row, params| {

@@ -30,23 +30,11 @@ pub(crate) async fn claim(
         // If this host disappears, retries of the request would otherwise block until TCP times out.
         tx.execute_unprepared("SET LOCAL idle_in_transaction_session_timeout = '60s'").await?;
     }
-    let sql = match dialect {
-        // `DO NOTHING` would not lock an existing row, which could then be deleted before it is read below.
-        Dialect::Postgres => {
-            "INSERT INTO outbox_idempotency_keys AS k (idempotency_key, fingerprint) VALUES ($1, $2)
-             ON CONFLICT (idempotency_key) DO UPDATE SET fingerprint = k.fingerprint WHERE false"
-        }
-        Dialect::MySql => {
-            "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint) VALUES ($1, $2)
-             ON DUPLICATE KEY UPDATE idempotency_key = idempotency_key"
-        }
-        Dialect::Sqlite => {
-            "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint) VALUES ($1, $2)
-             ON CONFLICT (idempotency_key) DO NOTHING"
-        }
-    };
+    // Without a lock, an existing row could be deleted before it is read below.
+    let lock = dialect.lock_existing("idempotency_key", "fingerprint");
+    let sql = format!("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint) VALUES ($1, $2) {lock}");
     let inserted = tx.execute_raw(dialect.statement(sql, [key.into(), fingerprint.into()])).await?.rows_affected();
-    // MySQL may also count an existing row, depending on the connection's flags.
+    // MySQL also counts an existing row. See `Dialect::count_new`.
     if dialect != Dialect::MySql && inserted == 1 {
         return Ok(None);
     }

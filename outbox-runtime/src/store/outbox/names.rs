@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sea_orm::{DatabaseConnection, Value};
 
-use crate::db::{Dialect, StoreError, autocommit};
+use crate::db::{Dialect, Params, StoreError, autocommit};
 
 /// The content of `outbox_aggregates`.
 #[derive(Debug, Default)]
@@ -47,14 +47,16 @@ pub(crate) async fn declare(
     tenant_types: &BTreeSet<&str>,
 ) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let (mut rows, mut values) = (Vec::new(), Vec::new());
+    let (mut rows, mut params) = (Vec::new(), Params::default());
     for (&aggregate_type, &sequence_name) in names {
-        values.extend([Value::from(aggregate_type), Value::from(sequence_name)]);
-        rows.push(format!("(${}, ${}, {})", values.len() - 1, values.len(), tenant_types.contains(aggregate_type)));
+        let requires_tenant = tenant_types.contains(aggregate_type);
+        rows.push(format!("({}, {}, {requires_tenant})", params.bind(aggregate_type), params.bind(sequence_name)));
     }
-    let columns = "aggregate_type, sequence_name, requires_tenant";
-    let sql = dialect.insert_or_ignore(&format!("outbox_aggregates ({columns}) VALUES {}", rows.join(", ")));
-    autocommit::execute(db, &dialect.statement(sql, values)).await.map(drop)
+    // A writer may update no other column.
+    let (rows, keep) = (rows.join(", "), dialect.keep_existing("requires_tenant"));
+    let sql =
+        format!("INSERT INTO outbox_aggregates (aggregate_type, sequence_name, requires_tenant) VALUES {rows} {keep}");
+    autocommit::execute(db, &dialect.statement(sql, params.0)).await.map(drop)
 }
 
 /// Records that a declared aggregate type requires a tenant.

@@ -3,13 +3,13 @@
 //! A broker may be down at startup, so its identity is checked before publishing. The record is not in `outbox_meta`,
 //! which saves can lock on MySQL.
 
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement};
+use sea_orm::{DatabaseConnection, DbErr, Statement};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
 
 use super::repair::audit_entry;
-use crate::db::{Dialect, StoreError, TxError, autocommit, begin, read_committed};
+use crate::db::{Dialect, StoreError, autocommit, execute_audited};
 
 /// How often a relay compares itself with an owner that other starting relays keep changing.
 const MAX_CLAIM_ATTEMPTS: usize = 5;
@@ -29,7 +29,7 @@ impl Profile {
     /// Adds this profile to the recorded one, or describes their conflict.
     pub(crate) async fn claim_outbox(&self, db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
         let dialect = Dialect::of(db)?;
-        let keep = dialect.upsert("only_row", &["only_row"]);
+        let keep = dialect.keep_existing("only_row");
         let insert = format!("INSERT INTO outbox_owner (only_row, profile) VALUES (true, $1) {keep}");
         let insert = dialect.statement(insert, [json!(self).to_string().into()]);
         for _ in 0..MAX_CLAIM_ATTEMPTS {
@@ -115,21 +115,6 @@ pub(crate) fn audit_statement(dialect: Dialect, fields: [&str; 3]) -> Statement 
 /// Deletes the outbox's owner and appends an audit entry. Does nothing if there is no owner.
 pub(crate) async fn delete_owner(db: &DatabaseConnection, actor: &str, reason: &str) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
-    let delete = dialect.statement("DELETE FROM outbox_owner", []);
-    delete_audited(db, delete, audit_statement(dialect, ["reset_owner", actor, reason])).await.map(drop)
-}
-
-/// Returns whether `delete` has found a row. Only then is `entry` executed.
-pub(super) async fn delete_audited(
-    db: &DatabaseConnection,
-    delete: Statement,
-    entry: Statement,
-) -> Result<bool, StoreError> {
-    let tx = begin(db, read_committed(db)).await?;
-    let is_deleted = tx.execute_raw(delete).await?.rows_affected() > 0;
-    if is_deleted {
-        tx.execute_raw(entry).await?;
-    }
-    tx.commit().await.map_err(TxError::from_commit)?;
-    Ok(is_deleted)
+    let entry = audit_statement(dialect, ["reset_owner", actor, reason]);
+    execute_audited(db, vec![dialect.statement("DELETE FROM outbox_owner", [])], entry).await.map(drop)
 }

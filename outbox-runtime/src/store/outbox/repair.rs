@@ -112,21 +112,16 @@ pub(crate) struct Repair<'a> {
 /// Stores `repair`, overwriting any earlier repair of the event, and appends an audit entry.
 async fn record(tx: &impl ConnectionTrait, dialect: Dialect, repair: &Repair<'_>) -> Result<(), DbErr> {
     let Repair { event_id, kind, payload, schema_version, actor, reason } = *repair;
-    let now = dialect.now();
-    let upsert = dialect.upsert("event_id", &["kind", "payload", "schema_version", "actor", "reason"]);
-    let sql = format!(
-        "INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason)
-         VALUES ($1, $2, $3, $4, $5, $6) {upsert}, repaired_at = {now}"
-    );
-    let values = [
-        dialect.uuid(event_id),
-        kind.into(),
-        payload.clone().into(),
-        i32::from(schema_version).into(),
-        actor.into(),
-        reason.into(),
-    ];
-    tx.execute_raw(dialect.statement(sql, values)).await?;
+    let upsert = Insert::new(dialect, "outbox_repairs")
+        .value("event_id", dialect.uuid(event_id))
+        .value("kind", kind)
+        .value("payload", payload.clone())
+        .value("schema_version", i32::from(schema_version))
+        .value("actor", actor)
+        .value("reason", reason)
+        .expr("repaired_at", dialect.now())
+        .upsert(&["event_id"]);
+    tx.execute_raw(upsert).await?;
     audit(tx, dialect, event_id, [kind, actor, reason]).await
 }
 

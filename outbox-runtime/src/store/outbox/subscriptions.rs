@@ -10,11 +10,11 @@ use uuid::Uuid;
 use super::{
     debezium,
     feed::{self, END, IS_CLOSED},
-    owner::{self, delete_audited},
+    owner,
     repair::audit_entry,
 };
 use crate::{
-    db::{Dialect, FromRow, StoreError, autocommit},
+    db::{Dialect, FromRow, StoreError, autocommit, execute_audited},
     event::Headers,
 };
 
@@ -41,7 +41,7 @@ pub(crate) async fn create(db: &DatabaseConnection, consumer: &str) -> Result<()
     feed::initialize(db).await?;
     let sql = format!(
         "INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position) VALUES ($1, $2, {END}) {}",
-        dialect.upsert("consumer_name", &["consumer_name"])
+        dialect.keep_existing("consumer_name")
     );
     autocommit::execute(db, &dialect.statement(sql, [consumer.into(), feed::random_id().into()])).await.map(drop)
 }
@@ -78,7 +78,7 @@ pub(crate) async fn remove(
         dialect.now()
     );
     let entry = audit(dialect, ["unsubscribe", actor, reason], Some(consumer));
-    delete_audited(db, dialect.statement(delete, [consumer.into()]), entry).await
+    execute_audited(db, vec![dialect.statement(delete, [consumer.into()])], entry).await
 }
 
 fn audit(dialect: Dialect, fields: [&str; 3], consumer: Option<&str>) -> Statement {
@@ -192,6 +192,6 @@ pub(crate) async fn reopen_feed(
     }
     let delete = "DELETE FROM outbox_feed WHERE first_position = $1 AND next_position = first_position";
     let entry = audit(dialect, ["reopen_feed", actor, reason], None);
-    delete_audited(db, dialect.statement(delete, [last.end.into()]), entry).await?;
+    execute_audited(db, vec![dialect.statement(delete, [last.end.into()])], entry).await?;
     Ok(None)
 }

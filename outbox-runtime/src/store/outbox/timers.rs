@@ -13,7 +13,7 @@ use super::{
     repair::audit_entry,
 };
 use crate::{
-    db::{Decode as _, Dialect, FromRow, Params, Row as _, StoreError, TxError, autocommit, begin, read_committed},
+    db::{Decode as _, Dialect, FromRow, Params, Row as _, StoreError, autocommit, execute_audited},
     event::{is_shared_sequence, names_of, sequence_id},
 };
 
@@ -230,17 +230,10 @@ pub(crate) async fn intervene(
         Intervention::Cancel => ("cancel_timer", "DELETE FROM outbox_timers".to_owned()),
         Intervention::MakeDue => ("fire_timer", format!("UPDATE outbox_timers SET due_at = {now}, fire_at = {now}")),
     };
-    let tx = begin(db, read_committed(db)).await?;
-    let change = dialect.statement(format!("{change} WHERE timer_id = $1"), [id]);
-    let is_changed = tx.execute_raw(change).await?.rows_affected() > 0;
-    if is_changed {
-        let entry = audit_entry(dialect, timer_id, [kind, actor, reason])
-            .value("tenant", timer.tenant)
-            .value("aggregate_type", timer.aggregate_type)
-            .value("aggregate_id", timer.aggregate_id)
-            .value("event_type", timer.event_type);
-        tx.execute_raw(entry.build("")).await?;
-    }
-    tx.commit().await.map_err(TxError::from_commit)?;
-    Ok(is_changed)
+    let entry = audit_entry(dialect, timer_id, [kind, actor, reason])
+        .value("tenant", timer.tenant)
+        .value("aggregate_type", timer.aggregate_type)
+        .value("aggregate_id", timer.aggregate_id)
+        .value("event_type", timer.event_type);
+    execute_audited(db, vec![dialect.statement(format!("{change} WHERE timer_id = $1"), [id])], entry.build("")).await
 }
