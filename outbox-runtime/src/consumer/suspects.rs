@@ -71,7 +71,12 @@ mod tests {
         event.context.occurred_at = Utc::now() - Duration::from_mins(5);
         let search = |silences: &[u64]| {
             let lifetime = Duration::from_hours(1);
-            let peer = |seconds: &u64| Peer { silence: Duration::from_secs(*seconds), lifetime, isolated_event: None };
+            let peer = |seconds: &u64| Peer {
+                silence: Duration::from_secs(*seconds),
+                lifetime,
+                isolated_event: None,
+                instance_id: Uuid::nil(),
+            };
             let mut suspects = Suspects::new(&silences.iter().map(peer).collect::<Vec<_>>(), 1);
             let at_first = suspects.contains(&event.context);
             suspects.insert(Uuid::from_u128(7));

@@ -11,7 +11,7 @@ use sea_orm::{DatabaseConnection, QueryResult, Value};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::quarantined::{Count, Group, QuarantinedEvent, RepairFilter};
+use super::quarantined::{Count, Group, QuarantinedEvent, Reason, RepairFilter};
 use crate::{
     db::{
         Dialect, FromRow, Params, StoreError,
@@ -174,7 +174,7 @@ impl Selection<'_> {
             params.and("consumer_name =", self.consumer),
             params.and(aggregate_type, self.aggregate_type.as_deref()),
             params.and("COALESCE(event_type, '') =", event_type),
-            params.and("reason =", reason.map(|reason| reason.as_str().to_owned())),
+            params.and("reason =", reason.map(Reason::as_str)),
             error.map(|text| has_error(params.bind(text))).unwrap_or_default(),
             params.and("COALESCE(error_group, 'none') =", error_group),
             params.and("changed_at <=", self.changed_until.map(|time| dialect.timestamp(time))),

@@ -3,11 +3,11 @@
 use std::{env, sync::LazyLock, time::Duration};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{DatabaseConnection, Value};
+use sea_orm::{ColIdx, DatabaseConnection, QueryResult, TryGetError, Value};
 use uuid::Uuid;
 
 use super::scope::ConsumerScope;
-use crate::db::{Insert, Row as _, StoreError, autocommit, dialect::millis};
+use crate::db::{Column, FromRow, Insert, StoreError, autocommit, dialect::millis};
 
 /// An instance counts as stopped once its heartbeat is this old.
 pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,7 +35,7 @@ fn label(host: Option<String>, variable: impl Fn(&str) -> Option<String>) -> Opt
 pub(crate) const INCIDENT_RETENTION: Duration = Duration::from_hours(1);
 
 /// The state of a consumer or of one of its instances, ordered from most to least active.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum ConsumerState {
@@ -60,12 +60,10 @@ pub enum ConsumerState {
     Stopped,
 }
 
-impl ConsumerState {
-    /// Parses a stored state. One that a newer version has stored counts as not ready.
-    pub(crate) fn parse(text: &str) -> Self {
-        let states =
-            [Self::Running, Self::CatchingUp, Self::Waiting, Self::Standby, Self::Stalled, Self::Paused, Self::Stopped];
-        states.into_iter().find(|state| state.to_string() == text).unwrap_or(Self::NotReady)
+/// A state that a newer version has stored counts as not ready.
+impl Column for ConsumerState {
+    fn read(row: &QueryResult, index: impl ColIdx) -> Result<Self, TryGetError> {
+        Ok(String::read(row, index)?.parse().unwrap_or(Self::NotReady))
     }
 }
 
@@ -95,14 +93,15 @@ pub(crate) async fn drained_at(db: &DatabaseConnection, consumer: &str) -> Resul
          WHERE consumer_name = $1 AND state IN ('running', 'stalled') AND heartbeat_at > {cutoff}"
     );
     let statement = scope.statement(sql, [millis(HEARTBEAT_TIMEOUT).into()]);
-    let rows = autocommit::query_all(db, || statement.clone()).await?;
+    let times: Vec<Option<DateTime<Utc>>> = autocommit::fetch_all(db, &statement).await?;
     // `None` is less than any time.
-    Ok(rows.iter().map(|row| row.get::<DateTime<Utc>>("drained_at").ok()).min().flatten())
+    Ok(times.into_iter().min().flatten())
 }
 
 /// An instance in another process that has not recorded a shutdown.
-#[derive(Debug)]
+#[derive(Debug, FromRow)]
 pub(crate) struct Peer {
+    pub(crate) instance_id: Uuid,
     /// The time since its last heartbeat.
     pub(crate) silence: Duration,
     /// Its age at that heartbeat.
@@ -169,18 +168,11 @@ impl InstanceRow {
         let dialect = self.scope.dialect();
         let (heartbeat, started) = (dialect.millis_until("heartbeat_at"), dialect.millis_until("started_at"));
         let sql = format!(
-            "SELECT instance_id, isolated_event, {heartbeat} AS heartbeat_ms, {started} AS started_ms
+            "SELECT instance_id, isolated_event, -{heartbeat} AS silence, {heartbeat} - {started} AS lifetime
              FROM consumer_instances WHERE consumer_name = $1 AND state <> 'stopped'"
         );
-        let (statement, mut peers) = (self.scope.statement(sql, []), Vec::new());
-        let age = |until: i64| Duration::from_millis(until.min(0).unsigned_abs());
-        for row in autocommit::query_all(db, || statement.clone()).await? {
-            let silence = age(row.get("heartbeat_ms")?);
-            let lifetime = age(row.get("started_ms")?).saturating_sub(silence);
-            if silence < INCIDENT_RETENTION && row.get::<Uuid>("instance_id")?.as_u64_pair().0 != *PROCESS {
-                peers.push(Peer { silence, lifetime, isolated_event: row.get("isolated_event").ok() });
-            }
-        }
+        let mut peers: Vec<Peer> = autocommit::fetch_all(db, &self.scope.statement(sql, [])).await?;
+        peers.retain(|peer| peer.silence < INCIDENT_RETENTION && peer.instance_id.as_u64_pair().0 != *PROCESS);
         Ok(peers)
     }
 

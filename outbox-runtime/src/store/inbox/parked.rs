@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Statement, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
 use uuid::Uuid;
 
 use super::{
@@ -12,7 +12,8 @@ use super::{
 };
 use crate::{
     db::{
-        Decode as _, Dialect, Insert, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed,
+        Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql,
+        read_committed,
     },
     event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, reply_to},
     store::quarantine::error_group,
@@ -49,22 +50,35 @@ pub(crate) struct ParkState {
 }
 
 /// A parked event, with the columns needed to retry it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, FromRow)]
 pub(crate) struct ParkedEntry {
     pub(crate) event_id: Uuid,
     pub(crate) aggregate_type: String,
     pub(crate) aggregate_id: String,
+    #[row("aggregate_sequence")]
     pub(crate) sequence: i64,
     /// `None` if a newer version of the library stored an unknown reason.
+    #[row(try_with = known_reason)]
     pub(crate) reason: Option<ParkReason>,
+    #[row("attempt_count")]
     pub(crate) attempts: u32,
     pub(crate) is_due: bool,
     /// Whether the event is applied regardless of its aggregate's position.
+    #[row("late")]
     pub(crate) is_late: bool,
     /// The time since the event was first parked.
     pub(crate) age: Duration,
     /// The envelope, or the error from decoding it.
+    #[row(with = stored_envelope)]
     pub(crate) envelope: Result<Envelope, String>,
+}
+
+fn known_reason(row: &QueryResult) -> Result<Option<ParkReason>, DbErr> {
+    Ok(row.get::<String>("reason")?.parse().ok())
+}
+
+fn stored_envelope(row: &QueryResult) -> Result<Envelope, String> {
+    envelope::from_row(row).map_err(|error| format!("envelope: {error}"))
 }
 
 /// The result of [`ParkedEvents::schedule`].
@@ -153,15 +167,13 @@ impl ParkedEvents {
         tx: &impl ConnectionTrait,
         event_id: Uuid,
     ) -> Result<Option<ParkedEntry>, StoreError> {
-        let sql = self.select_entry("consumer_name = $1 AND event_id = $2");
-        Self::fetch_entry(tx, self.scope.event_statement(sql, event_id, [])).await
+        let sql = self.select("envelope", "consumer_name = $1 AND event_id = $2");
+        Ok(tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?.decode()?)
     }
 
     /// Returns the aggregate's parked event with the lowest sequence.
     pub(crate) async fn head(&self, tx: &impl ConnectionTrait, key: &str) -> Result<Option<ParkedEntry>, StoreError> {
-        let parked = parked_for(self.scope.dialect(), "$2");
-        let sql = self.select_entry(&format!("{parked} ORDER BY aggregate_sequence, event_id LIMIT 1"));
-        Self::fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
+        self.first(tx, key, "envelope", "ORDER BY aggregate_sequence").await
     }
 
     /// Returns whether an event that was first parked no later than `time` is still parked.
@@ -182,9 +194,7 @@ impl ParkedEvents {
         key: &str,
     ) -> Result<Option<ParkedEntry>, StoreError> {
         let now = self.scope.dialect().now();
-        let parked = parked_for(self.scope.dialect(), "$2");
-        let sql = self.select_entry(&format!("{parked} AND retry_at <= {now} ORDER BY retry_at, event_id LIMIT 1"));
-        Self::fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
+        self.first(tx, key, "envelope", &format!("AND retry_at <= {now} ORDER BY retry_at")).await
     }
 
     /// Like [`head`](Self::head), but does not read the envelope.
@@ -193,38 +203,29 @@ impl ParkedEvents {
         tx: &impl ConnectionTrait,
         key: &str,
     ) -> Result<Option<ParkedEntry>, StoreError> {
-        let parked = parked_for(self.scope.dialect(), "$2");
-        let sql = self.select("NULL AS envelope", &format!("{parked} ORDER BY aggregate_sequence, event_id LIMIT 1"));
-        Self::fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
+        self.first(tx, key, "NULL AS envelope", "ORDER BY aggregate_sequence").await
     }
 
-    fn select_entry(&self, filter: &str) -> String {
-        self.select("envelope", filter)
+    /// Returns the aggregate's first event according to `clauses`, which must end with an order.
+    async fn first(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+        envelope: &str,
+        clauses: &str,
+    ) -> Result<Option<ParkedEntry>, StoreError> {
+        let parked = parked_for(self.scope.dialect(), "$2");
+        let sql = self.select(envelope, &format!("{parked} {clauses}, event_id LIMIT 1"));
+        Ok(tx.query_one_raw(self.scope.key_statement(sql, key, [])).await?.decode()?)
     }
 
     fn select(&self, envelope: &str, filter: &str) -> String {
         let (now, since) = (self.scope.dialect().now(), self.scope.dialect().millis_until("since"));
         format!(
             "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {envelope}, reason, attempt_count,
-               COALESCE(retry_at <= {now}, 1 = 0) AS is_due, {since} AS since_ms, late
+               COALESCE(retry_at <= {now}, 1 = 0) AS is_due, -{since} AS age, late
              FROM consumer_parked q WHERE {filter}"
         )
-    }
-
-    async fn fetch_entry(tx: &impl ConnectionTrait, statement: Statement) -> Result<Option<ParkedEntry>, StoreError> {
-        let Some(row) = tx.query_one_raw(statement).await? else { return Ok(None) };
-        Ok(Some(ParkedEntry {
-            event_id: row.get("event_id")?,
-            aggregate_type: row.get("aggregate_type")?,
-            aggregate_id: row.get("aggregate_id")?,
-            sequence: row.get("aggregate_sequence")?,
-            reason: row.get::<String>("reason")?.parse().ok(),
-            attempts: row.get("attempt_count")?,
-            is_due: row.get("is_due")?,
-            is_late: row.get("late")?,
-            age: Duration::from_millis(row.get::<i64>("since_ms")?.min(0).unsigned_abs()),
-            envelope: envelope::from_row(&row).map_err(|error| format!("envelope: {error}")),
-        }))
     }
 
     /// Makes the aggregate's [head](Self::head) due if it was waiting for another parked event, or for a gap that
@@ -337,8 +338,8 @@ impl ParkedEvents {
         values: Vec<Value>,
     ) -> Result<u64, StoreError> {
         let now = self.scope.dialect().now();
-        let update = format!(
-            "UPDATE consumer_parked SET retry_at = {now}, changed_at = {now},
+        let set = format!(
+            "SET retry_at = {now}, changed_at = {now},
                attempt_count = CASE reason WHEN 'quarantined' THEN 0 ELSE attempt_count END,
                reason = CASE reason WHEN 'quarantined' THEN 'failing' ELSE reason END"
         );
@@ -346,37 +347,34 @@ impl ParkedEvents {
             Dialect::Postgres => format!(
                 "WITH unlocked AS MATERIALIZED (
                    SELECT event_id FROM consumer_parked WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED)
-                 {update} WHERE consumer_name = $1 AND event_id IN (SELECT event_id FROM unlocked)"
+                 UPDATE consumer_parked {set} WHERE consumer_name = $1 AND event_id IN (SELECT event_id FROM unlocked)"
             ),
-            Dialect::MySql => return self.make_due_mysql(db, filter, values).await,
-            Dialect::Sqlite => format!("{update} WHERE consumer_name = $1 AND {filter}"),
+            Dialect::MySql => return self.make_due_mysql(db, &set, filter, values).await,
+            Dialect::Sqlite => format!("UPDATE consumer_parked {set} WHERE consumer_name = $1 AND {filter}"),
         };
         autocommit::execute(db, &self.scope.statement(sql, values)).await
     }
 
-    /// Makes the unlocked events matching `filter` due and takes them out of quarantine.
+    /// Applies the clause `set` to the unlocked events that match `filter`.
     ///
     /// A MySQL `UPDATE` waits for every locked row that it scans, so this selects the rows first and updates by key.
     async fn make_due_mysql(
         &self,
         db: &DatabaseConnection,
+        set: &str,
         filter: &str,
         values: Vec<Value>,
     ) -> Result<u64, StoreError> {
         // The server closes the connection if a statement exceeds `max_allowed_packet` (16 MiB on MariaDB).
         const IDS_PER_STATEMENT: usize = 10_000;
 
-        let dialect = self.scope.dialect();
-        let (now, id_table) = (dialect.now(), mysql::uuid_table("$2"));
+        let (dialect, id_table) = (self.scope.dialect(), mysql::uuid_table("$2"));
         let select = format!(
             "SELECT event_id FROM consumer_parked WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED"
         );
         let update = format!(
-            "UPDATE {id_table} j
-             STRAIGHT_JOIN consumer_parked p FORCE INDEX (PRIMARY) ON p.consumer_name = $1 AND p.event_id = j.event_id
-             SET p.retry_at = {now}, p.changed_at = {now},
-               p.attempt_count = CASE p.reason WHEN 'quarantined' THEN 0 ELSE p.attempt_count END,
-               p.reason = CASE p.reason WHEN 'quarantined' THEN 'failing' ELSE p.reason END"
+            "UPDATE {id_table} j STRAIGHT_JOIN consumer_parked p FORCE INDEX (PRIMARY)
+               ON p.consumer_name = $1 AND p.event_id = j.event_id {set}"
         );
         let tx = begin(db, read_committed(db)).await?;
         let ids = tx.query_all_raw(self.scope.statement(select, values)).await?.decode::<Uuid>()?;

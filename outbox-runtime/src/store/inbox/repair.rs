@@ -40,7 +40,7 @@ fn select_parked(dialect: Dialect) -> String {
 }
 
 /// A parked event, with the columns needed to repair it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, FromRow)]
 pub(crate) struct ParkedRow {
     pub(crate) event_id: Uuid,
     pub(crate) ordering_key: String,
@@ -48,30 +48,18 @@ pub(crate) struct ParkedRow {
     pub(crate) aggregate_id: String,
     pub(crate) aggregate_sequence: i64,
     /// The envelope with a [preview] of its payload, or the error from decoding it.
+    #[row(with = preview_envelope)]
     pub(crate) envelope: Result<Envelope, String>,
     pub(crate) reason: Reason,
+    #[row("attempt_count")]
     pub(crate) attempts: u32,
     pub(crate) since: DateTime<Utc>,
     /// The number of earlier repairs.
     pub(crate) revision: i64,
 }
 
-impl FromRow for ParkedRow {
-    fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
-        let text = row.get::<String>("envelope").map_err(|error| error.to_string());
-        Ok(Self {
-            event_id: row.get("event_id")?,
-            ordering_key: row.get("ordering_key")?,
-            aggregate_type: row.get("aggregate_type")?,
-            aggregate_id: row.get("aggregate_id")?,
-            aggregate_sequence: row.get("aggregate_sequence")?,
-            envelope: text.and_then(|text| envelope::decode_with(&text, preview::parse)),
-            reason: row.get("reason")?,
-            attempts: row.get("attempt_count")?,
-            since: row.get("since")?,
-            revision: row.get("revision")?,
-        })
-    }
+fn preview_envelope(row: &QueryResult) -> Result<Envelope, String> {
+    envelope::decode_with(&row.get::<String>("envelope").map_err(|error| error.to_string())?, preview::parse)
 }
 
 /// Returns the event if it is parked and not merely blocked by an earlier one.

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, TryGetError, Value};
+use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, TryGetError};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -164,7 +164,8 @@ impl Sagas {
             Dialect::MySql => ("1 + LAST_INSERT_ID(0)", "ON DUPLICATE KEY UPDATE revision = LAST_INSERT_ID(revision)"),
             Dialect::Postgres | Dialect::Sqlite => ("1", dialect.count_new()),
         };
-        let row = self.row(key, dialect.now(), progress, headers, timeout)?.expr("revision", revision);
+        let row =
+            self.row(key, progress, headers, timeout)?.expr("started_at", dialect.now()).expr("revision", revision);
         let result = tx.execute_raw(row.build(on_conflict)).await?;
         Ok(if dialect == Dialect::MySql { result.last_insert_id() == 0 } else { result.rows_affected() == 1 })
     }
@@ -226,10 +227,10 @@ impl Sagas {
         let select = "SELECT repair_id, original FROM consumer_repairs
                       WHERE consumer_name = $1 AND event_id = $2 AND kind LIKE 'saga%'";
         let update = "UPDATE consumer_repairs SET reason = $2 WHERE repair_id = $1";
-        for row in tx.query_all_raw(self.scope.event_statement(select, Uuid::nil(), [])).await? {
-            if row.get::<serde_json::Value>("original")? == subject {
-                let repair_id = dialect.uuid(row.get("repair_id")?);
-                tx.execute_raw(dialect.statement(update, [repair_id, ERASED_TEXT.into()])).await?;
+        let rows = tx.query_all_raw(self.scope.event_statement(select, Uuid::nil(), [])).await?;
+        for (repair_id, original) in rows.decode::<(Uuid, serde_json::Value)>()? {
+            if original == subject {
+                tx.execute_raw(dialect.statement(update, [dialect.uuid(repair_id), ERASED_TEXT.into()])).await?;
             }
         }
         Ok(())

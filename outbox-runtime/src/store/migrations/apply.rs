@@ -13,8 +13,8 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 use super::{MAX_LANES, Revisions, Schema, script};
 use crate::{
     db::{
-        Decode as _, Dialect, FromRow as _, Row as _, SpawnOnDrop, StoreError, TransactionGuard, TxError, begin,
-        mysql_number, read_committed,
+        Decode as _, Dialect, FromRow as _, SpawnOnDrop, StoreError, TransactionGuard, TxError, begin, mysql_number,
+        read_committed,
     },
     event::DuplicateEventError,
     fault::{FaultPoint, reach},
@@ -262,13 +262,11 @@ impl Session {
                  FROM sqlite_master WHERE type <> 'trigger'"
             }
         };
-        let mut marks = HashMap::new();
-        for row in self.tx.query_all_raw(self.dialect.statement(sql, [])).await? {
-            marks.insert(row.get::<String>("name")?, row.get::<i32>("marked")? == 1);
-        }
+        let rows = self.tx.query_all_raw(self.dialect.statement(sql, [])).await?;
+        let marks: HashMap<String, i32> = rows.decode()?.into_iter().collect();
         // Objects are dropped in this order. A trigger may depend on a function.
         let names = schema.views().iter().chain(schema.tables()).chain(schema.functions());
-        Ok(names.filter_map(|&name| Some(Object { name, is_marked: *marks.get(name)? })).collect())
+        Ok(names.filter_map(|&name| Some(Object { name, is_marked: *marks.get(name)? == 1 })).collect())
     }
 
     /// Returns the recorded revisions, or `None` if the meta table is missing or unrelated, or is empty on MySQL.
@@ -283,13 +281,8 @@ impl Session {
             Dialect::Sqlite => "SELECT 1 FROM pragma_table_info($1) WHERE name = 'only_row'",
         };
         let table = schema.meta_table();
-        if self
-            .tx
-            .query_all_raw(self.dialect.statement(sql, [table.into()]))
-            .await
-            .map_err(StoreError::from)?
-            .is_empty()
-        {
+        let has_column = self.dialect.statement(sql, [table.into()]);
+        if self.tx.query_all_raw(has_column).await.map_err(StoreError::from)?.is_empty() {
             return Ok(None);
         }
         let select = self.dialect.statement(format!("SELECT {} FROM {table}", Revisions::COLUMNS), []);

@@ -74,7 +74,8 @@ impl Revisions {
 }
 
 /// A set of tables that is migrated and versioned as a unit. A database may contain either or both.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum Schema {
     /// The tables that producers and relays use.
@@ -88,10 +89,7 @@ impl Schema {
 
     /// Returns `outbox` or `inbox`.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Outbox => "outbox",
-            Self::Inbox => "inbox",
-        }
+        self.into()
     }
 
     pub(crate) fn tables(self) -> &'static [&'static str] {

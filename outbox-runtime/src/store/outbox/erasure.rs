@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::{producer::lock_sequence, repair::audit_entry, timers::Owner};
 use crate::{
-    db::{ConnectionRef, Decode as _, Dialect, Row as _, StoreError, autocommit},
+    db::{ConnectionRef, Decode as _, Dialect, FromRow, Row as _, StoreError, autocommit},
     event::{
         ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SKIPPED_EVENT, TENANT_HEADER, cleared_fields,
         erase_headers, erase_original, is_shared_sequence, with_tenant_prefix,
@@ -96,6 +96,22 @@ impl Payloads<'_> {
     }
 }
 
+/// An event in the log, and its repair. JSON is read as text, because it may be corrupt.
+#[derive(FromRow)]
+struct EventRow {
+    event_id: Uuid,
+    aggregate_type: String,
+    aggregate_sequence: i64,
+    event_type: String,
+    schema_version: u16,
+    payload: String,
+    headers: String,
+    /// The kind of the repair.
+    kind: Option<String>,
+    repaired_version: Option<u16>,
+    repaired: Option<String>,
+}
+
 /// The result of [`AggregateErasure::run`].
 pub(crate) struct Cleared {
     /// The payload of the marker, which the caller must append. `None` if its number could belong to an event of
@@ -127,7 +143,7 @@ impl AggregateErasure<'_> {
     /// Locks the sequence, clears the tables and adds the changes to `report`.
     pub(crate) async fn run(&self, marker: Erased, report: &mut Erasure) -> Result<Cleared, EraseFailure> {
         // Do not create the sequence, which may exist in another outbox.
-        let sequence = lock_sequence(&self.tx, self.sequence_name, self.sequence_id()).await?;
+        let sequence = lock_sequence(&self.tx, self.sequence_name, &self.sequence_id).await?;
         report.is_known |= sequence.is_some() && !is_shared_sequence(self.sequence_name);
         let mut payloads = Payloads { marker, report };
         let mut names = BTreeSet::from([self.aggregate_type.to_owned(), self.sequence_name.to_owned()]);
@@ -135,23 +151,21 @@ impl AggregateErasure<'_> {
         loop {
             let rows = Box::pin(self.lock_page(after)).await?;
             for row in &rows {
-                after = row.get("aggregate_sequence")?;
-                let headers = serde_json::from_str::<Headers>(&row.get::<String>("headers")?);
-                if let Ok(headers) = headers
-                    && self.is_other_tenant(&headers)
+                after = row.aggregate_sequence;
+                if let Ok(headers) = serde_json::from_str::<Headers>(&row.headers)
+                    && headers.get(TENANT_HEADER) != self.tenant.as_ref()
                 {
                     if !is_shared_sequence(self.sequence_name) {
-                        return Err(Self::collision(row)?);
+                        return Err(Self::collision(row));
                     }
                     if !headers.contains_key(TENANT_HEADER) {
                         last_without_tenant = after;
                     }
                     continue;
                 }
-                names.insert(row.get("aggregate_type")?);
-                let event_id = row.get("event_id")?;
-                Box::pin(self.erase_event(event_id, row, &mut payloads)).await?;
-                self.erase_hold(event_id).await?;
+                names.insert(row.aggregate_type.clone());
+                Box::pin(self.erase_event(row, &mut payloads)).await?;
+                self.erase_hold(row.event_id).await?;
                 payloads.report.events += 1;
             }
             if rows.len() < PAGE_ROWS {
@@ -188,7 +202,7 @@ impl AggregateErasure<'_> {
 
     /// Adds the audit entry of the erasure, with the number of its marker or else of the sequence's last event.
     pub(crate) async fn record(&self, marker: Uuid, actor: &str, reason: &str, report: &Erasure) -> Result<(), DbErr> {
-        let last = lock_sequence(&self.tx, self.sequence_name, self.sequence_id()).await?.map(|row| row.last_sequence);
+        let last = lock_sequence(&self.tx, self.sequence_name, &self.sequence_id).await?.map(|row| row.last_sequence);
         let entry = audit_entry(self.dialect, marker, ["erase", actor, reason])
             .value("aggregate_type", self.aggregate_type)
             .value("aggregate_id", &self.aggregate_id)
@@ -203,37 +217,25 @@ impl AggregateErasure<'_> {
         ConnectionTrait::execute_raw(&self.tx, entry).await.map(drop)
     }
 
-    fn sequence_id(&self) -> &str {
-        &self.sequence_id
-    }
-
-    fn is_other_tenant(&self, headers: &Headers) -> bool {
-        headers.get(TENANT_HEADER) != self.tenant.as_ref()
-    }
-
     /// Returns the error for another tenant's event in the aggregate's own sequence. Skipping the event would not
     /// protect it, because consumers apply a marker to the whole sequence.
-    fn collision(row: &QueryResult) -> Result<EraseFailure, DbErr> {
-        Ok(EraseFailure::Event {
-            event_id: row.get("event_id")?,
-            event_type: row.get("event_type")?,
-            schema_version: row.get("schema_version")?,
-            problem: "it belongs to another tenant, or to none, and its aggregate has the same sequence ID; check the \
-                      ID and the tenant"
-                .into(),
-        })
+    fn collision(row: &EventRow) -> EraseFailure {
+        let problem = "it belongs to another tenant, or to none, and its aggregate has the same sequence ID; check the \
+                       ID and the tenant";
+        let EventRow { event_id, schema_version, .. } = *row;
+        EraseFailure::Event { event_id, event_type: row.event_type.clone(), schema_version, problem: problem.into() }
     }
 
     /// Returns the next events, for which relays store no more errors until the transaction ends. See [`try_exclude`].
-    async fn lock_page(&self, after: i64) -> Result<Vec<QueryResult>, DbErr> {
+    async fn lock_page(&self, after: i64) -> Result<Vec<EventRow>, DbErr> {
         match self.dialect {
             Dialect::Postgres => {
                 let sql = format!("SELECT 1 FROM pg_advisory_xact_lock({POSTGRES_LOCK})");
-                self.query(&sql, vec![self.sequence_name.into(), self.sequence_id().into()]).await?;
+                self.query(&sql, vec![self.sequence_name.into(), (&self.sequence_id).into()]).await?;
             }
             // Locking the range would also lock events of other aggregates.
             Dialect::MySql => {
-                let ids = self.log_page(after).await?.decode::<Uuid>()?;
+                let ids: Vec<_> = self.log_page(after).await?.iter().map(|row| row.event_id).collect();
                 let sql = format!("{} /*M! FOR UPDATE */ /*!80001 FOR UPDATE OF e */", select_mysql_events());
                 self.query(&sql, vec![self.dialect.uuids(&ids)]).await?;
             }
@@ -242,8 +244,8 @@ impl AggregateErasure<'_> {
         self.log_page(after).await
     }
 
-    async fn log_page(&self, after: i64) -> Result<Vec<QueryResult>, DbErr> {
-        let mut values: Vec<Value> = vec![self.sequence_name.into(), self.sequence_id().into(), after.into()];
+    async fn log_page(&self, after: i64) -> Result<Vec<EventRow>, DbErr> {
+        let mut values: Vec<Value> = vec![self.sequence_name.into(), (&self.sequence_id).into(), after.into()];
         let filter = if is_shared_sequence(self.sequence_name) {
             values.extend([Value::from(self.aggregate_type), Value::from(self.aggregate_id.as_str())]);
             "AND e.aggregate_type = $4 AND e.aggregate_id = $5"
@@ -264,30 +266,24 @@ impl AggregateErasure<'_> {
              ORDER BY e.aggregate_sequence LIMIT {PAGE_ROWS} {lock}",
             Erased::TYPE
         );
-        self.query(&sql, values).await
+        self.query(&sql, values).await?.decode()
     }
 
-    async fn erase_event(
-        &self,
-        event_id: Uuid,
-        row: &QueryResult,
-        payloads: &mut Payloads<'_>,
-    ) -> Result<(), EraseFailure> {
-        let id = self.dialect.uuid(event_id);
-        let (event_type, version): (String, u16) = (row.get("event_type")?, row.get("schema_version")?);
-        let original = parse(row.get("payload")?);
-        let stored = serde_json::from_str::<Headers>(&row.get::<String>("headers")?).ok();
+    async fn erase_event(&self, row: &EventRow, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
+        let EventRow { event_id, ref event_type, schema_version, .. } = *row;
+        let (id, original) = (self.dialect.uuid(event_id), parse(&row.payload));
+        let stored = serde_json::from_str::<Headers>(&row.headers).ok();
         let old_headers = stored.clone().unwrap_or_default();
-        let event = payloads.erase(event_id, &event_type, version, &original, &old_headers)?;
+        let event = payloads.erase(event_id, event_type, schema_version, &original, &old_headers)?;
         let (has_new_payload, mut headers) = (event.payload != original, event.context.headers);
         if has_new_payload {
             let sql = "UPDATE outbox_events SET payload = $2 WHERE event_id = $1";
             self.execute(sql, vec![id.clone(), event.payload.into()]).await?;
         }
-        if let Some(kind) = row.get::<Option<String>>("kind")? {
+        if let Some(kind) = &row.kind {
             let repaired_type = if kind == "skip" { SKIPPED_EVENT } else { event_type.as_str() };
-            let repaired_version = row.get::<Option<u16>>("repaired_version")?.unwrap_or(version);
-            let mut repaired = row.get::<Option<String>>("repaired")?.map(parse);
+            let repaired_version = row.repaired_version.unwrap_or(schema_version);
+            let mut repaired = row.repaired.as_deref().map(parse);
             if let Some(payload) = &mut repaired {
                 let erased = payloads.erase(event_id, repaired_type, repaired_version, payload, &old_headers)?;
                 // Consumers receive this payload, so it decides whether the event counts as erased.
@@ -330,7 +326,7 @@ impl AggregateErasure<'_> {
                 let text = |column| row.get::<String>(column);
                 let (id, version) = (row.get("timer_id")?, row.get("schema_version")?);
                 let headers: Headers = serde_json::from_str(&text("headers")?).unwrap_or_else(|_| tenant.clone());
-                let event = payloads.erase(id, &text("event_type")?, version, &parse(text("payload")?), &headers)?;
+                let event = payloads.erase(id, &text("event_type")?, version, &parse(&text("payload")?), &headers)?;
                 let (payload, headers) = (event.payload, event.context.headers);
                 let values =
                     [text("name")?.into(), self.dialect.uuid(Uuid::now_v7()), payload.into(), json!(headers).into()];
@@ -345,7 +341,7 @@ impl AggregateErasure<'_> {
     async fn erase_hold(&self, event_id: Uuid) -> Result<(), DbErr> {
         let sql = "UPDATE outbox_holds SET last_error = $4, error_group = $5
                    WHERE sequence_name = $1 AND sequence_id = $2 AND event_id = $3 AND last_error IS NOT NULL";
-        let (name, id, event_id) = (self.sequence_name, self.sequence_id(), self.dialect.uuid(event_id));
+        let (name, id, event_id) = (self.sequence_name, &self.sequence_id, self.dialect.uuid(event_id));
         let group = error_group(ERASED_TEXT);
         self.execute(sql, vec![name.into(), id.into(), event_id, ERASED_TEXT.into(), group.into()]).await
     }
@@ -411,8 +407,8 @@ fn select_mysql_events() -> String {
 }
 
 /// Returns corrupt JSON as a string, which is then erased as a whole.
-fn parse(text: String) -> serde_json::Value {
-    serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text))
+fn parse(text: &str) -> serde_json::Value {
+    serde_json::from_str(text).unwrap_or_else(|_| text.into())
 }
 
 /// An erasure in the audit log.

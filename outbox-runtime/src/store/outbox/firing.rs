@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::append::{NewEvent, append, intern};
 use crate::db::{
-    Decode as _, Dialect, Row as _, StoreError, TransactionGuard, TxError,
+    Decode as _, Dialect, FromRow, Row as _, StoreError, TransactionGuard, TxError,
     autocommit::{self, POSTGRES_SETTINGS, Plan},
     begin,
     dialect::{json_list, millis, mysql::BINARY},
@@ -29,12 +29,15 @@ const QUERY_TIMEOUT: u16 = 3024;
 /// A sequence's name and ID.
 pub(crate) type Sequence = (String, String);
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, FromRow)]
 pub(crate) struct DueTimer {
     pub(crate) timer_id: Uuid,
+    /// The first two columns.
+    #[row(try_with = Sequence::from_row)]
     pub(crate) sequence: Sequence,
     pub(crate) event_type: String,
     fire_at: DateTime<Utc>,
+    size_bytes: i64,
 }
 
 /// What [`fire`] does about a sequence that another transaction has locked.
@@ -66,19 +69,14 @@ pub(crate) async fn due(
     let filter = if sequence.is_some() { "AND sequence_name = $3 AND sequence_id = $4" } else { "" };
     // The subquery lets PostgreSQL use the clock as a bound of the index.
     let sql = format!(
-        "SELECT timer_id, fire_at, sequence_name, sequence_id, event_type, size_bytes FROM outbox_timers
+        "SELECT sequence_name, sequence_id, timer_id, fire_at, event_type, size_bytes FROM outbox_timers
          WHERE fire_at <= (SELECT {}) AND {range} {filter} ORDER BY fire_at, timer_id LIMIT {PAGE_ROWS}",
         dialect.now()
     );
     let (mut page, mut bytes) = (Vec::new(), 0);
-    for row in autocommit::query_all(Plan::Custom(db), || dialect.statement(&sql, values.clone())).await? {
-        page.push(DueTimer {
-            timer_id: row.get("timer_id")?,
-            sequence: (row.get("sequence_name")?, row.get("sequence_id")?),
-            event_type: row.get("event_type")?,
-            fire_at: row.get("fire_at")?,
-        });
-        bytes += row.get::<i64>("size_bytes")?;
+    for timer in autocommit::fetch_all::<DueTimer>(Plan::Custom(db), &dialect.statement(sql, values)).await? {
+        bytes += timer.size_bytes;
+        page.push(timer);
         if bytes >= PAGE_BYTES || page.len() == PAGE_ROWS {
             return Ok((page, false));
         }

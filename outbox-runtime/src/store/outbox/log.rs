@@ -1,6 +1,6 @@
 //! Read-only queries on the event log and the publication state of its events.
 
-use std::{collections::BTreeSet, fmt, ops::RangeInclusive};
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{
@@ -33,7 +33,7 @@ pub(crate) async fn is_pending(db: &DatabaseConnection, event_id: Uuid) -> Resul
 }
 
 /// The state of an event in the log.
-#[derive(Clone, Debug, PartialEq, Eq, strum::AsRefStr, strum::EnumString)]
+#[derive(Clone, Debug, PartialEq, Eq, strum::AsRefStr, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum EventState {
@@ -57,12 +57,6 @@ pub enum EventState {
 impl Column for EventState {
     fn read(row: &QueryResult, index: impl ColIdx) -> Result<Self, TryGetError> {
         Ok(Self::from(String::read(row, index)?.as_str()))
-    }
-}
-
-impl fmt::Display for EventState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_ref())
     }
 }
 

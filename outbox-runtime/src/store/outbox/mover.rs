@@ -124,11 +124,9 @@ impl Mover {
         let sql = format!(
             "SELECT event_id, position FROM outbox_pending {index} WHERE position >= $1 ORDER BY 2 LIMIT {MAX_EVENTS}"
         );
-        let rows = autocommit::query_all(db, || dialect.statement(&sql, [self.floor.into()])).await?;
-        if let Some(row) = rows.last() {
-            self.highest = row.get(1)?;
-        }
-        Ok(rows.decode()?)
+        let rows: Vec<(Uuid, i64)> = autocommit::fetch_all(db, &dialect.statement(sql, [self.floor.into()])).await?;
+        self.highest = rows.last().map_or(self.highest, |(_, position)| *position);
+        Ok(rows.into_iter().map(|(event_id, _)| event_id).collect())
     }
 
     /// On MySQL, skips the queue up to its first row, which may be uncommitted. A row is inserted after its position is

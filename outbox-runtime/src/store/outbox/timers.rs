@@ -25,7 +25,7 @@ const TOUCH_SEQUENCE: &str =
     "last_sequence = outbox_sequences.last_sequence + CASE WHEN outbox_sequences.moved_after IS NULL THEN 0 ELSE 1 END";
 
 /// A saved timer that has not fired.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Timer {
     /// Identifies the timer until it is scheduled again. Its event gets another ID.
@@ -37,6 +37,7 @@ pub struct Timer {
     /// The aggregate's ID.
     pub aggregate_id: String,
     /// The aggregate's [tenant](crate::aggregate::with_tenant).
+    #[row(try_with = tenant)]
     pub tenant: Option<String>,
     /// The type of the event that it will append.
     pub event_type: String,
@@ -44,24 +45,14 @@ pub struct Timer {
     pub due_at: DateTime<Utc>,
     /// Why the last attempt to append its event failed. This may quote the payload, so only
     /// [`admin::timers`](crate::admin::timers) sets it.
+    #[row("last_error")]
     pub error: Option<String>,
 }
 
-impl FromRow for Timer {
-    fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
-        let (key, aggregate_id): (String, String) = (row.get("aggregate_key")?, row.get("aggregate_id")?);
-        let prefix = key.strip_suffix(&format!("/{aggregate_id}"));
-        Ok(Self {
-            timer_id: row.get("timer_id")?,
-            name: row.get("name")?,
-            aggregate_type: row.get("aggregate_type")?,
-            tenant: prefix.map(|tenant| tenant.replace("~1", "/").replace("~0", "~")),
-            aggregate_id,
-            event_type: row.get("event_type")?,
-            due_at: row.get("due_at")?,
-            error: row.get("last_error")?,
-        })
-    }
+fn tenant(row: &QueryResult) -> Result<Option<String>, DbErr> {
+    let (key, aggregate_id): (String, String) = (row.get("aggregate_key")?, row.get("aggregate_id")?);
+    let prefix = key.strip_suffix(&format!("/{aggregate_id}"));
+    Ok(prefix.map(|tenant| tenant.replace("~1", "/").replace("~0", "~")))
 }
 
 /// The aggregate that a timer belongs to.
@@ -194,18 +185,14 @@ pub(crate) async fn list(
     let dialect = Dialect::of(db)?;
     let filter = if aggregate_id.is_some() { "WHERE aggregate_id = $2" } else { "" };
     let values = [i64::from(limit).into()].into_iter().chain(aggregate_id.map(Value::from));
-    let select = dialect.statement(
-        format!("{SELECT}, last_error FROM outbox_timers {filter} ORDER BY fire_at, timer_id LIMIT $1"),
-        values,
-    );
-    autocommit::fetch_all(db, &select).await
+    let sql = format!("{SELECT}, last_error FROM outbox_timers {filter} ORDER BY fire_at, timer_id LIMIT $1");
+    autocommit::fetch_all(db, &dialect.statement(sql, values)).await
 }
 
 pub(crate) async fn find(db: &DatabaseConnection, timer_id: Uuid) -> Result<Option<Timer>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let select = dialect
-        .statement(format!("{SELECT}, last_error FROM outbox_timers WHERE timer_id = $1"), [dialect.uuid(timer_id)]);
-    autocommit::fetch_optional(db, &select).await
+    let sql = format!("{SELECT}, last_error FROM outbox_timers WHERE timer_id = $1");
+    autocommit::fetch_optional(db, &dialect.statement(sql, [dialect.uuid(timer_id)])).await
 }
 
 /// An operator's change to a timer.

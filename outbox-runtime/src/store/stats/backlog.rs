@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use super::query::{fetch_one, millis_since};
+use super::query::{fetch_one, millis_since, skip_if_empty};
 use crate::{
     db::{
         Dialect, Row as _, StoreError,
@@ -63,7 +63,7 @@ pub(crate) async fn measure(db: &DatabaseConnection) -> Result<Backlog, StoreErr
     // A stale estimate may be lower than the number of rows just counted.
     let pending = if is_complete { counted } else { estimate_pending(db, dialect).await?.max(counted) };
     let oldest_ready = ready_age(db, dialect).await?;
-    let (parked, quarantined) = count_holds(db).await?;
+    let (parked, quarantined) = count_holds(db, dialect).await?;
     Ok(Backlog {
         pending,
         is_estimated: !is_complete && dialect != Dialect::Sqlite,
@@ -153,11 +153,10 @@ async fn parked_age(db: &DatabaseConnection, dialect: Dialect) -> Result<Option<
 }
 
 /// Counts all holds, and the quarantined ones.
-async fn count_holds(db: &DatabaseConnection) -> Result<(u64, u64), StoreError> {
-    // PostgreSQL never shrinks the table. EXISTS can use an index, which avoids scanning it while it is empty.
-    let sql = "SELECT count(*) AS held, count(CASE WHEN state = 'quarantined' THEN 1 END) AS quarantined
-               FROM outbox_holds WHERE (SELECT EXISTS (SELECT 1 FROM outbox_holds))";
-    fetch_one(db, sql, &[]).await
+async fn count_holds(db: &DatabaseConnection, dialect: Dialect) -> Result<(u64, u64), StoreError> {
+    let guard = skip_if_empty(dialect, "outbox_holds");
+    let sql = format!("SELECT count(*), count(CASE WHEN state = 'quarantined' THEN 1 END) FROM outbox_holds {guard}");
+    fetch_one(db, &sql, &[]).await
 }
 
 async fn count_overdue_timers(db: &DatabaseConnection, dialect: Dialect) -> Result<u64, StoreError> {

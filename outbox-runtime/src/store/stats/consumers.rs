@@ -130,7 +130,7 @@ fn add_instance(consumer: &mut ConsumerHealth, row: &QueryResult) -> Result<(), 
     consumer.has_lost_messages |= age("loss_ms")?.is_some_and(|loss| loss < INCIDENT_RETENTION);
 
     let silence = age("heartbeat_ms")?.unwrap_or_default();
-    let state = ConsumerState::parse(&row.get::<String>("state")?);
+    let state: ConsumerState = row.get("state")?;
     let (problem, since_start) = (row.get::<Option<String>>("problem")?, age("started_ms")?.unwrap_or_default());
     if state == ConsumerState::Stopped || silence >= HEARTBEAT_TIMEOUT {
         // A supervisor that keeps restarting a failing consumer must not hide that it has stopped.

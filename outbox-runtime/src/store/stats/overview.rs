@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use super::query::{fetch, fetch_one, millis_since};
+use super::query::{fetch, fetch_one, millis_since, skip_if_empty};
 use crate::{
     db::{Dialect, FromRow, StoreError},
     store::quarantined::Reason,
@@ -124,29 +124,17 @@ pub struct ParkedCount {
 pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedCount>, StoreError> {
     let dialect = Dialect::of(db)?;
     let select = "SELECT consumer_name, reason, since FROM";
-    let samples = match dialect {
-        // The table never shrinks. EXISTS can use an index, which avoids scanning it while it is empty.
-        Dialect::Postgres => format!(
-            "({select} consumer_parked WHERE reason <> 'behind_parked' LIMIT $1)
-             UNION ALL
-             ({select} (
-                 {select} consumer_parked WHERE (SELECT EXISTS (SELECT 1 FROM consumer_parked)) LIMIT $1) first_rows
-               WHERE reason = 'behind_parked')"
-        ),
+    let is_head = if dialect == Dialect::MySql {
         // MySQL has no partial indexes. Listing the reasons lets it use `consumer_parked_heads`.
-        Dialect::MySql => format!(
-            "({select} consumer_parked
-               WHERE reason IN ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'sequence_conflict')
-               LIMIT $1)
-             UNION ALL
-             ({select} ({select} consumer_parked LIMIT $1) first_rows WHERE reason = 'behind_parked')"
-        ),
-        Dialect::Sqlite => format!(
-            "{select} ({select} consumer_parked WHERE reason <> 'behind_parked' LIMIT $1)
-             UNION ALL
-             {select} ({select} consumer_parked LIMIT $1) WHERE reason = 'behind_parked'"
-        ),
+        "reason IN ('newer_version', 'gap', 'failing', 'unavailable', 'quarantined', 'sequence_conflict')"
+    } else {
+        "reason <> 'behind_parked'"
     };
+    let guard = skip_if_empty(dialect, "consumer_parked");
+    let samples = format!(
+        "{select} ({select} consumer_parked WHERE {is_head} LIMIT $1) heads
+         UNION ALL {select} ({select} consumer_parked {guard} LIMIT $1) first_rows WHERE reason = 'behind_parked'"
+    );
     let age = millis_since(dialect, "min(since)");
     let sql = format!(
         "SELECT consumer_name AS consumer, NULLIF(reason, 'behind_parked') AS reason, count(*) AS events, {age} AS oldest

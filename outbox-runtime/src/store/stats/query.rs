@@ -32,3 +32,9 @@ pub(super) fn millis_since(dialect: Dialect, start: &str) -> String {
         Dialect::Sqlite => format!("({now} - {start}) / 1000"),
     }
 }
+
+/// Returns a `WHERE` clause that avoids the scan of an empty `table`, which never shrinks on PostgreSQL. `EXISTS` can
+/// use an index.
+pub(super) fn skip_if_empty(dialect: Dialect, table: &str) -> String {
+    if dialect == Dialect::Postgres { format!("WHERE (SELECT EXISTS (SELECT 1 FROM {table}))") } else { String::new() }
+}

@@ -65,21 +65,15 @@ pub(crate) async fn last_numbers(
     ids: &[Numbered],
 ) -> Result<Vec<Option<i64>>, StoreError> {
     let join = "outbox_sequences s ON s.sequence_name = $1 AND s.sequence_id = j.k";
-    let found = look_up(db, name, ids, "s.producer_id, s.last_sequence", join, |row| {
-        Ok((row.get::<String>("producer_id")?, row.get::<i64>("last_sequence")?))
-    })
-    .await?;
-    Ok(of_producer(found, producer_id))
-}
-
-/// Discards the rows of other producers, which may use the same names and IDs.
-fn of_producer<T>(rows: Vec<Option<(String, T)>>, producer_id: &str) -> Vec<Option<T>> {
-    rows.into_iter().map(|row| row.and_then(|(id, value)| (id == producer_id).then_some(value))).collect()
+    let found = look_up::<(String, i64)>(db, name, ids, "s.producer_id, s.last_sequence", join).await?;
+    // Other producers may use the same names and IDs.
+    Ok(found.into_iter().map(|row| row.and_then(|(id, last)| (id == producer_id).then_some(last))).collect())
 }
 
 /// An event in the log.
 #[derive(Clone, Debug, Default, FromRow)]
 pub(crate) struct Logged {
+    pub(crate) producer_id: String,
     pub(crate) event_id: Uuid,
     pub(crate) event_type: String,
     pub(crate) occurred_at: DateTime<Utc>,
@@ -100,31 +94,24 @@ pub(crate) async fn logged(
           AS published_at,
         (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NOT NULL AS is_pending";
     let join = "outbox_events e ON e.sequence_name = $1 AND e.sequence_id = j.k AND e.aggregate_sequence = j.s";
-    let found =
-        look_up(db, name, events, columns, join, |row| Ok((row.get::<String>("producer_id")?, Logged::from_row(row)?)))
-            .await?;
-    Ok(of_producer(found, producer_id))
+    let found = look_up::<Logged>(db, name, events, columns, join).await?;
+    Ok(found.into_iter().map(|event| event.filter(|event| event.producer_id == producer_id)).collect())
 }
 
 /// An event's place in its sequence. Sorts in the order in which events must be applied.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, FromRow)]
 pub(crate) struct Located {
+    #[row(try_with = ordering_key)]
     pub(crate) key: String,
+    #[row("aggregate_sequence")]
     pub(crate) sequence: i64,
     pub(crate) event_id: Uuid,
     pub(crate) recorded_at: DateTime<Utc>,
 }
 
-impl FromRow for Located {
-    fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
-        let (producer_id, name, id) = <(String, String, String)>::from_row(row)?;
-        Ok(Self {
-            key: format!("{producer_id}/{name}/{id}"),
-            sequence: row.get("aggregate_sequence")?,
-            event_id: row.get("event_id")?,
-            recorded_at: row.get("recorded_at")?,
-        })
-    }
+fn ordering_key(row: &QueryResult) -> Result<String, DbErr> {
+    let (producer_id, name, id) = <(String, String, String)>::from_row(row)?;
+    Ok(format!("{producer_id}/{name}/{id}"))
 }
 
 /// Returns the events among `ids` that are in the log.
@@ -259,10 +246,7 @@ pub(crate) async fn spans(
     keys: &[Numbered],
 ) -> Result<Vec<Option<(i64, i64)>>, StoreError> {
     let join = "consumer_positions c ON c.consumer_name = $1 AND c.ordering_key = j.k";
-    look_up(db, consumer, keys, "c.first_sequence, c.last_sequence", join, |row| {
-        Ok((row.get("first_sequence")?, row.get("last_sequence")?))
-    })
-    .await
+    look_up(db, consumer, keys, "c.first_sequence, c.last_sequence", join).await
 }
 
 /// Returns, for each event that is parked, whether it is late.
@@ -278,7 +262,7 @@ pub(crate) async fn parked(
         "consumer_parked q {hint}
          ON q.consumer_name = $1{collation} AND q.ordering_key = j.k AND q.aggregate_sequence = j.s"
     );
-    look_up(db, consumer, events, "q.late", &join, |row| row.get("late")).await
+    look_up(db, consumer, events, "q.late", &join).await
 }
 
 /// Returns the events among `ids` that are in the inbox.
@@ -299,21 +283,16 @@ pub(crate) async fn processed(
 
 async fn page(db: &DatabaseConnection, sql: String, values: Vec<Value>) -> Result<Vec<Numbered>, StoreError> {
     let statement = Dialect::of(db)?.statement(sql, values);
-    autocommit::query_map(Plan::Custom(db), || statement.clone(), decode_numbered).await
-}
-
-fn decode_numbered(row: &QueryResult) -> Result<Numbered, StoreError> {
-    Ok((row.get(0)?, row.get(1)?))
+    autocommit::query_map(Plan::Custom(db), || statement.clone(), |row| Ok(Numbered::from_row(row)?)).await
 }
 
 /// Joins `items`, as the columns `j.k` and `j.s`, with a table. Returns one result per item. `scope` is bound to `$1`.
-pub(super) async fn look_up<T: Clone>(
+pub(super) async fn look_up<T: FromRow + Clone>(
     db: &DatabaseConnection,
     scope: &str,
     items: &[Numbered],
     columns: &str,
     join: &str,
-    decode: impl Fn(&QueryResult) -> Result<T, DbErr>,
 ) -> Result<Vec<Option<T>>, StoreError> {
     if items.is_empty() {
         return Ok(Vec::new());
@@ -330,14 +309,14 @@ pub(super) async fn look_up<T: Clone>(
         }
     };
     let list = json_list(items.iter().enumerate().map(|(n, (k, s))| json!({ "n": n, "k": k, "s": s })));
-    let sql = format!("SELECT j.n, {columns} FROM {table} {} {join}", dialect.ordered_join());
+    let sql = format!("SELECT {columns}, j.n FROM {table} {} {join}", dialect.ordered_join());
     let statement = dialect.statement(sql, [scope.into(), list]);
     let rows = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
     let mut found = vec![None; items.len()];
     for row in &rows {
-        let index: i64 = row.get(0)?;
+        let index: i64 = row.get("n")?;
         if let Some(slot) = usize::try_from(index).ok().and_then(|index| found.get_mut(index)) {
-            *slot = Some(decode(row)?);
+            *slot = Some(T::from_row(row)?);
         }
     }
     Ok(found)
