@@ -328,7 +328,6 @@ groups:
           summary: Slot {{ $labels.slot }} of {{ $labels.database }} has no reader
           runbook_url: http://localhost:3000/runbooks.html#outboxslotinactive
 
-      # A relay replaces its own slot within seconds. Other slots need an operator.
       - alert: OutboxSlotLost
         expr: max without (instance, pod) (outbox_slot_lost) > 0
         for: 2m
