@@ -32,7 +32,7 @@ pub(crate) async fn run(arguments: &SampleArguments) -> Result<()> {
         let run_once = async |side| {
             let started = Instant::now();
             match side {
-                Side::Ours if only_backlog => drop(backlog(&db.conn).await?),
+                Side::Ours if only_backlog => backlog(&db.conn).await.map(drop)?,
                 Side::Ours => drop(sampler.sample().await?),
                 Side::Baseline => drop(db.conn.query_one_raw(count.clone()).await?),
             }

@@ -125,7 +125,7 @@ async fn cached_queue_positions_are_refused_at_startup(db: TestDb) {
     within(start()).await.unwrap().stop().await.unwrap();
 }
 
-#[databases(extended(mysql))]
+#[databases(extended(mariadb))]
 async fn relaxed_flushing_is_refused_at_startup(kind: Kind) {
     // The setting applies to the whole server.
     let server = DatabaseServer::start(kind).await;

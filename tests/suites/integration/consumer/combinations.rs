@@ -166,7 +166,7 @@ async fn request_with_a_swallowed_deadlock_is_stored_once_and_completely() {
 async fn batch_injects_no_outside_transaction_error_that_a_handler_can_ignore() {
     for size in [1_usize, 64] {
         let db = TestDb::new(Kind::Postgres).await;
-        fixtures::create_tables(&db).await;
+        crate::fixtures::create_tables(&db).await;
         let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
         let pool = db.conn.clone();
         let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(size).on(
