@@ -68,7 +68,8 @@ impl Sampler {
     pub async fn sample(&self) -> Result<(), StoreError> {
         let mut outcome = Outcome { sampler: self, has_failed: true };
         let result = quiet(self.sample_tables()).await;
-        outcome.record(result.is_err());
+        outcome.has_failed = result.is_err();
+        drop(outcome);
         result
     }
 
@@ -129,12 +130,6 @@ impl Sampler {
 struct Outcome<'a> {
     sampler: &'a Sampler,
     has_failed: bool,
-}
-
-impl Outcome<'_> {
-    fn record(&mut self, has_failed: bool) {
-        self.has_failed = has_failed;
-    }
 }
 
 impl Drop for Outcome<'_> {

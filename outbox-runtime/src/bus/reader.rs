@@ -242,7 +242,7 @@ impl Reader {
             self.poll_soon();
         }
         if poll.moved > 0 {
-            metrics::count_in(&self.label, metrics::PUBLISHED, poll.moved as u64);
+            metrics::count(&self.label, metrics::PUBLISHED, &[], poll.moved as u64);
         }
         self.last = poll.last;
         if !poll.has_more {

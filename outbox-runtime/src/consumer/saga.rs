@@ -136,7 +136,7 @@ impl SagaRunner {
                     let (saga, event_id) = (self.saga.name(), event.context.event_id);
                     let consumer = &*self.consumer;
                     tracing::debug!(consumer, saga, %event_id, reason, "event caused no saga transition");
-                    metrics::count_saga_ignored(&status.database(), saga, reason);
+                    metrics::count(&status.database(), metrics::SAGA_IGNORED, &[("saga", saga), ("reason", reason)], 1);
                     Ok(Handling::Skipped)
                 }
                 Err(Failure::Decode(DecodeError::OlderVersion { .. })) if self.skips_older_versions => {

@@ -341,7 +341,7 @@ impl StatusReporter {
             && !self.status.borrow().catching_up
         {
             let lag = metrics::elapsed_since(event.context.occurred_at);
-            metrics::record_consumer_lag(&self.database(), &self.consumer, lag);
+            metrics::record(&self.database(), metrics::CONSUMER_LAG_SECONDS, &[("consumer", self.consumer())], lag);
         }
         if let Outcome::Applied { info, .. } | Outcome::Parked { info, reason: ParkReason::Gap, .. } = outcome {
             let producers = &mut self.observed().producers;
@@ -357,7 +357,7 @@ impl StatusReporter {
     fn count(&self, status: &mut ConsumerStatus, outcome: &Outcome) {
         let count = |counter: &mut u64, metric| {
             *counter += 1;
-            metrics::count_consumer(&self.database(), &self.consumer, metric);
+            metrics::count(&self.database(), metric, &[("consumer", self.consumer())], 1);
         };
         if let Outcome::Applied { continuity, .. } | Outcome::Ignored { continuity, .. } = outcome
             && *continuity == Continuity::Joined
@@ -408,16 +408,18 @@ impl StatusReporter {
     }
 
     pub(super) fn record_effect(&self, state: EffectState) {
-        metrics::count_effect(&self.database(), &self.consumer, state.into_str());
+        let labels = [("consumer", self.consumer()), ("state", state.into_str())];
+        metrics::count(&self.database(), metrics::CONSUMER_EFFECTS, &labels, 1);
     }
 
     pub(super) fn record_handler(&self, event_type: &'static str, started_at: Instant) {
-        metrics::record_handler(&self.database(), &self.consumer, event_type, started_at.elapsed());
+        let labels = [("consumer", self.consumer()), ("event_type", event_type)];
+        metrics::record(&self.database(), metrics::HANDLER_DURATION_SECONDS, &labels, started_at.elapsed());
     }
 
     pub(super) fn record_cleanup(&self, rows: u64) {
         if rows > 0 {
-            metrics::count_in(&self.database(), metrics::CLEANED_INBOX, rows);
+            metrics::count(&self.database(), metrics::CLEANED_INBOX, &[], rows);
             self.status.send_modify(|status| status.cleaned += rows);
         }
     }
@@ -425,7 +427,7 @@ impl StatusReporter {
     pub(super) fn record_write_error(&self, ordering_key: &str, error: &StoreError) {
         self.status.send_modify(|status| status.write_errors += 1);
         self.record_error("the database rejected a write for an event; the log has the details");
-        metrics::count_consumer(&self.database(), &self.consumer, metrics::CONSUMER_WRITE_ERRORS);
+        metrics::count(&self.database(), metrics::CONSUMER_WRITE_ERRORS, &[("consumer", self.consumer())], 1);
         let error = chain(error);
         tracing::error!(
             consumer = &*self.consumer,

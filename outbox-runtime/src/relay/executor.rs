@@ -269,13 +269,10 @@ pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: D
     if result.is_err() {
         identity.invalidate();
     }
-    metrics::record_duration_in(database, metrics::PUBLISH_SECONDS, batch.started_at.elapsed());
+    metrics::record(database, metrics::PUBLISH_SECONDS, &[], batch.started_at.elapsed());
     for event in batch.events.iter().take(acknowledged) {
-        metrics::record_duration_in(
-            database,
-            metrics::PUBLISH_LAG_SECONDS,
-            metrics::elapsed_since(event.envelope.context.occurred_at),
-        );
+        let lag = metrics::elapsed_since(event.envelope.context.occurred_at);
+        metrics::record(database, metrics::PUBLISH_LAG_SECONDS, &[], lag);
     }
     if acknowledged > 0
         && let Err(error) = reach(FaultPoint::AfterAcknowledgement).await

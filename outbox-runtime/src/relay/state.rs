@@ -404,7 +404,7 @@ impl RelayState {
     fn on_claimed(&mut self, result: Result<Vec<Lease>, StoreError>, now: Instant) {
         self.status.database_unavailable = result.is_err() && self.leases.len() == 0;
         let Some(leases) = self.check_lease_result("claim lanes", result, now) else { return };
-        metrics::count_in(&self.config.database, metrics::CLAIMED_LANES, leases.len() as u64);
+        metrics::count(&self.config.database, metrics::CLAIMED_LANES, &[], leases.len() as u64);
         self.leases.on_claimed(&leases, now);
         for lease in leases {
             self.holds.add_lane(lease, now);
@@ -435,7 +435,7 @@ impl RelayState {
         if !is_owned && self.is_current(lease) {
             tracing::warn!(relay = %self.id, lane = lease.lane, "lease lost to another relay");
             self.status.lost_lanes += 1;
-            metrics::count_in(&self.config.database, metrics::LOST_LANES, 1);
+            metrics::count(&self.config.database, metrics::LOST_LANES, &[], 1);
             self.remove_lane(lease.lane);
         }
         is_owned
@@ -763,7 +763,7 @@ impl RelayState {
         error: &PublishError,
         now: Instant,
     ) {
-        metrics::count_in(&self.config.database, metrics::UNAVAILABLE, 1);
+        metrics::count(&self.config.database, metrics::UNAVAILABLE, &[], 1);
         let reason = match error {
             PublishError::Rejected { .. } => "consecutive rejections of different aggregates indicate an outage",
             PublishError::Unavailable { .. } => "the broker is unavailable",
@@ -818,7 +818,7 @@ impl RelayState {
         let (text, shown) = self.record_event_error(&format!("event {event_id} was rejected"), head, error);
         tracing::warn!(relay = %self.id, %event_id, attempt, error = shown, "event rejected; parking it");
         self.status.rejected += 1;
-        metrics::count_in(&self.config.database, metrics::REJECTED, 1);
+        metrics::count(&self.config.database, metrics::REJECTED, &[], 1);
         let decision = HoldDecision::after_rejection(&self.config.retries, attempt, error);
         self.hold(key, failed, decision, Some(text));
     }
@@ -853,7 +853,7 @@ impl RelayState {
             }
         }
         self.status.published += published;
-        metrics::count_in(&self.config.database, metrics::PUBLISHED, published);
+        metrics::count(&self.config.database, metrics::PUBLISHED, &[], published);
     }
 }
 
@@ -922,7 +922,7 @@ impl RelayState {
             self.scanner.invalidate(key);
             if hold.state == HoldState::Quarantined && !is_repaired {
                 self.status.quarantined += 1;
-                metrics::count_quarantined(&self.config.database, &event_type);
+                metrics::count(&self.config.database, metrics::QUARANTINED, &[("event_type", &event_type)], 1);
                 let error = redacted_error(Some(&event_type), &hold.error.unwrap_or_default());
                 tracing::error!(
                     relay = %self.id, %event_id, ?event_type, attempts = hold.attempts, ?error,

@@ -156,7 +156,7 @@ impl CleanupRunner {
             counted = report.deleted;
             // A consumer records its own metric.
             if self.is_log() {
-                metrics::count_in(&self.database, metrics::CLEANED, deleted);
+                metrics::count(&self.database, metrics::CLEANED, &[], deleted);
             }
             reporter.update(|status| {
                 status.deleted += deleted;
@@ -192,7 +192,7 @@ impl CleanupRunner {
         if self.is_log() {
             let message = format!("{context}: {error}");
             tracing::warn!(relay = %self.task.owner(), error = %message, "outbox cleanup failed; retrying later");
-            metrics::count_in(&self.database, metrics::CLEANUP_FAILURES, 1);
+            metrics::count(&self.database, metrics::CLEANUP_FAILURES, &[], 1);
             reporter.update(|status| status.last_error = Some(message.into()));
         } else {
             tracing::warn!(consumer = self.task.name(), error, "inbox cleanup failed; retrying later");

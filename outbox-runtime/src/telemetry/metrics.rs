@@ -78,8 +78,6 @@ define_metrics! {
     LOST_LANES: Counter("outbox_lost_lanes_total", ["database"]),
         "Lanes lost to another relay.";
 
-
-    /// Excludes events that are deleted as soon as they are acknowledged.
     CLEANED: Counter("outbox_cleaned_events_total", ["database"]),
         "Published events deleted from the log by cleanup.";
 
@@ -97,7 +95,6 @@ define_metrics! {
 
     CONSUMER_FAILURES: Counter("outbox_consumer_failed_attempts_total", ["database", "consumer"]),
         "Failed handler attempts.";
-
 
     CONSUMER_JOINED: Counter("outbox_consumer_mid_stream_joins_total", ["database", "consumer"]),
         "Aggregates that the consumer joined after their first event.";
@@ -263,71 +260,27 @@ pub fn describe() {
     }
 }
 
-pub(crate) fn count_in(database: &Arc<str>, name: &'static str, amount: u64) {
+/// The keys and values of a metric's labels other than `database`.
+type Labels<'a> = &'a [(&'static str, &'a str)];
+
+pub(crate) fn count(database: &Arc<str>, name: &'static str, labels: Labels<'_>, amount: u64) {
     #[cfg(feature = "metrics")]
-    ::metrics::counter!(name, "database" => Arc::clone(database)).increment(amount);
+    ::metrics::counter!(name, with_database(database, labels)).increment(amount);
     #[cfg(not(feature = "metrics"))]
-    let _ = (database, name, amount);
+    let _ = (database, name, labels, amount);
 }
 
-pub(crate) fn count_quarantined(database: &str, event_type: &str) {
+pub(crate) fn record(database: &Arc<str>, name: &'static str, labels: Labels<'_>, duration: Duration) {
     #[cfg(feature = "metrics")]
-    ::metrics::counter!(QUARANTINED, "database" => database.to_owned(), "event_type" => event_type.to_owned())
-        .increment(1);
+    ::metrics::histogram!(name, with_database(database, labels)).record(duration);
     #[cfg(not(feature = "metrics"))]
-    let _ = (database, event_type);
+    let _ = (database, name, labels, duration);
 }
 
-pub(crate) fn count_consumer(database: &Arc<str>, consumer: &Arc<str>, name: &'static str) {
-    #[cfg(feature = "metrics")]
-    ::metrics::counter!(name, "database" => Arc::clone(database), "consumer" => Arc::clone(consumer)).increment(1);
-    #[cfg(not(feature = "metrics"))]
-    let _ = (database, consumer, name);
-}
-
-pub(crate) fn count_effect(database: &Arc<str>, consumer: &Arc<str>, state: &'static str) {
-    #[cfg(feature = "metrics")]
-    ::metrics::counter!(
-        CONSUMER_EFFECTS,
-        "database" => Arc::clone(database), "consumer" => Arc::clone(consumer), "state" => state
-    )
-    .increment(1);
-    #[cfg(not(feature = "metrics"))]
-    let _ = (database, consumer, state);
-}
-
-pub(crate) fn count_saga_ignored(database: &Arc<str>, saga: &'static str, reason: &'static str) {
-    #[cfg(feature = "metrics")]
-    ::metrics::counter!(SAGA_IGNORED, "database" => Arc::clone(database), "saga" => saga, "reason" => reason)
-        .increment(1);
-    #[cfg(not(feature = "metrics"))]
-    let _ = (database, saga, reason);
-}
-
-pub(crate) fn record_duration_in(database: &Arc<str>, name: &'static str, duration: Duration) {
-    #[cfg(feature = "metrics")]
-    ::metrics::histogram!(name, "database" => Arc::clone(database)).record(duration);
-    #[cfg(not(feature = "metrics"))]
-    let _ = (database, name, duration);
-}
-
-pub(crate) fn record_consumer_lag(database: &Arc<str>, consumer: &Arc<str>, lag: Duration) {
-    #[cfg(feature = "metrics")]
-    ::metrics::histogram!(CONSUMER_LAG_SECONDS, "database" => Arc::clone(database), "consumer" => Arc::clone(consumer))
-        .record(lag);
-    #[cfg(not(feature = "metrics"))]
-    let _ = (database, consumer, lag);
-}
-
-pub(crate) fn record_handler(database: &Arc<str>, consumer: &Arc<str>, event_type: &'static str, duration: Duration) {
-    #[cfg(feature = "metrics")]
-    ::metrics::histogram!(
-        HANDLER_DURATION_SECONDS,
-        "database" => Arc::clone(database), "consumer" => Arc::clone(consumer), "event_type" => event_type
-    )
-    .record(duration);
-    #[cfg(not(feature = "metrics"))]
-    let _ = (database, consumer, event_type, duration);
+#[cfg(feature = "metrics")]
+fn with_database(database: &Arc<str>, labels: Labels<'_>) -> Vec<::metrics::Label> {
+    let others = labels.iter().map(|&(key, value)| ::metrics::Label::new(key, value.to_owned()));
+    std::iter::once(::metrics::Label::new("database", Arc::clone(database))).chain(others).collect()
 }
 
 /// Returns the time elapsed since `timestamp`, or zero if it is in the future because of clock skew.
