@@ -300,8 +300,8 @@ groups:
 
   - name: outbox-replication
     rules:
-      # The slot rules cover every logical slot of the database. This threshold is the one that `outbox doctor` uses, and
-      # 15 minutes allows for a bulk import. With Debezium, lower it to the WAL that the server writes in a few minutes.
+      # The slot rules cover Debezium's slot. This threshold is the one that `outbox doctor` uses, and 15 minutes allows
+      # for a bulk import. Lower it to the WAL that the server writes in a few minutes.
       - alert: OutboxSlotLags
         expr: max without (instance, pod) (outbox_slot_lag_bytes) > 2 ^ 30
         for: 15m

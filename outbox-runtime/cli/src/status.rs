@@ -35,19 +35,16 @@ pub(super) fn to_text(status: &Status) -> String {
         let timers = plural(status.backlog.overdue_timers, "timer is", "timers are");
         let _ = write!(text, "\n\n{timers} overdue; see `outbox timers list`.");
     }
-    if !status.slots.is_empty() {
+    if let Some(slot) = &status.debezium_slot {
         let mebibytes = |bytes: u64| format!("{} MiB", bytes >> 20);
-        let rows = status.slots.iter().map(|slot| {
-            let headroom = slot.headroom_bytes.map_or_else(|| "-".to_owned(), mebibytes);
-            vec![
-                slot.name.clone(),
-                slot.state.to_string(),
-                mebibytes(slot.lag_bytes),
-                mebibytes(slot.retained_bytes),
-                headroom,
-            ]
-        });
-        let _ = write!(text, "\n\n{}", table(&["SLOT", "STATE", "LAG", "RETAINED", "HEADROOM"], rows));
+        let row = vec![
+            slot.name.clone(),
+            slot.state.to_string(),
+            mebibytes(slot.lag_bytes),
+            mebibytes(slot.retained_bytes),
+            slot.headroom_bytes.map_or_else(|| "-".to_owned(), mebibytes),
+        ];
+        let _ = write!(text, "\n\n{}", table(&["SLOT", "STATE", "LAG", "RETAINED", "HEADROOM"], [row]));
     }
     if !status.consumers.is_empty() {
         let _ = write!(text, "\n\n{}", consumers::to_text(&status.consumers));
@@ -79,7 +76,7 @@ fn outbox_text(status: &Status) -> String {
     let ready = backlog.oldest_ready.filter(|ready| Some(*ready) < backlog.oldest);
     let ready = ready.map_or_else(String::new, |ready| format!(", oldest ready {}", format_age(ready)));
     let mut text = format!("pending    {about}{}{oldest}{ready}\n", plural(backlog.pending, "event", "events"));
-    if let Some(slot) = &status.debezium_slot {
+    if let Some(slot) = status.debezium_slot.as_ref().map(|slot| &slot.name) {
         let publisher = format!("publisher  Debezium, through slot `{slot}`; only the slot's lag shows its progress");
         if backlog.pending == 0 {
             return publisher;
@@ -138,9 +135,9 @@ pub(super) fn to_json(status: &Status) -> Value {
     let seconds = |age: std::time::Duration| age.as_secs_f64();
     json!({
         "producer_id": status.producer_id,
-        "debezium_slot": status.debezium_slot,
+        "debezium_slot": status.debezium_slot.as_ref().map(|slot| &slot.name),
         "uses_feed": status.uses_feed,
-        "slots": status.slots.iter().map(|slot| json!({
+        "slots": status.debezium_slot.iter().map(|slot| json!({
             "slot": slot.name, "state": slot.state.to_string(), "lag_bytes": slot.lag_bytes,
             "retained_bytes": slot.retained_bytes, "headroom_bytes": slot.headroom_bytes,
         })).collect::<Vec<_>>(),

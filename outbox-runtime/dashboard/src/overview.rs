@@ -104,7 +104,7 @@ pub(super) async fn show(
         div.charts { @for (title, throughput) in charts { (chart(title, throughput)) } }
         @if status.producer_id.is_some() && !status.uses_feed { h2 #relays { "Relays" } (relays(status)) }
         @if !consumers.is_empty() { h2 #consumers { "Consumers" } (consumer_table(status, consumers)) }
-        @if !status.slots.is_empty() { h2 #slots { "Replication slots" } (slots(status)) }
+        @if status.debezium_slot.is_some() { h2 #slots { "Replication slot" } (slots(status)) }
         h2 #checks { "Other checks" }
         (table(&["Result", "Check", "Details"], &html! {
             @for finding in others {
@@ -265,7 +265,7 @@ fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
 fn slots(status: &Status) -> Markup {
     let size = |bytes: u64| format!("{} MiB", number(bytes >> 20));
     let rows = html! {
-        @for slot in &status.slots {
+        @if let Some(slot) = &status.debezium_slot {
             tr {
                 td { code { (slot.name) } }
                 td { (badge(if slot.state == SlotState::Active { "good" } else { "problem" }, slot.state)) }

@@ -158,8 +158,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
                 findings.extend(check_relays(&status, &feed_state(db).await?));
             }
             findings.extend(check_timers(&status));
-            let is_debezium = |slot: &SlotInfo| status.debezium_slot.as_ref() == Some(&slot.name);
-            findings.extend(status.slots.iter().map(|slot| check_slot(slot, is_debezium(slot))));
+            findings.extend(status.debezium_slot.as_ref().map(check_slot));
             // The query fails on a standby.
             if has_outbox
                 && let Ok(Some(connector)) = debezium::connector_state(db).await
@@ -423,38 +422,27 @@ fn check_relay_error(relay: &RelayInfo) -> Option<Finding> {
     })
 }
 
-/// Only Debezium's slot affects publishing, but any slot can fill the server's disk.
-fn check_slot(slot: &SlotInfo, is_debezium: bool) -> Finding {
+fn check_slot(slot: &SlotInfo) -> Finding {
     let SlotInfo { name, state, lag_bytes, retained_bytes, .. } = slot;
     let (lag, retained) = (lag_bytes >> 20, retained_bytes >> 20);
     let found = format!("slot `{name}` is {state}, is {lag} MiB behind and retains {retained} MiB");
-    let severity = if is_debezium { Severity::Problem } else { Severity::Warning };
-    let catch_up = "check the slot's reader, and end long write transactions";
+    let catch_up = "check the connector, and end long write transactions";
     match state {
         SlotState::Lost | SlotState::Missing => {
-            let remedy = if is_debezium {
-                "drop the slot if it exists, and start the connector so that it takes a new snapshot. Cleanup is paused \
-                 until then"
-            } else {
-                "drop the slot with pg_drop_replication_slot and reinitialize its reader"
-            };
-            finding("slots", severity, format!("slot `{name}` is {state}"), remedy)
+            let remedy = "drop the slot if it exists, and start the connector so that it takes a new snapshot. Cleanup \
+                          is paused until then";
+            finding("slots", Severity::Problem, format!("slot `{name}` is {state}"), remedy)
         }
         _ if slot.retention_usage() > MAX_SLOT_RETENTION_USAGE => {
             let found = format!("{found}, which is {:.0}% of its limit", slot.retention_usage() * 100.0);
-            finding("slots", severity, found, &format!("{catch_up}, or raise max_slot_wal_keep_size"))
+            finding("slots", Severity::Problem, found, &format!("{catch_up}, or raise max_slot_wal_keep_size"))
         }
-        SlotState::Inactive if is_debezium => finding(
-            "slots",
-            severity,
-            found,
-            "start the connector, or wait for its snapshot. Cleanup is paused until then",
-        ),
         SlotState::Inactive => {
-            finding("slots", severity, found, "start the slot's reader, or drop the slot if it is unused")
+            let remedy = "start the connector, or wait for its snapshot. Cleanup is paused until then";
+            finding("slots", Severity::Problem, found, remedy)
         }
         SlotState::Active if *lag_bytes > MAX_SLOT_LAG_BYTES => finding("slots", Severity::Warning, found, catch_up),
-        SlotState::Active if is_debezium && slot.headroom_bytes.is_none() => {
+        SlotState::Active if slot.headroom_bytes.is_none() => {
             let remedy = "set max_slot_wal_keep_size, so that a connector outage cannot fill the disk";
             finding("slots", Severity::Note, format!("{found}, without a limit"), remedy)
         }

@@ -176,10 +176,9 @@ fn outbox_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
     for (state, parked) in [("retrying", backlog.retrying()), ("quarantined", backlog.quarantined)] {
         values.push(((names::PARKED_AGGREGATES, vec![("state", state.to_owned())]), to_f64(parked)));
     }
-    for slot in &status.slots {
+    if let Some(slot) = &status.debezium_slot {
         let gauges = [
             (names::SLOT_LAG_BYTES, to_f64(slot.lag_bytes)),
-            (names::SLOT_RETAINED_BYTES, to_f64(slot.retained_bytes)),
             (names::SLOT_RETENTION_USAGE, slot.retention_usage()),
             (names::SLOT_INACTIVE, f64::from(u8::from(slot.state == SlotState::Inactive))),
             (names::SLOT_LOST, f64::from(u8::from(matches!(slot.state, SlotState::Lost | SlotState::Missing)))),

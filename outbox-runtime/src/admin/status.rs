@@ -23,12 +23,10 @@ pub struct Status {
     /// The [producer ID](crate::admin::producer_id), or `None` if the database has only the inbox tables.
     pub producer_id: Option<String>,
     /// The connector's slot, if [Debezium](super::debezium) publishes the outbox. The backlog then excludes new events.
-    pub debezium_slot: Option<String>,
+    pub debezium_slot: Option<SlotInfo>,
     /// Whether the [database transport](crate::transport::DatabaseBus) has subscriptions and an open feed. No relay
     /// runs then, and the lanes are unused.
     pub uses_feed: bool,
-    /// The database's logical replication slots. Empty unless it has an outbox and is PostgreSQL.
-    pub slots: Vec<SlotInfo>,
     /// The size and age of the backlog.
     pub backlog: Backlog,
     /// Running and crashed relays. A starting relay removes those whose heartbeat expired over an hour ago.
@@ -85,9 +83,10 @@ pub(super) async fn read(db: &DatabaseConnection, has_table: impl Fn(&str) -> bo
     if has_table("outbox_pending") {
         status.backlog = measure(db).await?;
         status.producer_id = Some(producer::id(db).await?);
-        status.debezium_slot = debezium::slot(db).await?;
+        if let Some(name) = debezium::slot(db).await? {
+            status.debezium_slot = Some(slots::load(db, name).await?);
+        }
         status.uses_feed = feed_state(db).await?.is_in_use();
-        status.slots = slots::list(db, status.debezium_slot.as_deref()).await?;
         status.lanes = overview::lanes(db).await?;
         status.relays = overview::relays(db).await?;
     }

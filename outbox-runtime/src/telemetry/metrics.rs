@@ -220,12 +220,9 @@ define_metrics! {
     TABLE_BYTES: Gauge("outbox_table_bytes", ["database", "table"]),
         "Size of a table and its indexes.";
 
-    /// This and the other slot metrics cover every logical replication slot of a PostgreSQL database.
+    /// This and the other slot metrics describe Debezium's replication slot.
     SLOT_LAG_BYTES: Gauge("outbox_slot_lag_bytes", ["database", "slot"]),
         "Write-ahead log that the slot's reader has not confirmed.";
-
-    SLOT_RETAINED_BYTES: Gauge("outbox_slot_retained_bytes", ["database", "slot"]),
-        "Write-ahead log that the server keeps for the slot.";
 
     /// The slot is lost at the first checkpoint after this reaches 1. It is 0 if the limit is not set.
     SLOT_RETENTION_USAGE: Gauge("outbox_slot_retention_usage_ratio", ["database", "slot"]),
@@ -235,7 +232,7 @@ define_metrics! {
         "1 if no reader is connected to the slot, otherwise 0.";
 
     SLOT_LOST: Gauge("outbox_slot_lost", ["database", "slot"]),
-        "1 if the slot is invalid, or is Debezium's slot and does not exist, otherwise 0.";
+        "1 if the slot is invalid or does not exist, otherwise 0.";
 }
 
 /// Suggested bucket bounds for the histograms, in seconds, from one millisecond to ten minutes.

@@ -1,15 +1,15 @@
-//! The logical replication slots of a PostgreSQL database.
+//! Debezium's replication slot.
 
 use sea_orm::{DatabaseConnection, DbErr, QueryResult};
 
 use super::query::fetch;
-use crate::db::{Dialect, FromRow, Row as _, StoreError};
+use crate::db::{FromRow, Row as _, StoreError};
 
-/// A logical replication slot. It may belong to Debezium or to an unrelated program.
+/// The replication slot through which Debezium publishes the outbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SlotInfo {
-    /// The name of the slot. A relay's slot is named `outbox_` followed by two numbers.
+    /// The name of the slot.
     pub name: String,
     /// Whether the slot can be read.
     pub state: SlotState,
@@ -52,21 +52,18 @@ impl FromRow for SlotInfo {
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum SlotState {
-    /// A reader is connected.
+    /// The connector is streaming.
     Active,
-    /// No reader is connected. Debezium's slot is also inactive during a snapshot.
+    /// The connector is stopped or is taking a snapshot.
     Inactive,
     /// The server has removed log that the slot needs.
     Lost,
-    /// The outbox is published by Debezium, but the connector's slot does not exist.
+    /// The slot does not exist.
     Missing,
 }
 
-/// Returns the database's slots by name, followed by `expected` if that does not exist. Empty on other databases.
-pub(crate) async fn list(db: &DatabaseConnection, expected: Option<&str>) -> Result<Vec<SlotInfo>, StoreError> {
-    if Dialect::of(db)? != Dialect::Postgres {
-        return Ok(Vec::new());
-    }
+/// Returns the slot `name` of a PostgreSQL database.
+pub(crate) async fn load(db: &DatabaseConnection, name: String) -> Result<SlotInfo, StoreError> {
     // `safe_wal_size` is negative between exceeding the limit and the next checkpoint.
     let sql = "SELECT slot_name::text AS name, active, wal_status IS NOT DISTINCT FROM 'lost' AS is_lost,
                  (w.position - confirmed_flush_lsn)::bigint AS lag, (w.position - restart_lsn)::bigint AS retained,
@@ -74,11 +71,13 @@ pub(crate) async fn list(db: &DatabaseConnection, expected: Option<&str>) -> Res
                FROM pg_replication_slots,
                  (SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)
                    w (position)
-               WHERE database = current_database() ORDER BY slot_name";
-    let mut slots: Vec<SlotInfo> = fetch(db, sql, &[]).await?;
-    if let Some(name) = expected.filter(|name| slots.iter().all(|slot| slot.name != *name)) {
-        let (name, state) = (name.to_owned(), SlotState::Missing);
-        slots.push(SlotInfo { name, state, lag_bytes: 0, retained_bytes: 0, headroom_bytes: None });
-    }
-    Ok(slots)
+               WHERE database = current_database() AND slot_name::text = $1";
+    let found = fetch(db, sql, &[name.as_str().into()]).await?.pop();
+    Ok(found.unwrap_or(SlotInfo {
+        name,
+        state: SlotState::Missing,
+        lag_bytes: 0,
+        retained_bytes: 0,
+        headroom_bytes: None,
+    }))
 }

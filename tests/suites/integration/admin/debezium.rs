@@ -69,7 +69,7 @@ async fn events_bypass_the_queue_and_are_not_reported_as_published() {
 
     let listed = events::list(&db.conn, &EventFilter::default(), 10).await.unwrap();
     assert_eq!(listed.into_iter().map(|event| event.state).collect::<Vec<_>>(), vec![EventState::Delegated; 8]);
-    assert_eq!(admin::unstable::status(&db.conn).await.unwrap().slots[0].state, SlotState::Missing);
+    assert_eq!(admin::unstable::status(&db.conn).await.unwrap().debezium_slot.unwrap().state, SlotState::Missing);
     let status = outbox_ok(&db, &["status"]).await.stdout;
     assert!(status.contains("Debezium") && !status.contains("No relay"), "{status}");
     let findings = admin::unstable::examine(&db.conn).await.unwrap();

@@ -1,4 +1,4 @@
-//! Diagnostics for logical replication slots.
+//! Diagnostics for Debezium's replication slot.
 
 use std::time::Duration;
 
@@ -41,11 +41,12 @@ async fn doctor_and_gauges_report_an_abandoned_slot() {
     let db = TestDb::empty_on(Kind::Postgres, server.url()).await;
     db.migrate().await;
     set(&db, "max_slot_wal_keep_size", "64MB").await;
+    admin::debezium::enable(&db.conn, "abandoned").await.unwrap();
     db.run("SELECT pg_create_logical_replication_slot('abandoned', 'pgoutput')").await;
     let check = async |expected: &str, gauge: &str, minimum: f64| {
         let findings = admin::unstable::examine(&db.conn).await.unwrap();
         let finding = findings.iter().find(|finding| finding.subject == "slots").unwrap();
-        assert!(finding.severity == Severity::Warning && finding.found.contains(expected), "{finding:?}");
+        assert!(finding.severity == Severity::Problem && finding.found.contains(expected), "{finding:?}");
         let gauges = sampled_gauges(&db).await;
         assert!(gauges[&format!("outbox_slot_{gauge}{{slot=abandoned}}")] >= minimum, "{gauges:#?}");
     };
