@@ -17,7 +17,6 @@ use tokio_util::{
     sync::{CancellationToken, DropGuard},
     task::AbortOnDropHandle,
 };
-use uuid::Uuid;
 
 #[cfg(feature = "postgres")]
 use crate::notify::Notifier;
@@ -31,7 +30,7 @@ use crate::{
     db::StoreError,
     event::{BoxError, DuplicateEventError, check_emitted_events},
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
-    retention::{CleanupConfig, DEFAULT_LEASE, LogRetention, Retention, RetentionTask},
+    retention::{CleanupConfig, LogRetention, Retention},
     store::{
         migrations::{check_outbox, pin_schemas},
         outbox::{firing, mover},
@@ -437,11 +436,9 @@ impl Components {
         self.helpers.push(Box::pin(async move {
             check_outbox(&db).await?;
             let schemas = pin_schemas(&db).await?;
-            let owner = Uuid::now_v7().to_string();
-            let runner = retention.runner(&db, owner, DEFAULT_LEASE).await?;
-            let task = RetentionTask::start(db, policy, runner).await?;
+            let stop_task = retention.start(db, policy).await?;
             let stop: Stop = Box::pin(async move {
-                task.stop().await;
+                stop_task.await;
                 drop(schemas);
                 Ok(())
             });

@@ -25,8 +25,7 @@ pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<O
     confirm(&format!("Delete {events} that were recorded more than {age} ago?"), yes)?;
     // The bar is only drawn if standard error is a terminal.
     let bar = ProgressBar::new(total);
-    let progress_bar = bar.clone();
-    let result = cleanup.on_progress(move |report| progress_bar.set_position(report.deleted)).run(db).await;
+    let result = cleanup.run_with_progress(db, |report| bar.set_position(report.deleted)).await;
     let deleted = bar.position();
     bar.finish_and_clear();
     let report = result.map_err(|error| match deleted {

@@ -1,15 +1,14 @@
 //! Manual cleanup of the event log.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use chrono::TimeDelta;
 use sea_orm::DatabaseConnection;
-use uuid::Uuid;
 
 use crate::{
     db::{StoreError, autocommit},
-    retention::{CleanupConfig, CleanupError, CleanupReport, CleanupRunner, DEFAULT_LEASE, policy::retention_millis},
-    store::{outbox::log, stats::verify},
+    retention::{CleanupConfig, CleanupError, CleanupReport, CleanupRunner, policy::retention_millis},
+    store::{cleanup::lease::CleanupTask, outbox::log, stats::verify},
 };
 
 /// A single cleanup pass over the event log, for example from a cron job.
@@ -24,14 +23,12 @@ use crate::{
 /// println!("{} events deleted, {} kept", report.deleted, report.kept);
 /// # Ok(()) }
 /// ```
-#[derive(Clone, derive_more::Debug)]
+#[derive(Clone, Debug)]
 #[must_use = "a cleanup does nothing until `run` is called"]
 #[doc(alias("purge", "prune"))]
 pub struct Cleanup {
     retention: Duration,
     config: CleanupConfig,
-    #[debug(skip)]
-    on_progress: Option<Arc<dyn Fn(CleanupReport) + Send + Sync>>,
 }
 
 impl Cleanup {
@@ -40,18 +37,12 @@ impl Cleanup {
     /// If a live service or relay has a longer retention, that retention applies instead. Events that a subscription
     /// has not read are kept, and so are all later ones.
     pub fn older_than(age: Duration) -> Self {
-        Self { retention: age, config: CleanupConfig::default(), on_progress: None }
+        Self { retention: age, config: CleanupConfig::default() }
     }
 
     /// Sets the batch size and the pause between batches. The interval is ignored.
     pub fn config(mut self, config: CleanupConfig) -> Self {
         self.config = config;
-        self
-    }
-
-    /// Sets a callback that receives the running totals after each batch.
-    pub fn on_progress(mut self, callback: impl Fn(CleanupReport) + Send + Sync + 'static) -> Self {
-        self.on_progress = Some(Arc::new(callback));
         self
     }
 
@@ -77,18 +68,23 @@ impl Cleanup {
     /// # Errors
     /// Returns [`CleanupError::Busy`] if another pass is running. See [`CleanupError`] for the other cases.
     pub async fn run(&self, db: &DatabaseConnection) -> Result<CleanupReport, CleanupError> {
+        self.run_with_progress(db, |_| {}).await
+    }
+
+    /// Like [`run`](Self::run), but passes the running totals to `on_progress` after each batch.
+    ///
+    /// # Errors
+    /// Fails like [`run`](Self::run).
+    pub async fn run_with_progress(
+        &self,
+        db: &DatabaseConnection,
+        on_progress: impl Fn(CleanupReport) + Send + Sync,
+    ) -> Result<CleanupReport, CleanupError> {
         autocommit::check_enabled(db).await?;
-        let runner = self.runner(db)?;
-        let on_progress = |report: CleanupReport| {
-            if let Some(callback) = &self.on_progress {
-                callback(report);
-            }
-        };
-        runner.run_once(on_progress).await
+        self.runner(db)?.run_once(on_progress).await
     }
 
     fn runner(&self, db: &DatabaseConnection) -> Result<CleanupRunner, StoreError> {
-        let (owner, retention_ms) = (Uuid::now_v7().to_string(), retention_millis(self.retention));
-        CleanupRunner::log(db, owner, DEFAULT_LEASE, retention_ms, self.config)
+        Ok(CleanupRunner::new(CleanupTask::log(db)?, retention_millis(self.retention), self.config))
     }
 }

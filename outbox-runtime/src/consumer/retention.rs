@@ -8,7 +8,10 @@ use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
 use super::{error::ConsumerError, status::StatusReporter};
-use crate::retention::{CleanupConfig, CleanupRunner, CleanupStatus, policy::retention_millis};
+use crate::{
+    retention::{CleanupConfig, CleanupRunner, CleanupStatus, policy::retention_millis},
+    store::cleanup::lease::CleanupTask,
+};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct InboxRetention {
@@ -33,12 +36,12 @@ impl InboxRetention {
         shutdown: CancellationToken,
     ) -> Result<Option<BoxFuture<'static, ()>>, ConsumerError> {
         let Some(retention_ms) = self.duration.map(retention_millis) else { return Ok(None) };
-        let runner = CleanupRunner::inbox(db, consumer, retention_ms, self.cleanup).map_err(ConsumerError::Tables)?;
+        let task = CleanupTask::inbox(db, consumer).map_err(ConsumerError::Tables)?;
         let mut previous = 0_u64;
         let on_status = move |status: &CleanupStatus| {
             reporter.record_cleanup(status.deleted - previous);
             previous = status.deleted;
         };
-        Ok(Some(runner.run(shutdown, on_status).boxed()))
+        Ok(Some(CleanupRunner::new(task, retention_ms, self.cleanup).run(shutdown, on_status).boxed()))
     }
 }

@@ -29,6 +29,7 @@ use crate::{
     retention::{CleanupConfig, CleanupRunner, CleanupStatus, LogRetention, Retention},
     settings::apply_settings,
     store::{
+        cleanup::lease::CleanupTask,
         migrations::{check_outbox, pin_schemas},
         outbox::subscriptions::feed_state,
         stats::database,
@@ -424,7 +425,8 @@ impl<P: Publisher> RelayBuilder<P> {
             return Err(RelayError::OtherService(problem));
         }
         config.database = Box::pin(quiet(database::label(&db))).await?;
-        let cleanup = Box::pin(config.retention.runner(&db, id.clone(), lease)).await?;
+        let cleanup =
+            Box::pin(config.retention.runner(&db, CleanupTask::log(&db)?.for_relay(id.clone(), lease))).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());
         #[cfg(feature = "postgres")]
         if let Some(direct) = self.listen {

@@ -9,11 +9,14 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use super::{
     config::CleanupConfig,
     policy::{Retention, is_forever},
-    runner::{CleanupRunner, DEFAULT_LEASE},
+    runner::CleanupRunner,
 };
 use crate::{
     db::{StoreError, with_deadlines, with_timeout},
-    store::{cleanup::lease::advertise_retention, stats::database},
+    store::{
+        cleanup::lease::{CleanupTask, DEFAULT_LEASE, advertise_retention},
+        stats::database,
+    },
     telemetry::{chain, quiet},
 };
 
@@ -40,30 +43,25 @@ impl LogRetention {
     pub(crate) async fn runner(
         &self,
         db: &DatabaseConnection,
-        owner: String,
-        lease: Duration,
+        task: CleanupTask,
     ) -> Result<Option<CleanupRunner>, StoreError> {
         let Some(retention_ms) = self.policy.map(Retention::retention_ms).filter(|ms| !is_forever(*ms)) else {
             return Ok(None);
         };
-        let runner = CleanupRunner::log(db, owner, lease, retention_ms, self.cleanup)?;
-        Ok(Some(runner.database_label(quiet(database::label(db)).await?)))
+        let mut runner = CleanupRunner::new(task, retention_ms, self.cleanup);
+        runner.database = quiet(database::label(db)).await?;
+        Ok(Some(runner))
     }
-}
 
-/// Advertises a retention to other processes, and runs cleanup. Dropping the handle aborts the task.
-pub(crate) struct RetentionTask {
-    shutdown: CancellationToken,
-    task: AbortOnDropHandle<()>,
-}
-
-impl RetentionTask {
-    /// Returns once `policy` applies to other processes.
+    /// Spawns a task that advertises `policy` and runs cleanup. Returns once the policy applies to other processes.
+    ///
+    /// The returned future stops the task, waiting briefly for a pass to release its lease. Dropping it aborts the task.
     pub(crate) async fn start(
+        self,
         db: DatabaseConnection,
         policy: Retention,
-        runner: Option<CleanupRunner>,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<impl Future<Output = ()>, StoreError> {
+        let runner = self.runner(&db, CleanupTask::log(&db)?).await?;
         advertise(&db, policy).await?;
         let shutdown = CancellationToken::new();
         let token = shutdown.clone();
@@ -82,13 +80,11 @@ impl RetentionTask {
             };
             tokio::join!(renew, clean);
         });
-        Ok(Self { shutdown, task: AbortOnDropHandle::new(task) })
-    }
-
-    /// Waits briefly for a running pass to release its lease, and then aborts the task.
-    pub(crate) async fn stop(self) {
-        self.shutdown.cancel();
-        let _ = timeout(STOP_TIMEOUT, self.task).await;
+        let task = AbortOnDropHandle::new(task);
+        Ok(async move {
+            shutdown.cancel();
+            let _ = timeout(STOP_TIMEOUT, task).await;
+        })
     }
 }
 

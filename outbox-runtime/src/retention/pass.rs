@@ -21,25 +21,17 @@ use crate::{
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_mins(3);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The table to clean.
-#[derive(Debug)]
-pub(super) enum Target {
-    Log,
-    Inbox,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Completed,
     Cancelled,
 }
 
-/// Deletes the expired rows of `target`, calling `on_progress` after each batch. Does not release the lease.
+/// Deletes the expired rows of the lease's task, calling `on_progress` after each batch. Does not release the lease.
 ///
 /// `shutdown` interrupts pauses but never a statement. Dropping the future loses no data.
 pub(super) async fn run(
     lease: &CleanupLease<'_>,
-    target: &Target,
     retention_ms: i64,
     config: CleanupConfig,
     shutdown: &CancellationToken,
@@ -48,16 +40,15 @@ pub(super) async fn run(
     let mut report = CleanupReport::default();
     let mut cursor = Cursor::default();
     let mut renewed_at = Instant::now();
-    let horizon = match target {
-        Target::Log => {
-            quiet(Schema::Outbox.check(lease.db())).await?;
-            // If the queue's rows were hidden, every event would appear to be published.
-            quiet(Schema::Outbox.check_settings(lease.db())).await?;
-            await_connector(lease, shutdown).await?
-        }
-        Target::Inbox => None,
-    };
-    let quota = matches!(target, Target::Inbox).then(|| PoolQuota::of(lease.db()));
+    let is_log = lease.task.is_log();
+    let mut horizon = None;
+    if is_log {
+        quiet(Schema::Outbox.check(lease.db())).await?;
+        // If the queue's rows were hidden, every event would appear to be published.
+        quiet(Schema::Outbox.check_settings(lease.db())).await?;
+        horizon = await_connector(lease, shutdown).await?;
+    }
+    let quota = (!is_log).then(|| PoolQuota::of(lease.db()));
     while !shutdown.is_cancelled() {
         let connection = match &quota {
             Some(quota) => tokio::select! {
@@ -71,18 +62,20 @@ pub(super) async fn run(
             renewed_at = Instant::now();
         }
         let started_at = Instant::now();
-        let batch = match target {
-            Target::Log => quiet(log::scan(lease, retention_ms, horizon, &cursor, config.delete_batch_size)).await?,
-            Target::Inbox => quiet(inbox::scan(lease, retention_ms, &cursor, config.delete_batch_size)).await?,
+        let batch = if is_log {
+            quiet(log::scan(lease, retention_ms, horizon, &cursor, config.delete_batch_size)).await?
+        } else {
+            quiet(inbox::scan(lease, retention_ms, &cursor, config.delete_batch_size)).await?
         };
         let ids = batch.deletable;
         let deleted = if ids.is_empty() {
             0
         } else {
             reach(FaultPoint::DuringCleanup).await.map_err(StoreError::from)?;
-            match target {
-                Target::Log => quiet(log::delete(lease, retention_ms, &ids)).await?,
-                Target::Inbox => quiet(inbox::delete(lease, retention_ms, &ids)).await?,
+            if is_log {
+                quiet(log::delete(lease, retention_ms, &ids)).await?
+            } else {
+                quiet(inbox::delete(lease, retention_ms, &ids)).await?
             }
         };
         drop(connection);

@@ -2,15 +2,13 @@
 
 use std::{error::Error, sync::Arc, time::Duration};
 
-use sea_orm::DatabaseConnection;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 use super::{
     config::CleanupConfig,
     error::CleanupError,
-    pass::{self, Outcome, Target},
+    pass::{self, Outcome},
     policy::is_forever,
     status::{CleanupReport, CleanupStatus, StatusReporter},
 };
@@ -20,9 +18,6 @@ use crate::{
     telemetry::{chain, metrics, quiet},
 };
 
-/// Duration of the cleanup lease. Relays use the duration of their lane leases instead.
-pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
-
 /// Keeps cleanup from competing with a relay's first queries.
 const RELAY_STARTUP_DELAY: Duration = Duration::from_secs(1);
 
@@ -30,46 +25,21 @@ const RELAY_STARTUP_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct CleanupRunner {
     task: CleanupTask,
-    target: Target,
     retention_ms: i64,
     config: CleanupConfig,
-    /// The `database` label of the log's metrics.
-    database: Arc<str>,
+    /// The `database` label of the metrics that periodic passes over the log record.
+    pub(super) database: Arc<str>,
 }
 
 impl CleanupRunner {
-    /// Creates a runner for the event log that claims leases of `lease_ttl` as `owner`.
-    pub(crate) fn log(
-        db: &DatabaseConnection,
-        owner: String,
-        lease_ttl: Duration,
-        retention_ms: i64,
-        config: CleanupConfig,
-    ) -> Result<Self, StoreError> {
-        let task = CleanupTask::log(db, owner, lease_ttl)?;
-        Ok(Self { task, target: Target::Log, retention_ms, config, database: Arc::default() })
-    }
-
-    /// Creates a runner for the inbox of `consumer`.
-    pub(crate) fn inbox(
-        db: &DatabaseConnection,
-        consumer: &str,
-        retention_ms: i64,
-        config: CleanupConfig,
-    ) -> Result<Self, StoreError> {
-        let task = CleanupTask::inbox(db, consumer, Uuid::now_v7().to_string(), DEFAULT_LEASE)?;
-        Ok(Self { task, target: Target::Inbox, retention_ms, config, database: Arc::default() })
-    }
-
-    /// Sets the `database` label of the metrics that periodic passes record.
-    pub(crate) fn database_label(self, database: Arc<str>) -> Self {
-        Self { database, ..self }
+    pub(crate) fn new(task: CleanupTask, retention_ms: i64, config: CleanupConfig) -> Self {
+        Self { task, retention_ms, config, database: Arc::default() }
     }
 
     /// Reads the task's state, and fails if a manual pass may delete nothing.
     async fn load_permitted(&self) -> Result<TaskState, CleanupError> {
         let state = self.task.load_or_create().await?;
-        if is_retained_forever(&state) {
+        if is_forever(state.longest_retention_ms) {
             return Err(CleanupError::RetainedForever);
         }
         Ok(state)
@@ -97,7 +67,7 @@ impl CleanupRunner {
             on_progress(report);
         };
         let shutdown = CancellationToken::new();
-        let result = pass::run(&lease, &self.target, self.retention_ms, self.config, &shutdown, on_batch).await;
+        let result = pass::run(&lease, self.retention_ms, self.config, &shutdown, on_batch).await;
         if !matches!(result, Err(CleanupError::LeaseLost)) {
             lease.release(state.due_in).await?;
         }
@@ -109,7 +79,9 @@ impl CleanupRunner {
     /// Failures are logged and retried after the configured interval.
     pub(crate) async fn run(self, shutdown: CancellationToken, on_status: impl FnMut(&CleanupStatus) + Send + 'static) {
         let mut reporter = StatusReporter::new(on_status);
-        if self.is_log() && timeout(RELAY_STARTUP_DELAY.min(self.config.interval), shutdown.cancelled()).await.is_ok() {
+        if self.task.is_log()
+            && timeout(RELAY_STARTUP_DELAY.min(self.config.interval), shutdown.cancelled()).await.is_ok()
+        {
             return;
         }
         loop {
@@ -136,7 +108,7 @@ impl CleanupRunner {
         reporter: &mut StatusReporter,
     ) -> Result<Duration, StoreError> {
         let state = quiet(self.task.load_or_create()).await?;
-        let retained_forever = is_retained_forever(&state);
+        let retained_forever = is_forever(state.longest_retention_ms);
         reporter.update(|status| status.retained_forever = retained_forever);
         let available_in = state.due_in.max(state.lease_remaining);
         if !available_in.is_zero() {
@@ -155,7 +127,7 @@ impl CleanupRunner {
             let deleted = report.deleted - counted;
             counted = report.deleted;
             // A consumer records its own metric.
-            if self.is_log() {
+            if self.task.is_log() {
                 metrics::count(&self.database, metrics::CLEANED, &[], deleted);
             }
             reporter.update(|status| {
@@ -163,7 +135,7 @@ impl CleanupRunner {
                 status.kept = report.kept;
             });
         };
-        let result = pass::run(&lease, &self.target, self.retention_ms, self.config, shutdown, on_batch).await;
+        let result = pass::run(&lease, self.retention_ms, self.config, shutdown, on_batch).await;
 
         if !matches!(result, Err(CleanupError::LeaseLost)) {
             // An interrupted pass stays due, so that another process can continue immediately.
@@ -189,7 +161,7 @@ impl CleanupRunner {
 
     fn report_failure(&self, reporter: &mut StatusReporter, context: &str, error: &(dyn Error + 'static)) {
         let error = chain(error);
-        if self.is_log() {
+        if self.task.is_log() {
             let message = format!("{context}: {error}");
             tracing::warn!(relay = %self.task.owner(), error = %message, "outbox cleanup failed; retrying later");
             metrics::count(&self.database, metrics::CLEANUP_FAILURES, &[], 1);
@@ -198,12 +170,4 @@ impl CleanupRunner {
             tracing::warn!(consumer = self.task.name(), error, "inbox cleanup failed; retrying later");
         }
     }
-
-    fn is_log(&self) -> bool {
-        matches!(self.target, Target::Log)
-    }
-}
-
-fn is_retained_forever(state: &TaskState) -> bool {
-    is_forever(state.longest_retention_ms)
 }

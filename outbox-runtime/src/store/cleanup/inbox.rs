@@ -23,11 +23,6 @@ const HAS_LEASE: &str =
 const NOT_PARKED: &str =
     "NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id)";
 
-/// Returns SQL for the time before which rows have expired.
-fn cutoff(dialect: Dialect) -> String {
-    dialect.ago("$2")
-}
-
 /// Reads up to `limit` expired rows after `cursor`. Missed events stay while their type has a handler.
 pub(crate) async fn scan(
     lease: &CleanupLease<'_>,
@@ -36,7 +31,7 @@ pub(crate) async fn scan(
     limit: u32,
 ) -> Result<ExpiredBatch, StoreError> {
     let dialect = lease.dialect();
-    let cutoff = cutoff(dialect);
+    let cutoff = dialect.ago("$2");
     let tiebreaker = if dialect == Dialect::Sqlite { "rowid" } else { "event_id" };
     let (columns, index) = ("event_id, missed_type, processed_at", dialect.force_index("consumer_processed_age"));
     let after = dialect.follows(["processed_at", tiebreaker], ["$3", "$4"]);
@@ -56,14 +51,14 @@ pub(crate) async fn scan(
     );
     let [after_time, after_id] = cursor.values(dialect);
     let values: [Value; 5] =
-        [lease.task_name().into(), retention_ms.into(), after_time, after_id, i64::from(limit).into()];
+        [lease.task.name().into(), retention_ms.into(), after_time, after_id, i64::from(limit).into()];
     let statement = dialect.statement(sql, values);
     let rows = autocommit::query_all(lease.db(), || statement.clone()).await?;
     let mut batch = ExpiredBatch::decode(dialect, &rows, limit)?;
     let types = rows.decode::<(Uuid, Option<String>)>()?;
     let missed: HashMap<_, _> = types.into_iter().filter_map(|(id, event_type)| Some((id, event_type?))).collect();
     if !missed.is_empty() {
-        let record = Registry::of(lease.db(), lease.task_name())?.load(lease.db()).await?.record;
+        let record = Registry::of(lease.db(), lease.task.name())?.load(lease.db()).await?.record;
         batch.deletable.retain(|id| missed.get(id).is_none_or(|event_type| !record.handles(event_type)));
     }
     Ok(batch)
@@ -78,7 +73,7 @@ pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[U
     if dialect == Dialect::MySql {
         return delete_mysql(lease, retention_ms, ids).await;
     }
-    let (cutoff, is_candidate) = (cutoff(dialect), dialect.in_list("e.event_id", "$3"));
+    let (cutoff, is_candidate) = (dialect.ago("$2"), dialect.in_list("e.event_id", "$3"));
     // `COALESCE` makes the age index inapplicable, so that the rows are found by their IDs.
     let deletable = format!(
         "e.consumer_name = $1 AND {is_candidate} AND COALESCE(e.processed_at < {cutoff}, false) AND {NOT_PARKED}
@@ -98,18 +93,18 @@ pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[U
 
 /// Records how far the inbox is about to become incomplete, so that a missing row is not mistaken for a new event.
 async fn record_expiry(lease: &CleanupLease<'_>, retention_ms: i64) -> Result<(), StoreError> {
-    let cutoff = cutoff(lease.dialect());
+    let cutoff = lease.dialect().ago("$2");
     let sql = format!(
         "UPDATE consumer_registry SET expired_before = {cutoff}
          WHERE consumer_name = $1 AND (expired_before IS NULL OR expired_before < {cutoff})"
     );
-    let values: [Value; 2] = [lease.task_name().into(), retention_ms.into()];
+    let values: [Value; 2] = [lease.task.name().into(), retention_ms.into()];
     autocommit::execute(lease.db(), &lease.dialect().statement(sql, values)).await.map(drop)
 }
 
 async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
     let (db, dialect) = (lease.db(), Dialect::MySql);
-    let (cutoff, keys) = (cutoff(dialect), mysql::uuid_table("$3"));
+    let (cutoff, keys) = (dialect.ago("$2"), mysql::uuid_table("$3"));
     let statement = |sql: String, ids: &[Uuid]| {
         let [consumer, owner, fence] = lease.values();
         dialect.statement(sql, [consumer, retention_ms.into(), dialect.uuids(ids), owner, fence])

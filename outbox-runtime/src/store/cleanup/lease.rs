@@ -5,8 +5,12 @@
 use std::time::Duration;
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
+use uuid::Uuid;
 
 use crate::db::{Dialect, Row as _, StoreError, autocommit, dialect::millis};
+
+/// Duration of the cleanup lease. Relays use the duration of their lane leases instead.
+pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
 const LOG_TABLE: &str = "outbox_cleanup_leases";
 const INBOX_TABLE: &str = "consumer_registry";
@@ -70,23 +74,29 @@ pub(crate) struct TaskState {
 
 impl CleanupTask {
     /// Returns the task that cleans the event log.
-    pub(crate) fn log(db: &DatabaseConnection, owner: String, ttl: Duration) -> Result<Self, StoreError> {
+    pub(crate) fn log(db: &DatabaseConnection) -> Result<Self, StoreError> {
+        let (owner, ttl) = (Uuid::now_v7().to_string(), DEFAULT_LEASE);
         Ok(Self { db: db.clone(), dialect: Dialect::of(db)?, table: LOG_TABLE, name: LOG_TASK.into(), owner, ttl })
     }
 
     /// Returns the task that cleans the inbox of `consumer`.
-    pub(crate) fn inbox(
-        db: &DatabaseConnection,
-        consumer: &str,
-        owner: String,
-        ttl: Duration,
-    ) -> Result<Self, StoreError> {
-        Ok(Self { db: db.clone(), dialect: Dialect::of(db)?, table: INBOX_TABLE, name: consumer.into(), owner, ttl })
+    pub(crate) fn inbox(db: &DatabaseConnection, consumer: &str) -> Result<Self, StoreError> {
+        Ok(Self { table: INBOX_TABLE, name: consumer.into(), ..Self::log(db)? })
+    }
+
+    /// Makes the task claim leases of `ttl` under the ID of a relay.
+    pub(crate) fn for_relay(self, owner: String, ttl: Duration) -> Self {
+        Self { owner, ttl, ..self }
+    }
+
+    /// Returns whether this task cleans the event log instead of an inbox.
+    pub(crate) fn is_log(&self) -> bool {
+        self.table == LOG_TABLE
     }
 
     /// Returns the column that contains the task's name.
     fn key(&self) -> &'static str {
-        if self.table == LOG_TABLE { "task" } else { "consumer_name" }
+        if self.is_log() { "task" } else { "consumer_name" }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -104,7 +114,7 @@ impl CleanupTask {
             return Ok(state);
         }
         let table = self.table;
-        if table == LOG_TABLE {
+        if self.is_log() {
             let sql = format!("INSERT INTO {table} (task) VALUES ($1) {}", self.dialect.keep_existing("task"));
             autocommit::execute(&self.db, &self.dialect.statement(sql, [self.name().into()])).await?;
         }
@@ -114,7 +124,7 @@ impl CleanupTask {
     async fn load(&self) -> Result<Option<TaskState>, StoreError> {
         let (dialect, table) = (self.dialect, self.table);
         let (due_in, remaining) = (dialect.millis_until("next_due"), dialect.millis_until("lease_until"));
-        let retention = if table == LOG_TABLE { longest_retention(dialect) } else { "0".to_owned() };
+        let retention = if self.is_log() { longest_retention(dialect) } else { "0".to_owned() };
         let sql = format!(
             "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining, {retention} AS retention_ms
              FROM {table} WHERE {} = $1",
@@ -126,7 +136,7 @@ impl CleanupTask {
             fence: row.get("fence")?,
             due_in: row.get::<Option<Duration>>("due_in")?.unwrap_or_default(),
             lease_remaining: row.get::<Option<Duration>>("lease_remaining")?.unwrap_or_default(),
-            longest_retention_ms: if table == LOG_TABLE { row.get("retention_ms")? } else { 0 },
+            longest_retention_ms: if self.is_log() { row.get("retention_ms")? } else { 0 },
         }))
     }
 
@@ -152,7 +162,7 @@ impl CleanupTask {
 /// A claimed lease. If it is dropped without being released, other processes wait for it to expire.
 #[derive(Debug)]
 pub(crate) struct CleanupLease<'a> {
-    task: &'a CleanupTask,
+    pub(crate) task: &'a CleanupTask,
     fence: i64,
 }
 
@@ -163,10 +173,6 @@ impl CleanupLease<'_> {
 
     pub(super) fn dialect(&self) -> Dialect {
         self.task.dialect
-    }
-
-    pub(super) fn task_name(&self) -> &str {
-        self.task.name()
     }
 
     /// Returns the task's name, and the values of `owner` and `fence` while this lease is held.
