@@ -162,8 +162,7 @@ CREATE TABLE outbox_repairs (
 -- Publication records. Not every published event has one.
 CREATE TABLE outbox_published (
   event_id uuid PRIMARY KEY,
-  published_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  relay text NOT NULL
+  published_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
 -- The greatest recorded_at of the deleted events of each type.

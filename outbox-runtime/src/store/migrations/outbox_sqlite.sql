@@ -156,8 +156,7 @@ CREATE TABLE outbox_repairs (
 -- Publication records. Not every published event has one.
 CREATE TABLE outbox_published (
   event_id TEXT PRIMARY KEY NOT NULL,
-  published_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  relay TEXT NOT NULL
+  published_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
 );
 
 -- The greatest recorded_at of the deleted events of each type.

@@ -87,7 +87,7 @@ pub(crate) async fn complete(
     if !ids.is_empty() {
         ids.sort_unstable();
         if let Some(retention_ms) = retention_ms {
-            record_late(&tx, dialect, relay, &ids, retention_ms).await?;
+            record_late(&tx, dialect, &ids, retention_ms).await?;
         }
         tx.execute_raw(delete_by_id(dialect, "outbox_pending", &ids, "true")).await?;
     }
@@ -121,11 +121,11 @@ fn postgres_statement(relay: &str, leases: &[Lease], events: &[LeasedEvent], ret
              ), longest AS MATERIALIZED (
                SELECT GREATEST($5, {longest}) * interval '1 millisecond' AS retention
              ), recorded AS (
-               INSERT INTO outbox_published (event_id, published_at, relay)
-               SELECT c.event_id, clock_timestamp(), $1 FROM completed c CROSS JOIN longest
+               INSERT INTO outbox_published (event_id, published_at)
+               SELECT c.event_id, clock_timestamp() FROM completed c CROSS JOIN longest
                WHERE (SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = c.event_id) < clock_timestamp()
                    - LEAST(NULLIF(retention, interval '0') / 2, interval '{LATE_AFTER_MS} milliseconds')
-               ON CONFLICT (event_id) DO UPDATE SET published_at = excluded.published_at, relay = excluded.relay
+               ON CONFLICT (event_id) DO UPDATE SET published_at = excluded.published_at
              )
              SELECT lane FROM owned"
         );
@@ -136,13 +136,7 @@ fn postgres_statement(relay: &str, leases: &[Lease], events: &[LeasedEvent], ret
 }
 
 /// Records late publications on SQLite and MySQL. Must run before the pending rows are deleted.
-async fn record_late(
-    tx: &TransactionGuard,
-    dialect: Dialect,
-    relay: &str,
-    ids: &[Uuid],
-    retention_ms: i64,
-) -> Result<(), DbErr> {
+async fn record_late(tx: &TransactionGuard, dialect: Dialect, ids: &[Uuid], retention_ms: i64) -> Result<(), DbErr> {
     // As a subquery of a write, this would lock every relay's row on MySQL.
     let now = dialect.now();
     let sql = format!("SELECT {}", longest_retention(dialect));
@@ -151,18 +145,18 @@ async fn record_late(
 
     let (input, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
     let sql = format!(
-        "INSERT INTO outbox_published (event_id, published_at, relay)
-         SELECT e.event_id, {now}, $2 FROM {input} j
+        "INSERT INTO outbox_published (event_id, published_at)
+         SELECT e.event_id, {now} FROM {input} j
          {join} outbox_pending p ON p.event_id = j.event_id {join} outbox_events e ON e.event_id = p.event_id
          WHERE e.recorded_at < {} {}",
-        dialect.ago("$3"),
-        dialect.upsert("event_id", &["published_at", "relay"])
+        dialect.ago("$2"),
+        dialect.upsert("event_id", &["published_at"])
     );
     let late_after = match retention_ms {
         0 => LATE_AFTER_MS,
         _ => LATE_AFTER_MS.min((retention_ms + 1) / 2),
     };
-    let values = [dialect.uuids(ids), relay.into(), late_after.into()];
+    let values = [dialect.uuids(ids), late_after.into()];
     tx.execute_raw(dialect.statement(sql, values)).await.map(drop)
 }
 

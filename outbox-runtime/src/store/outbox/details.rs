@@ -75,7 +75,7 @@ pub(crate) async fn load(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
     let sql = format!(
         "SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
            e.producer_id, e.sequence_name, e.sequence_id, {payload} AS payload, e.headers, e.occurred_at, e.recorded_at,
-           u.published_at, u.event_id IS NOT NULL AS has_publication,
+           u.published_at,
            r.kind, {repair_payload} AS repair_payload, r.schema_version AS repair_version, r.actor, r.reason,
            r.repaired_at
          FROM outbox_events e
@@ -106,7 +106,6 @@ fn decode(row: &QueryResult) -> Result<EventDetails, DbErr> {
         }),
         None => None,
     };
-    let has_publication: bool = row.get("has_publication")?;
     Ok(EventDetails {
         event_id: row.get("event_id")?,
         aggregate_type: row.get("aggregate_type")?,
@@ -121,7 +120,7 @@ fn decode(row: &QueryResult) -> Result<EventDetails, DbErr> {
         headers: row.get("headers")?,
         occurred_at: row.get("occurred_at")?,
         recorded_at: row.get("recorded_at")?,
-        published_at: has_publication.then(|| row.get("published_at")).transpose()?,
+        published_at: row.get("published_at")?,
         repair,
     })
 }

@@ -171,8 +171,7 @@ CREATE TABLE outbox_repairs (
 -- Publication records. Not every published event has one.
 CREATE TABLE outbox_published (
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
-  published_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  relay varchar(255) NOT NULL
+  published_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

@@ -157,7 +157,7 @@ async fn randomized_cleanup_deletes_only_expired_published_events(db: TestDb) {
                 // Published at a random time since it was recorded.
                 let ago = random.random_range(0..=hours);
                 db.run(&format!("DELETE FROM outbox_pending WHERE {filter}")).await;
-                db.run(&format!("INSERT INTO outbox_published (event_id, relay) VALUES ('{id}', 'r')")).await;
+                db.run(&format!("INSERT INTO outbox_published (event_id) VALUES ('{id}')")).await;
                 age(&db, "outbox_published", "published_at", ago, &filter).await;
                 let is_late = hours - ago >= 2;
                 if is_late { ago >= 4 } else { hours >= 4 }

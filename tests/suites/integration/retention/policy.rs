@@ -119,7 +119,7 @@ async fn retention_of_late_event_starts_at_publication(db: TestDb) {
         relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).relay_id("late").start().await.unwrap();
     let mut status = relay.status();
     status.wait_for(|status| status.published == 5).await.unwrap();
-    assert_eq!(db.texts("SELECT relay FROM outbox_published").await, ["late", "late", "late"]);
+    assert_eq!(db.rows("outbox_published").await, 3);
     let snapshot = wait_for_cleanup(&mut status).await.cleanup;
     assert_eq!((snapshot.deleted, snapshot.kept), (0, 3));
     age(&db, "outbox_published", "published_at", 2, "1 = 1").await;
