@@ -10,7 +10,7 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     db::StoreError,
     event::Envelope,
-    transport::{AckFuture, Acknowledge, Incoming, SourceError},
+    transport::{AckFuture, Incoming, SourceError},
 };
 
 /// The reader refills a buffer that has fewer events and bytes than this. One read adds about as many bytes at most.
@@ -89,7 +89,7 @@ impl Buffer {
         }
         let (envelope, read_at) = (Arc::clone(&entry.event), Some(entry.read_at));
         let receipt = Receipt { buffer: Arc::clone(self), entry, epoch: state.epoch, is_acknowledged: false };
-        Ok(Some(Incoming { envelope, acknowledger: Box::new(receipt), read_at }))
+        Ok(Some(Incoming { envelope, acknowledger: Box::new(move || receipt.acknowledge()), read_at }))
     }
 
     pub(super) fn extend(&self, entries: impl Iterator<Item = Entry>) {
@@ -153,8 +153,8 @@ struct Receipt {
     is_acknowledged: bool,
 }
 
-impl Acknowledge for Receipt {
-    fn acknowledge(mut self: Box<Self>) -> AckFuture {
+impl Receipt {
+    fn acknowledge(mut self) -> AckFuture {
         self.is_acknowledged = true;
         Box::pin(std::future::ready(Ok(())))
     }

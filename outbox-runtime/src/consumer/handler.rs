@@ -132,9 +132,10 @@ type Middleware = Arc<dyn for<'t> Fn(Next, Delivery, &'t Tx) -> Output<'t, Handl
 type NewBatchCall = Box<dyn Fn() -> BatchCall + Send + Sync>;
 
 /// Hides the types of a batch handler and its events.
-trait Collect: Send {
+pub(super) trait Collect: Send {
     fn push(&mut self, delivery: &Delivery) -> Result<(), DecodeError>;
     fn count(&self) -> usize;
+    /// Creates the span for a call with the collected events.
     fn span(&self, consumer: &str) -> Span;
     fn call<'t>(&mut self, tx: &'t Tx) -> Output<'t>;
 }
@@ -167,25 +168,14 @@ impl<E: EventSet + Send + 'static, H: BatchHandler<E>> Collect for Collected<E, 
 }
 
 /// The events that wait for the call of the batch handler.
-pub(super) struct BatchCall {
-    events: Box<dyn Collect>,
-}
+pub(super) type BatchCall = Box<dyn Collect>;
 
-impl BatchCall {
-    pub(super) fn count(&self) -> usize {
-        self.events.count()
-    }
-
-    /// Creates the span for a call with the collected events.
-    pub(super) fn span(&self, consumer: &str) -> Span {
-        self.events.span(consumer)
-    }
-
+impl dyn Collect {
     /// Passes the collected events to the handler. Converts a panic to a failure.
     pub(super) async fn run(&mut self, tx: &Tx) -> Result<(), Failure> {
         let future = async {
             let interrupted = tx.discard_on_interrupt();
-            let result = tx.locks().enclose(self.events.call(tx)).await;
+            let result = tx.locks().enclose(self.call(tx)).await;
             interrupted.disarm();
             result.map_err(Failure::from_handler)
         };
@@ -262,10 +252,8 @@ impl Handlers {
         self.handler_types.extend(types_of::<E>());
         let handler = Arc::new(handler);
         let shared = Arc::clone(&handler);
-        self.on_batch = Some(Box::new(move || {
-            let events = Collected::<E, H> { handler: Arc::clone(&shared), events: Vec::new() };
-            BatchCall { events: Box::new(events) }
-        }));
+        self.on_batch =
+            Some(Box::new(move || Box::new(Collected::<E, H> { handler: Arc::clone(&shared), events: Vec::new() })));
         let bind = move |parts: Vec<E>| -> HandlerCall {
             let handler = Arc::clone(&handler);
             Box::new(move |delivery, tx| H::handle_batch(&handler, with_deliveries(parts, &delivery), tx))
@@ -314,7 +302,7 @@ impl Handlers {
 
     /// Adds the event to `call` if the batch handler's set accepts it. Converts a panic of an upcast to a failure.
     pub(super) fn collect(&self, call: &mut BatchCall, delivery: &Delivery) -> Result<Handling, Failure> {
-        let pushed = catch_unwind(AssertUnwindSafe(|| call.events.push(delivery)));
+        let pushed = catch_unwind(AssertUnwindSafe(|| call.push(delivery)));
         Ok(self.classify(pushed.map_err(|panic| Failure::from_panic(&*panic))?)?.0)
     }
 

@@ -26,7 +26,7 @@ use crate::{
     db::{StoreError, Tx, default_options},
     event::{Envelope, SKIPPED_EVENT, is_erasure},
     fault::{Mutation, is_mutated},
-    store::inbox::{FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock, batch::EventRange},
+    store::inbox::{FastPath, Inbox, ParkReason, ParkState, ParkedEntry, batch::EventRange},
     telemetry::chain,
 };
 
@@ -580,7 +580,7 @@ impl<'a> InboxTx<'a> {
     ///
     /// Does nothing if there is a failure to record, so that the caller waits for the lock.
     async fn try_lock_position(self, key: &str, failed: Option<&FailedAttempt>) -> Result<(), AttemptError> {
-        if failed.is_none() && self.store.positions.try_lock(self.tx, key).await? == PositionLock::Contended {
+        if failed.is_none() && !self.store.positions.try_lock(self.tx, key).await? {
             return Err(AttemptError::Contended(CONTENDED_LOCK_DELAY));
         }
         Ok(())

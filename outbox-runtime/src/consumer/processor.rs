@@ -295,6 +295,7 @@ impl Processor {
             return Ok(Outcome::Duplicate { more_due });
         }
         let (event, attempt) = (&ready.event, ready.attempt);
+        let failed = |failure| Rollback::from(AttemptError::failed(AttemptInfo::new(event, attempt), failure));
         if let Some(failure) = prior.rejection(event, attempt) {
             inbox.omit(ready, Some(failure)).await?;
             let (info, continuity) = (AttemptInfo::new(event, attempt), ready.continuity(&self.instance));
@@ -304,7 +305,7 @@ impl Processor {
             let problem =
                 "event was not produced by an outbox; set `ConsumerBuilder::accept_foreign_events` and retry it";
             let failure = Failure::Unreadable(problem.into());
-            return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
+            return Err(failed(failure));
         }
         let producer = &event.context.producer_id;
         // A skip must be able to end the quarantine, and an unreadable message has a better error.
@@ -315,21 +316,16 @@ impl Processor {
                 "the consumer does not accept producer `{producer}`; skip the event, or add the producer to \
                  `ConsumerBuilder::accept_producers` and retry it"
             ));
-            return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
+            return Err(failed(failure));
         }
         if event.event_type != SKIPPED_EVENT && self.watchdog.take_blocked(event.context.event_id) {
             let problem = "the handler blocked its thread for longer than `handler_timeout`; use `spawn_blocking`";
-            return Err(
-                AttemptError::failed(AttemptInfo::new(event, attempt), Failure::Unreadable(problem.into())).into()
-            );
+            return Err(failed(Failure::Unreadable(problem.into())));
         }
         if self.is_suspect(event) && !GATE.is_isolating(event.context.event_id) {
             return Err(AttemptError::Suspect(AttemptInfo::new(event, attempt)).into());
         }
-        let has_effects = match self.handlers.has_effects_for(event) {
-            Ok(has_effects) => has_effects,
-            Err(failure) => return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into()),
-        };
+        let has_effects = self.handlers.has_effects_for(event).map_err(failed)?;
         if self.has_no_handler(event)
             && Box::pin(self.instance.store.registry.get(tx))
                 .await
@@ -338,7 +334,7 @@ impl Processor {
                 .handles(&event.event_type)
         {
             let failure = Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() });
-            return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
+            return Err(failed(failure));
         }
         if self.ignores(event) {
             let ids = [event.context.event_id];

@@ -31,7 +31,7 @@ use super::{
 use crate::{
     event::{Envelope, RECIPIENT_HEADER},
     telemetry::chain,
-    transport::{Acknowledge, Incoming, SourceError},
+    transport::{Acknowledger, Incoming, SourceError},
 };
 
 /// The number of deliveries in running batches at which no further job starts. On a saturated database, batches share
@@ -53,8 +53,8 @@ const MIN_BURST: usize = 32;
 /// A delivery and the duplicates that arrived while it was queued. Dropping it leaves them all to be redelivered.
 pub(super) struct UnackedDelivery {
     event: Arc<Envelope>,
-    acknowledger: Box<dyn Acknowledge>,
-    duplicates: Vec<Box<dyn Acknowledge>>,
+    acknowledger: Acknowledger,
+    duplicates: Vec<Acknowledger>,
     /// Deliveries with the same key can share a batch. Cleared when a batch fails to apply the delivery.
     batch_key: Option<String>,
     /// Whether no application code sees the event, so that it can always share a batch.
@@ -96,8 +96,8 @@ impl UnackedDelivery {
     }
 }
 
-async fn acknowledge(acknowledger: Box<dyn Acknowledge>, status: &StatusReporter) {
-    let result = timeout(SOURCE_TIMEOUT, acknowledger.acknowledge()).await;
+async fn acknowledge(acknowledger: Acknowledger, status: &StatusReporter) {
+    let result = timeout(SOURCE_TIMEOUT, acknowledger()).await;
     if let Err(error) = result.map_err(SourceError::unavailable).flatten() {
         // The broker will redeliver the event, and the inbox will detect the duplicate.
         let error = chain(&error);

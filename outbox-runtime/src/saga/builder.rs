@@ -9,7 +9,7 @@ use super::{
     progress::{Cause, Phase, StoredState},
 };
 use crate::event::{
-    AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload,
+    AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload, has_type,
     is_shared_sequence, to_payload,
 };
 
@@ -87,7 +87,8 @@ impl Saga {
     }
 
     pub(crate) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
-        self.0.trigger(event)
+        let mut subscriptions = self.0.subscriptions.iter();
+        subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
     }
 }
 

@@ -6,7 +6,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::progress::{CORRUPT, Cause, Phase, StoredState};
-use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, PayloadError, has_type};
+use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, PayloadError};
 
 /// Why a transition cannot be computed.
 #[derive(Debug, thiserror::Error)]
@@ -120,11 +120,6 @@ pub(super) struct Definition {
 impl Definition {
     pub(super) fn enabled_steps(&self) -> impl Iterator<Item = &Step> {
         self.steps.iter().filter(|step| !step.is_disabled)
-    }
-
-    pub(super) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
-        let mut subscriptions = self.subscriptions.iter();
-        subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
     }
 
     pub(super) fn has_success_reply(&self, step: &str, phase: Phase) -> bool {

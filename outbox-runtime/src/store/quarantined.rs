@@ -54,18 +54,6 @@ pub struct Group {
     pub count: Count,
 }
 
-impl Group {
-    /// Narrows the filter with which this group was found to the group's events.
-    pub fn narrow<'a>(&'a self, filter: &RepairFilter<'a>) -> RepairFilter<'a> {
-        RepairFilter {
-            event_type: Some(&self.event_type),
-            reason: Some(&self.reason),
-            error_group: Some(&self.error_group),
-            ..*filter
-        }
-    }
-}
-
 impl FromRow for Group {
     fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
         Ok(Self {

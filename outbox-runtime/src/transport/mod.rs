@@ -22,4 +22,4 @@ pub(crate) use timeout::publish_with_timeout;
 #[cfg(feature = "_database")]
 pub use crate::bus::{DatabaseBus, DatabaseSource};
 #[cfg(feature = "_database")]
-pub(crate) use source::{AckFuture, Acknowledge, Subscription};
+pub(crate) use source::{AckFuture, Acknowledger, Subscription};

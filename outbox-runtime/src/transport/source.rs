@@ -236,26 +236,14 @@ impl Source for mpsc::Receiver<Incoming> {
 }
 
 /// A handle that acknowledges one delivery. Dropping it leaves the delivery unacknowledged.
-pub(crate) trait Acknowledge: Send + 'static {
-    fn acknowledge(self: Box<Self>) -> AckFuture;
-}
-
-impl<F, Fut> Acknowledge for F
-where
-    F: FnOnce() -> Fut + Send + 'static,
-    Fut: Future<Output = Result<(), SourceError>> + Send + 'static,
-{
-    fn acknowledge(self: Box<Self>) -> AckFuture {
-        Box::pin(self())
-    }
-}
+pub(crate) type Acknowledger = Box<dyn FnOnce() -> AckFuture + Send>;
 
 /// A delivered event and the handle that acknowledges it.
 #[derive(derive_more::Debug)]
 #[debug("Incoming {{ event_id: {}, .. }}", envelope.context.event_id)]
 pub struct Incoming {
     pub(crate) envelope: Arc<Envelope>,
-    pub(crate) acknowledger: Box<dyn Acknowledge>,
+    pub(crate) acknowledger: Acknowledger,
     /// When the event was read from a log. `None` for a broker's message, which an erasure does not change.
     #[cfg_attr(not(feature = "_database"), allow(dead_code))]
     pub(crate) read_at: Option<tokio::time::Instant>,
@@ -271,7 +259,7 @@ impl Incoming {
     where
         F: Future<Output = Result<(), SourceError>> + Send + 'static,
     {
-        Self { envelope: Arc::new(envelope), acknowledger: Box::new(acknowledge), read_at: None }
+        Self { envelope: Arc::new(envelope), acknowledger: Box::new(move || Box::pin(acknowledge())), read_at: None }
     }
 
     /// Returns the delivered event.
@@ -284,6 +272,6 @@ impl Incoming {
     /// # Errors
     /// Returns the error from the closure that was passed to [`new`](Self::new).
     pub async fn acknowledge(self) -> Result<(), SourceError> {
-        self.acknowledger.acknowledge().await
+        (self.acknowledger)().await
     }
 }

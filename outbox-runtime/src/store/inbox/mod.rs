@@ -33,7 +33,7 @@ use self::{
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
-    positions::{FastPath, PositionLock},
+    positions::FastPath,
     scope::{after_name, parse_key},
 };
 use crate::db::StoreError;

@@ -8,15 +8,6 @@ use uuid::Uuid;
 use super::scope::{ConsumerScope, parked_for};
 use crate::db::{Decode as _, Dialect, Row as _, StoreError, autocommit};
 
-/// The result of [`Positions::try_lock`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PositionLock {
-    /// This transaction holds the lock, or the aggregate has no position yet.
-    Uncontended,
-    /// Another transaction holds the lock.
-    Contended,
-}
-
 /// The result of [`Positions::try_fast_path`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FastPath {
@@ -62,10 +53,12 @@ impl Positions {
     }
 
     /// Locks an existing position unless that would have to wait.
-    pub(crate) async fn try_lock(&self, tx: &impl ConnectionTrait, key: &str) -> Result<PositionLock, DbErr> {
+    ///
+    /// Returns `false` only if another transaction has locked the position.
+    pub(crate) async fn try_lock(&self, tx: &impl ConnectionTrait, key: &str) -> Result<bool, DbErr> {
         // SQLite allows one writer at a time.
         if self.scope.dialect() == Dialect::Sqlite {
-            return Ok(PositionLock::Uncontended);
+            return Ok(true);
         }
         let select = "SELECT last_sequence FROM consumer_positions
                       WHERE consumer_name = $1 AND ordering_key = $2";
@@ -73,7 +66,7 @@ impl Positions {
         // `SKIP LOCKED` does not distinguish a locked row from a missing one.
         let is_contended = tx.query_one_raw(self.scope.key_statement(lock, key, [])).await?.is_none()
             && tx.query_one_raw(self.scope.key_statement(select, key, [])).await?.is_some();
-        Ok(if is_contended { PositionLock::Contended } else { PositionLock::Uncontended })
+        Ok(!is_contended)
     }
 
     /// Sets a position that this transaction has [locked](Self::lock).

@@ -233,7 +233,10 @@ async fn retry_all_publishes_quarantined_events_in_order(db: TestDb) {
     let groups = repair::groups(&db.conn, Target::Outbox, &RepairFilter::default(), 10).await.unwrap();
     let [group] = &groups[..] else { panic!("{groups:?}") };
     assert_eq!((group.count.events, &*group.event_type, group.error_group.len()), (40, "order.raised", 16));
-    let filter = group.narrow(&RepairFilter::default());
+    let mut filter = RepairFilter::default();
+    filter.event_type = Some(&group.event_type);
+    filter.reason = Some(&group.reason);
+    filter.error_group = Some(&group.error_group);
     assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap(), group.count);
     let mut none = RepairFilter::default();
     none.event_type = Some("order.placed");
