@@ -50,7 +50,9 @@ pub fn refused_event<R, P: Payload>() -> PendingEvent<R> {
 /// # }
 /// ```
 #[doc(alias = "uncommitted event")]
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+// Omits the payload, which may contain personal data.
+#[debug("{event_type} v{schema_version} {event_id}")]
 pub struct PendingEvent<M> {
     event_id: Uuid,
     occurred_at: DateTime<Utc>,
@@ -170,13 +172,6 @@ impl<M> PendingEvent<M> {
     pub(super) fn build_headers(&self) -> Result<Headers, HeaderError> {
         propagation::report_event();
         propagation::read_scope(|scope| self.headers.build(scope))
-    }
-}
-
-impl<M> fmt::Debug for PendingEvent<M> {
-    // Omits the payload, which may contain personal data.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} v{} {}", self.event_type, self.schema_version, self.event_id)
     }
 }
 

@@ -213,6 +213,8 @@ pub type ProjectionBuilder = ConsumerBuilder<Projection>;
 
 /// Configures and starts a [`Consumer`] or a [`Projection`], as selected by `K`.
 #[must_use = "a consumer runs after `start(source).await`"]
+#[derive(derive_more::Debug)]
+#[debug("ConsumerBuilder {{ name: {name:?}, config: {config:?}, .. }}")]
 pub struct ConsumerBuilder<K = Consumer> {
     db: DatabaseConnection,
     /// The first name, under which everything is stored.
@@ -921,14 +923,5 @@ impl<K: 'static> ConsumerBuilder<K> {
             shutdown,
         };
         Ok(Processor::new(instance, handlers))
-    }
-}
-
-impl<K> fmt::Debug for ConsumerBuilder<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConsumerBuilder")
-            .field("name", &self.name)
-            .field("config", &self.config)
-            .finish_non_exhaustive()
     }
 }

@@ -1,6 +1,6 @@
 //! The public API for configuring, running and stopping a replay.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +28,8 @@ enum Start {
 /// Configures and runs a replay. See the [module documentation](crate::replay) for its guarantees.
 #[must_use = "a replay does nothing until `run` is called"]
 #[doc(alias("backfill", "republish", "reprocess"))]
+#[derive(derive_more::Debug)]
+#[debug("Replay {{ id: {id}, .. }}")]
 pub struct Replay<P> {
     db: DatabaseConnection,
     id: Uuid,
@@ -174,11 +176,5 @@ impl<P: Publisher> Replay<P> {
             }
         };
         Runner::new(db, publisher, config, id, point, shutdown).run().await
-    }
-}
-
-impl<P> fmt::Debug for Replay<P> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replay").field("id", &self.id).finish_non_exhaustive()
     }
 }

@@ -134,6 +134,8 @@ impl fmt::Debug for Saga {
 /// # Ok::<(), outbox_runtime::saga::DefinitionError>(())
 /// ```
 #[must_use = "call `build` to create the saga"]
+#[derive(derive_more::Debug)]
+#[debug("SagaBuilder {{ name: {:?}, .. }}", definition.name)]
 pub struct SagaBuilder<S, K> {
     definition: Definition,
     /// The first mistake, which `build` returns.
@@ -351,12 +353,6 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     fn fail(&mut self, step: Option<&'static str>, problem: String) {
         self.error.get_or_insert(DefinitionError { saga: self.definition.name, step, problem });
-    }
-}
-
-impl<S, K> fmt::Debug for SagaBuilder<S, K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SagaBuilder").field("name", &self.definition.name).finish_non_exhaustive()
     }
 }
 

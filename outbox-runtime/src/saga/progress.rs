@@ -155,7 +155,8 @@ impl fmt::Display for HistoryChange {
 }
 
 /// The application's state, in the schema version in which it was last written.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, derive_more::Debug, PartialEq, Serialize, Deserialize)]
+#[debug("{:?}", self.to_event())]
 pub(crate) struct StoredState {
     pub(super) event_type: String,
     pub(super) version: u16,
@@ -166,12 +167,6 @@ impl StoredState {
     /// The event claims no compatibility with older readers, which would drop newer fields when they update the state.
     pub(super) fn to_event(&self) -> Envelope {
         Envelope::new(self.event_type.clone(), self.version, self.payload.clone())
-    }
-}
-
-impl fmt::Debug for StoredState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.to_event().fmt(f)
     }
 }
 

@@ -1,9 +1,6 @@
 //! An in-memory transport that connects a relay to consumers in the same test.
 
-use std::{
-    fmt,
-    sync::{Arc, Weak},
-};
+use std::sync::{Arc, Weak};
 
 use futures_util::future::try_join_all;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -55,13 +52,13 @@ pub enum LocalBusError {
 /// assert!(bus.source("billing").is_ok());
 /// # Ok::<(), LocalBusError>(())
 /// ```
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct LocalBus {
     /// The declared consumers, in a fixed order.
     slots: Arc<watch::Sender<Vec<Slot>>>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 struct Slot {
     name: Arc<str>,
     /// `None` while the consumer has no source.
@@ -69,6 +66,7 @@ struct Slot {
 }
 
 /// One consumer's copy of an event.
+#[derive(Debug)]
 struct Message {
     envelope: Envelope,
     ack: oneshot::Sender<()>,
@@ -114,7 +112,7 @@ impl LocalBus {
         if !is_attached {
             return Err(LocalBusError::AlreadyRunning(consumer.to_owned()));
         }
-        Ok(LocalSource { name: consumer.to_owned(), index, receiver, slots: Arc::downgrade(&self.slots) })
+        Ok(LocalSource { index, receiver, slots: Arc::downgrade(&self.slots) })
     }
 
     /// Waits until every declared consumer has a source.
@@ -170,18 +168,11 @@ impl Publisher for LocalBus {
     }
 }
 
-impl fmt::Debug for LocalBus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<_> = self.slots.borrow().iter().map(|slot| Arc::clone(&slot.name)).collect();
-        f.debug_struct("LocalBus").field("consumers", &names).finish_non_exhaustive()
-    }
-}
-
 /// One consumer's subscription to a [`LocalBus`], created by [`LocalBus::source`].
 ///
 /// After it is dropped, a new source can be created for the same consumer.
+#[derive(Debug)]
 pub struct LocalSource {
-    name: String,
     index: usize,
     receiver: mpsc::Receiver<Message>,
     slots: Weak<watch::Sender<Vec<Slot>>>,
@@ -213,11 +204,5 @@ impl Drop for LocalSource {
                 }
             });
         }
-    }
-}
-
-impl fmt::Debug for LocalSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LocalSource").field("consumer", &self.name).finish_non_exhaustive()
     }
 }
