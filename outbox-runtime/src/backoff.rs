@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::settings::{Bounds, apply_settings};
@@ -78,9 +78,6 @@ impl FailureBackoff {
 /// Defaults to 8 attempts, with delays from 1 second to 5 minutes. Retry times are stored in the database and use its
 /// clock, so they survive a restart.
 ///
-/// Deserializes from a map such as `{ "max_attempts": 5, "backoff": { "min": "2s", "max": "2m" } }`. Omitted keys have
-/// their defaults.
-///
 /// ```
 /// use std::time::Duration;
 /// use outbox_runtime::RetryPolicy;
@@ -149,12 +146,6 @@ impl RetrySettings {
         apply_settings!(policy, self, [max_attempts]);
         let (min, max) = self.backoff.or(policy.min_delay, policy.max_delay);
         policy.backoff(min, max)
-    }
-}
-
-impl<'de> Deserialize<'de> for RetryPolicy {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(RetrySettings::deserialize(deserializer)?.apply_to(Self::default()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Events buffered on a root between `emit` and `save`.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use chrono::{DateTime, DurationRound as _, SubsecRound as _, TimeDelta, Utc};
 use serde_json::Value;

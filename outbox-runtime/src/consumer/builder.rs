@@ -1,6 +1,6 @@
 //! Configures, starts and stops a consumer.
 
-use std::{fmt, future::pending, marker::PhantomData, sync::Arc, time::Duration};
+use std::{future::pending, marker::PhantomData, sync::Arc, time::Duration};
 
 use sea_orm::{ConnectionTrait, DatabaseConnection};
 use tokio::sync::watch;

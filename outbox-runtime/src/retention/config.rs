@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 
 use crate::settings::{apply_settings, optional_duration};
 
 /// Controls how often cleanup runs and how much load it causes. The defaults suit a busy database.
-///
-/// Deserializes from a map such as `{ "interval": "1h", "pause_factor": 0 }`. Omitted keys have their defaults.
 ///
 /// ```
 /// use std::time::Duration;
@@ -75,11 +73,5 @@ impl CleanupSettings {
     pub(crate) fn apply_to(self, mut config: CleanupConfig) -> CleanupConfig {
         apply_settings!(config, self, [interval, delete_batch_size, pause_factor]);
         config
-    }
-}
-
-impl<'de> Deserialize<'de> for CleanupConfig {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(CleanupSettings::deserialize(deserializer)?.apply_to(Self::default()))
     }
 }
