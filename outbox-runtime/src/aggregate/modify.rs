@@ -1,7 +1,7 @@
 //! Operations that combine a locking load with a save.
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
-use std::{convert::Infallible, error::Error, fmt};
+use std::convert::Infallible;
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
@@ -65,35 +65,16 @@ impl<E: Send> MethodResult for Result<(), E> {
 /// }
 /// # assert_eq!(http_status(&ModifyError::Rejected("too late")), 422);
 /// ```
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub enum ModifyError<E> {
     /// The method returned an error. Nothing was saved.
+    // Not a source, because the bound `E: Error` would exclude `BoxError`.
     Rejected(E),
     /// The root does not exist or could not be loaded.
-    Load(LoadError),
+    Load(#[source] LoadError),
     /// The save failed, or the transaction could not begin or commit. After [`TxError::Commit`] the outcome is unknown.
-    Save(SaveError),
-}
-
-impl<E: fmt::Display> fmt::Display for ModifyError<E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Rejected(error) => fmt::Display::fmt(error, f),
-            Self::Load(error) => fmt::Display::fmt(error, f),
-            Self::Save(error) => fmt::Display::fmt(error, f),
-        }
-    }
-}
-
-// The bound `E: Error` would exclude `BoxError`.
-impl<E: fmt::Debug + fmt::Display> Error for ModifyError<E> {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        match self {
-            Self::Rejected(_) => None,
-            Self::Load(error) => Some(error),
-            Self::Save(error) => Some(error),
-        }
-    }
+    Save(#[source] SaveError),
 }
 
 impl<E> FromTxError for ModifyError<E> {

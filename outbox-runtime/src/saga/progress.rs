@@ -1,7 +1,5 @@
 //! The stored form of a saga instance. It can be read and repaired without the saga's definition.
 
-use std::fmt;
-
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -38,26 +36,19 @@ impl Phase {
 }
 
 /// The reason why a saga instance is compensated.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Cause {
     /// The named step received a failure reply.
+    #[strum(to_string = "step `{0}` failed")]
     Failed(String),
     /// The named step received no reply in time.
+    #[strum(to_string = "step `{0}` timed out")]
     TimedOut(String),
     /// An operator aborted the instance during the named step.
+    #[strum(to_string = "aborted during step `{0}`")]
     Aborted(String),
-}
-
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Failed(step) => write!(f, "step `{step}` failed"),
-            Self::TimedOut(step) => write!(f, "step `{step}` timed out"),
-            Self::Aborted(step) => write!(f, "aborted during step `{step}`"),
-        }
-    }
 }
 
 /// An operator's intervention in a saga instance.
@@ -100,16 +91,20 @@ impl HistoryEntry {
 }
 
 /// A change to a saga instance. Contains no payload data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum HistoryChange {
     /// The event with this ID started the instance.
+    #[strum(to_string = "started by event {0}")]
     Started(Uuid),
     /// The event with this ID reported success.
+    #[strum(to_string = "succeeded with event {0}")]
     Succeeded(Uuid),
     /// The event with this ID reported failure.
+    #[strum(to_string = "failed with event {0}")]
     Failed(Uuid),
     /// A reply was ignored. An instance records up to 16 of these.
+    #[strum(to_string = "ignored event {event_id}: {reason}")]
     Ignored {
         /// The ID of the reply.
         event_id: Uuid,
@@ -117,10 +112,13 @@ pub(super) enum HistoryChange {
         reason: String,
     },
     /// No reply arrived in time.
+    #[strum(to_string = "timed out")]
     TimedOut,
     /// The instance became stuck for this reason.
+    #[strum(to_string = "stuck: {0}")]
     Stuck(String),
     /// An operator requested a repair.
+    #[strum(to_string = "{repair} requested by {actor}: {reason}")]
     RepairRequested {
         /// The repair.
         repair: Repair,
@@ -130,28 +128,14 @@ pub(super) enum HistoryChange {
         reason: String,
     },
     /// A consumer carried out the requested repair.
+    #[strum(to_string = "{0} applied")]
     RepairApplied(Repair),
     /// The requested repair was not carried out, because a reply or another request came first.
+    #[strum(to_string = "{0} discarded")]
     RepairDiscarded(Repair),
     /// The instance reached its final phase.
+    #[strum(to_string = "finished")]
     Finished,
-}
-
-impl fmt::Display for HistoryChange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Started(event_id) => write!(f, "started by event {event_id}"),
-            Self::Succeeded(event_id) => write!(f, "succeeded with event {event_id}"),
-            Self::Failed(event_id) => write!(f, "failed with event {event_id}"),
-            Self::Ignored { event_id, reason } => write!(f, "ignored event {event_id}: {reason}"),
-            Self::TimedOut => f.write_str("timed out"),
-            Self::Stuck(reason) => write!(f, "stuck: {reason}"),
-            Self::RepairRequested { repair, actor, reason } => write!(f, "{repair} requested by {actor}: {reason}"),
-            Self::RepairApplied(repair) => write!(f, "{repair} applied"),
-            Self::RepairDiscarded(repair) => write!(f, "{repair} discarded"),
-            Self::Finished => f.write_str("finished"),
-        }
-    }
 }
 
 /// The application's state, in the schema version in which it was last written.
