@@ -36,7 +36,7 @@ use crate::{
         outbox::{firing, mover},
     },
     telemetry::{Health, chain},
-    timers::TimerTask,
+    timers,
     transport::{BoxPublisher, Publisher, Source, Transport},
 };
 
@@ -368,12 +368,12 @@ async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceError> {
 async fn start_timers(db: DatabaseConnection) -> Result<Stop, ServiceError> {
     check_outbox(&db).await?;
     let schemas = pin_schemas(&db).await?;
-    let timers = TimerTask::spawn(db.clone(), CancellationToken::new(), move || {
+    let stop_timers = timers::spawn(db.clone(), CancellationToken::new(), move || {
         let db = db.clone();
         Box::pin(async move { firing::next_due(&db).await })
     });
     Ok(Box::pin(async move {
-        timers.stop().await;
+        stop_timers.await;
         drop(schemas);
         Ok(())
     }))

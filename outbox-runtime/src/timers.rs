@@ -27,47 +27,39 @@ const WAIT_BUDGET: Duration = Duration::from_secs(1);
 /// The number of skipped sequences at which a pass ends, which bounds its memory.
 const MAX_SKIPPED: usize = 10_000;
 
-/// A running task. Dropping the handle aborts it.
-pub(crate) struct TimerTask {
+/// Spawns the task. The returned future stops it, waiting briefly for its transaction. Dropping that aborts it.
+///
+/// `next_due` calls [`firing::next_due`], for which an idle relay uses another pool than `db`.
+pub(crate) fn spawn(
+    db: DatabaseConnection,
     shutdown: CancellationToken,
-    task: AbortOnDropHandle<()>,
-}
-
-impl TimerTask {
-    /// `next_due` calls [`firing::next_due`], for which an idle relay uses another pool than `db`.
-    pub(crate) fn spawn(
-        db: DatabaseConnection,
-        shutdown: CancellationToken,
-        next_due: impl Fn() -> BoxFuture<'static, Result<Option<Duration>, StoreError>> + Send + 'static,
-    ) -> Self {
-        let token = shutdown.clone();
-        let task = tokio::spawn(async move {
-            let (mut signals, mut is_failing) = (signal::subscribe(), false);
-            while !token.is_cancelled() {
-                let repairs = signals.borrow().repairs;
-                let mut result = run_query(next_due()).await;
-                if matches!(result, Ok(Some(Duration::ZERO))) {
-                    result = Box::pin(fire_due(&db, &token)).await.and(result);
-                }
-                if let Err(error) = &result
-                    && !is_failing
-                {
-                    tracing::warn!(error = chain(error), "failed to fire timers; retrying");
-                }
-                is_failing = result.is_err();
-                let delay = result.ok().flatten().unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL);
-                let repaired = async { drop(signals.wait_for(|counters| counters.repairs != repairs).await) };
-                let pause = async { tokio::join!(sleep(MIN_POLL_INTERVAL), timeout(delay, repaired)) };
-                token.run_until_cancelled(pause).await;
+    next_due: impl Fn() -> BoxFuture<'static, Result<Option<Duration>, StoreError>> + Send + 'static,
+) -> impl Future<Output = ()> {
+    let token = shutdown.clone();
+    let task = tokio::spawn(async move {
+        let (mut signals, mut is_failing) = (signal::subscribe(), false);
+        while !token.is_cancelled() {
+            let repairs = signals.borrow().repairs;
+            let mut result = run_query(next_due()).await;
+            if matches!(result, Ok(Some(Duration::ZERO))) {
+                result = Box::pin(fire_due(&db, &token)).await.and(result);
             }
-        });
-        Self { shutdown, task: AbortOnDropHandle::new(task) }
-    }
-
-    /// Waits briefly for the current transaction, and then aborts the task.
-    pub(crate) async fn stop(self) {
-        self.shutdown.cancel();
-        let _ = timeout(STOP_TIMEOUT, self.task).await;
+            if let Err(error) = &result
+                && !is_failing
+            {
+                tracing::warn!(error = chain(error), "failed to fire timers; retrying");
+            }
+            is_failing = result.is_err();
+            let delay = result.ok().flatten().unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL);
+            let repaired = async { drop(signals.wait_for(|counters| counters.repairs != repairs).await) };
+            let pause = async { tokio::join!(sleep(MIN_POLL_INTERVAL), timeout(delay, repaired)) };
+            token.run_until_cancelled(pause).await;
+        }
+    });
+    let task = AbortOnDropHandle::new(task);
+    async move {
+        shutdown.cancel();
+        let _ = timeout(STOP_TIMEOUT, task).await;
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
         },
         migrations::{Schema, read_inbox_id},
         outbox::subscriptions,
-        stats::consumers::{ConsumerHealth, list},
+        stats::consumers::list,
     },
     transport::StartFrom,
 };
@@ -29,18 +29,6 @@ pub enum InboxPolicy {
     /// Deletes its start, positions, processed and parked events, and effects. A later consumer of that name is new.
     /// Saga instances and the audit log remain.
     Delete,
-}
-
-/// Reports the health of the consumers in this database, ordered by name.
-///
-/// A consumer appears when it first starts with a source, and stays until it is removed.
-/// `testing::deliver_pending` does not add one.
-///
-/// # Errors
-/// Returns [`StoreError`] if the inbox tables are missing or a query fails.
-#[doc(alias("consumer lag", "heartbeat"))]
-pub async fn consumer_health(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreError> {
-    list(db).await
 }
 
 /// Pauses a consumer until it is [resumed](resume_consumer), even across restarts, and records this in the audit log.

@@ -34,8 +34,6 @@ pub mod verify;
 
 #[doc(hidden)]
 pub use cleanup::Cleanup;
-#[doc(hidden)]
-pub use consumers::consumer_health;
 pub use consumers::{drop_event_type, pause_consumer, resume_consumer, start_consumer};
 pub use consumption::{Consumption, wait_for_consumer};
 pub use copy::set_copy;
@@ -54,6 +52,6 @@ pub use crate::retention::{error::CleanupError, status::CleanupReport};
 #[doc(hidden)]
 pub use crate::store::{
     inbox::{instances::ConsumerState, record::ConsumerProgress},
-    stats::consumers::{ConsumerHealth, ConsumerInstance},
+    stats::consumers::{ConsumerHealth, ConsumerInstance, list as consumer_health},
 };
 pub use crate::store::{migrations::Schema, stats::subscriptions::SubscriptionInfo};

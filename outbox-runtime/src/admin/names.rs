@@ -1,4 +1,4 @@
-//! Lists the consumers and aggregate types in a database.
+//! Lists the aggregate types in a database.
 
 use std::collections::BTreeSet;
 
@@ -8,14 +8,6 @@ use crate::{
     db::StoreError,
     store::{migrations::Schema, outbox::names as outbox_names, stats::names},
 };
-
-/// Returns the names of all consumers that have an inbox in this database, even if they received no events.
-///
-/// # Errors
-/// Returns [`StoreError`] if the inbox tables are missing or the query fails.
-pub async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    names::consumers(db).await
-}
 
 /// Returns the aggregate types that have recorded events in the outbox, or whose events have reached the inbox.
 ///

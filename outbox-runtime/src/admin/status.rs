@@ -41,28 +41,6 @@ pub struct Status {
     pub sagas: Vec<SagaProblems>,
 }
 
-/// Measures the size and age of the backlog of unpublished events.
-///
-/// This takes no locks and is cheap enough to call every few seconds. It runs at most six queries, which read every
-/// hold but only about 20,000 pending rows; SQLite counts all of them. With a million pending events it took 8 to 15 ms
-/// on PostgreSQL, 11 to 31 ms on MariaDB and 30 to 49 ms on SQLite. The queries do not share a snapshot.
-///
-/// # Errors
-/// Returns [`StoreError`] if the outbox tables are missing or a query fails.
-///
-/// ```
-/// use outbox_runtime::{StoreError, admin};
-///
-/// async fn should_alert(db: &sea_orm::DatabaseConnection) -> Result<bool, StoreError> {
-///     let backlog = admin::unstable::backlog(db).await?;
-///     Ok(backlog.quarantined > 0 || backlog.oldest_ready.is_some_and(|age| age.as_secs() > 60))
-/// }
-/// ```
-#[doc(alias("lag", "queue depth"))]
-pub async fn backlog(db: &DatabaseConnection) -> Result<Backlog, StoreError> {
-    measure(db).await
-}
-
 /// Reports the backlog, relays, lanes, consumers, parked events and sagas that need attention.
 ///
 /// Runs about a dozen queries that are bounded like those of [`backlog()`], and takes no locks.

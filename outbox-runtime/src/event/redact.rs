@@ -211,12 +211,18 @@ impl Redactor {
             (Self::Known(rules), Value::Object(fields)) => {
                 let mut output = Map::new();
                 for (name, value) in fields {
-                    match field_action(rules, name) {
-                        FieldAction::Keep => output.insert(name.clone(), value.clone()),
-                        FieldAction::MaskValue => output.insert(name.clone(), REDACTED.into()),
+                    let masks_value =
+                        |rule: &Redaction| matches!(rule, Redaction::Fields(names) if names.contains(&&**name));
+                    let masks_key =
+                        |rule: &Redaction| matches!(rule, Redaction::AllExcept(names) if !names.contains(&&**name));
+                    if rules.iter().any(masks_value) {
+                        output.insert(name.clone(), REDACTED.into());
+                    } else if rules.iter().any(masks_key) {
                         // The keys of a flattened map are data too.
-                        FieldAction::MaskKeyAndValue => output.insert(REDACTED.into(), REDACTED.into()),
-                    };
+                        output.insert(REDACTED.into(), REDACTED.into());
+                    } else {
+                        output.insert(name.clone(), value.clone());
+                    }
                 }
                 output.into()
             }
@@ -242,24 +248,5 @@ impl Redactor {
                 Redaction::AllExcept(names) => (!names.iter().any(contains_path)).then(|| ".".to_owned()),
             }),
         }
-    }
-}
-
-enum FieldAction {
-    Keep,
-    MaskValue,
-    /// The entry may belong to a redacted flattened field.
-    MaskKeyAndValue,
-}
-
-fn field_action(rules: &[Redaction], name: &str) -> FieldAction {
-    let masks_value = |redaction: &Redaction| matches!(redaction, Redaction::Fields(names) if names.contains(&name));
-    let masks_key = |redaction: &Redaction| matches!(redaction, Redaction::AllExcept(names) if !names.contains(&name));
-    if rules.iter().any(masks_value) {
-        FieldAction::MaskValue
-    } else if rules.iter().any(masks_key) {
-        FieldAction::MaskKeyAndValue
-    } else {
-        FieldAction::Keep
     }
 }

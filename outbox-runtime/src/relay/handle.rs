@@ -35,7 +35,7 @@ use crate::{
         stats::database,
     },
     telemetry::{Health, quiet},
-    timers::TimerTask,
+    timers,
     transport::Publisher,
 };
 
@@ -446,12 +446,13 @@ impl<P: Publisher> RelayBuilder<P> {
         let shutdown = CancellationToken::new();
         let cleanup = cleanup.map(|runner| spawn_cleanup(runner, in_use.clone(), sender, shutdown.clone()));
         let signals = Signals::new(shutdown.clone(), notifications);
-        let timers = TimerTask::spawn(db, shutdown.child_token(), move || Box::pin(Arc::clone(&executor).next_timer()));
+        let stop_timers =
+            timers::spawn(db, shutdown.child_token(), move || Box::pin(Arc::clone(&executor).next_timer()));
         let task = tokio::spawn(async move {
             let first_check = AbortOnDropHandle::new(tokio::spawn(identity.check_at_startup(publish_timeout)));
             let _guards = (in_use, schemas, first_check);
             let result = driver.run(&publisher, publish_timeout, gate, signals).await;
-            timers.stop().await;
+            stop_timers.await;
             result
         });
         Ok(Relay { id, lease, shutdown_timeout, shutdown, status, task: Some(task), cleanup, pool_closed })

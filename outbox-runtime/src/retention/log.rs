@@ -55,7 +55,7 @@ impl LogRetention {
 
     /// Spawns a task that advertises `policy` and runs cleanup. Returns once the policy applies to other processes.
     ///
-    /// The returned future stops the task, waiting briefly for a pass to release its lease. Dropping it aborts the task.
+    /// The returned future stops the task, waiting briefly for a pass to release its lease. Dropping it aborts.
     pub(crate) async fn start(
         self,
         db: DatabaseConnection,

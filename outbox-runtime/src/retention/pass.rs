@@ -21,22 +21,17 @@ use crate::{
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_mins(3);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Completed,
-    Cancelled,
-}
-
 /// Deletes the expired rows of the lease's task, calling `on_progress` after each batch. Does not release the lease.
 ///
-/// `shutdown` interrupts pauses but never a statement. Dropping the future loses no data.
+/// Returns whether the pass completed. `shutdown` interrupts pauses but never a statement. Dropping the future loses
+/// no data.
 pub(super) async fn run(
     lease: &CleanupLease<'_>,
     retention_ms: i64,
     config: CleanupConfig,
     shutdown: &CancellationToken,
     mut on_progress: impl FnMut(CleanupReport) + Send,
-) -> Result<Outcome, CleanupError> {
+) -> Result<bool, CleanupError> {
     let mut report = CleanupReport::default();
     let mut cursor = Cursor::default();
     let mut renewed_at = Instant::now();
@@ -83,12 +78,12 @@ pub(super) async fn run(
         report.kept += batch.scanned.saturating_sub(deleted);
         on_progress(report);
 
-        let Some(next) = batch.next else { return Ok(Outcome::Completed) };
+        let Some(next) = batch.next else { return Ok(true) };
         cursor = next;
         let pause = config.pause_after(started_at.elapsed()).min(lease.renewal_interval());
         let _ = timeout(pause, shutdown.cancelled()).await;
     }
-    Ok(Outcome::Cancelled)
+    Ok(false)
 }
 
 /// Waits until Debezium has confirmed the transactions that have finished so far, and returns the first ID after them.

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     config::CleanupConfig,
     error::CleanupError,
-    pass::{self, Outcome},
+    pass,
     policy::is_forever,
     status::{CleanupReport, CleanupStatus, StatusReporter},
 };
@@ -139,7 +139,7 @@ impl CleanupRunner {
 
         if !matches!(result, Err(CleanupError::LeaseLost)) {
             // An interrupted pass stays due, so that another process can continue immediately.
-            let due_in = if matches!(result, Ok(Outcome::Cancelled)) { Duration::ZERO } else { self.config.interval };
+            let due_in = if matches!(result, Ok(false)) { Duration::ZERO } else { self.config.interval };
             if let Err(error) = quiet(lease.release(due_in)).await {
                 let context = "failed to release the cleanup lease; waiting for it to expire";
                 self.report_failure(reporter, context, &error);
@@ -154,7 +154,7 @@ impl CleanupRunner {
         {
             self.report_failure(reporter, &error.to_string(), source);
         }
-        if matches!(result, Ok(Outcome::Completed)) {
+        if matches!(result, Ok(true)) {
             reporter.update(|status| status.passes += 1);
         }
     }
@@ -163,7 +163,7 @@ impl CleanupRunner {
         let error = chain(error);
         if self.task.is_log() {
             let message = format!("{context}: {error}");
-            tracing::warn!(relay = %self.task.owner(), error = %message, "outbox cleanup failed; retrying later");
+            tracing::warn!(relay = %self.task.owner, error = %message, "outbox cleanup failed; retrying later");
             metrics::count(&self.database, metrics::CLEANUP_FAILURES, &[], 1);
             reporter.update(|status| status.last_error = Some(message.into()));
         } else {

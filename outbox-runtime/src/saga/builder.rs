@@ -29,7 +29,8 @@ pub struct DefinitionError {
 /// The definition of a workflow, created by [`Saga::builder`]. Cheap to clone.
 ///
 /// Run it with [`ConsumerBuilder::saga`](crate::consumer::ConsumerBuilder::saga), or test it with `testing::SagaTest`.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Saga {{ name: {:?}, steps: {:?}, .. }}", self.name(), self.step_names())]
 #[doc(alias("workflow", "process manager", "orchestration"))]
 pub struct Saga(pub(super) Arc<Definition>);
 
@@ -89,13 +90,6 @@ impl Saga {
     pub(crate) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
         let mut subscriptions = self.0.subscriptions.iter();
         subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
-    }
-}
-
-impl fmt::Debug for Saga {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let steps: Vec<_> = self.0.steps.iter().map(|step| step.name).collect();
-        f.debug_struct("Saga").field("name", &self.0.name).field("steps", &steps).finish_non_exhaustive()
     }
 }
 

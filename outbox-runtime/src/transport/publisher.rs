@@ -33,7 +33,7 @@ use crate::event::Envelope;
 ///     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
 ///         use std::io::Write;
 ///         let line = serde_json::to_string(event).map_err(PublishError::rejected)?;
-///         let mut file = self.0.lock().await;
+///         let mut file = self.inner.lock().await;
 ///         writeln!(file, "{line}").and_then(|()| file.sync_data()).map_err(PublishError::unavailable)
 ///     }
 /// }
@@ -109,7 +109,9 @@ pub trait Publisher: Send + Sync + 'static {
     where
         Self: Sized,
     {
-        BoxPublisher(Arc::new(self))
+        let (max_batch_size, max_in_flight) = (self.max_batch_size(), self.max_in_flight());
+        let (destination, client_timeout) = (self.destination(), self.client_timeout());
+        BoxPublisher { inner: Arc::new(self), max_batch_size, destination, client_timeout, max_in_flight }
     }
 }
 
@@ -124,16 +126,18 @@ pub trait Publisher: Send + Sync + 'static {
 /// ```
 #[derive(Clone, derive_more::Debug)]
 #[debug("BoxPublisher")]
-pub struct BoxPublisher(Arc<dyn DynPublisher>);
+pub struct BoxPublisher {
+    inner: Arc<dyn DynPublisher>,
+    max_batch_size: usize,
+    destination: Destination,
+    client_timeout: Option<Duration>,
+    max_in_flight: Option<usize>,
+}
 
 /// A dyn-compatible version of [`Publisher`].
 trait DynPublisher: Send + Sync {
     fn publish<'p>(&'p self, event: &'p Envelope) -> BoxFuture<'p, Result<(), PublishError>>;
     fn publish_batch<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)>;
-    fn max_batch_size(&self) -> usize;
-    fn destination(&self) -> Destination;
-    fn client_timeout(&self) -> Option<Duration>;
-    fn max_in_flight(&self) -> Option<usize>;
 }
 
 impl<P: Publisher> DynPublisher for P {
@@ -143,38 +147,26 @@ impl<P: Publisher> DynPublisher for P {
     fn publish_batch<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)> {
         Publisher::publish_batch(self, events).boxed()
     }
-    fn max_batch_size(&self) -> usize {
-        Publisher::max_batch_size(self)
-    }
-    fn destination(&self) -> Destination {
-        Publisher::destination(self)
-    }
-    fn client_timeout(&self) -> Option<Duration> {
-        Publisher::client_timeout(self)
-    }
-    fn max_in_flight(&self) -> Option<usize> {
-        Publisher::max_in_flight(self)
-    }
 }
 
 impl Publisher for BoxPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        self.0.publish(event).await
+        self.inner.publish(event).await
     }
     async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
-        self.0.publish_batch(events).await
+        self.inner.publish_batch(events).await
     }
     fn max_batch_size(&self) -> usize {
-        self.0.max_batch_size()
+        self.max_batch_size
     }
     fn destination(&self) -> Destination {
-        self.0.destination()
+        self.destination.clone()
     }
     fn client_timeout(&self) -> Option<Duration> {
-        self.0.client_timeout()
+        self.client_timeout
     }
     fn max_in_flight(&self) -> Option<usize> {
-        self.0.max_in_flight()
+        self.max_in_flight
     }
     fn boxed(self) -> BoxPublisher {
         self

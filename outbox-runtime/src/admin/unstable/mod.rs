@@ -9,9 +9,9 @@ pub use super::{
     consumers::{InboxPolicy, remove_consumer},
     doctor::{Finding, Severity, examine, examine_quickly},
     migrations::installed_schemas,
-    names::{aggregate_types, consumers},
+    names::aggregate_types,
     positions::{ResetPositions, reset_positions},
-    status::{Status, backlog, status},
+    status::{Status, status},
 };
 pub use crate::{
     db::is_behind_pooler,
@@ -20,8 +20,9 @@ pub use crate::{
         quarantine::redacted_error,
         stats::{
             activity::{AuditEntry, Throughput},
-            backlog::Backlog,
+            backlog::{Backlog, measure as backlog},
             database::database_name,
+            names::consumers,
             overview::{LaneOwner, ParkedCount, RelayInfo},
             slots::{SlotInfo, SlotState},
         },

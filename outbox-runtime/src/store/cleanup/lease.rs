@@ -56,7 +56,8 @@ pub(crate) struct CleanupTask {
     dialect: Dialect,
     table: &'static str,
     name: String,
-    owner: String,
+    /// The ID under which this process claims the lease.
+    pub(crate) owner: String,
     ttl: Duration,
 }
 
@@ -101,11 +102,6 @@ impl CleanupTask {
 
     pub(crate) fn name(&self) -> &str {
         &self.name
-    }
-
-    /// Returns the ID under which this process claims the lease.
-    pub(crate) fn owner(&self) -> &str {
-        &self.owner
     }
 
     /// Reads the task's row. Creates that of the log on first use; a consumer registers its own.
@@ -154,7 +150,8 @@ impl CleanupTask {
 
     /// Executes `sql` with the parameters task, owner, `fence` and `duration`. Returns whether the row matched.
     async fn update(&self, sql: String, fence: i64, duration: Duration) -> Result<bool, StoreError> {
-        let values: [Value; 4] = [self.name().into(), self.owner().into(), fence.into(), millis(duration).into()];
+        let values: [Value; 4] =
+            [self.name().into(), self.owner.as_str().into(), fence.into(), millis(duration).into()];
         Ok(autocommit::execute(&self.db, &self.dialect.statement(sql, values)).await? == 1)
     }
 }
@@ -177,7 +174,7 @@ impl CleanupLease<'_> {
 
     /// Returns the task's name, and the values of `owner` and `fence` while this lease is held.
     pub(super) fn values(&self) -> [Value; 3] {
-        [self.task.name().into(), self.task.owner().into(), self.fence.into()]
+        [self.task.name().into(), self.task.owner.as_str().into(), self.fence.into()]
     }
 
     pub(crate) fn renewal_interval(&self) -> Duration {

@@ -24,9 +24,6 @@ use crate::{
     store::outbox::{completion::delete_by_id, log::oldest_unread},
 };
 
-/// Tables whose rows are deleted with their event.
-const DEPENDENT_TABLES: [&str; 2] = ["outbox_repairs", "outbox_published"];
-
 /// Returns SQL for the effective retention and for half of it, as intervals. On PostgreSQL, the query must join `k`.
 fn retention(dialect: Dialect) -> [String; 2] {
     match dialect {
@@ -184,7 +181,7 @@ async fn check_and_delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uu
         }
         // Use all candidates here, to also remove rows whose event had already been deleted.
         let is_orphaned = "NOT EXISTS (SELECT 1 FROM outbox_events e WHERE e.event_id = t.event_id)";
-        for table in DEPENDENT_TABLES {
+        for table in ["outbox_repairs", "outbox_published"] {
             tx.execute_raw(delete_by_id(dialect, table, ids, is_orphaned)).await?;
         }
     }

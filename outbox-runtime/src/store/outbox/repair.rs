@@ -109,22 +109,6 @@ pub(crate) struct Repair<'a> {
     pub(crate) reason: &'a str,
 }
 
-/// Stores `repair`, overwriting any earlier repair of the event, and appends an audit entry.
-async fn record(tx: &impl ConnectionTrait, dialect: Dialect, repair: &Repair<'_>) -> Result<(), DbErr> {
-    let Repair { event_id, kind, payload, schema_version, actor, reason } = *repair;
-    let upsert = Insert::new(dialect, "outbox_repairs")
-        .value("event_id", dialect.uuid(event_id))
-        .value("kind", kind)
-        .value("payload", payload.clone())
-        .value("schema_version", i32::from(schema_version))
-        .value("actor", actor)
-        .value("reason", reason)
-        .expr("repaired_at", dialect.now())
-        .upsert(&["event_id"]);
-    tx.execute_raw(upsert).await?;
-    audit(tx, dialect, event_id, [kind, actor, reason]).await
-}
-
 /// Starts an entry of the audit log with the columns that every entry has.
 pub(super) fn audit_entry(dialect: Dialect, event_id: Uuid, [kind, actor, reason]: [&str; 3]) -> Insert {
     Insert::new(dialect, "outbox_audit")
@@ -211,10 +195,22 @@ impl RepairTransaction {
         self.state.event_type.as_deref().zip(self.state.schema_version)
     }
 
-    /// Records `repair`, which must refer to the locked event, and commits.
+    /// Stores and audits `repair` of the locked event, overwriting any earlier one, and commits.
     pub(crate) async fn commit(self, repair: &Repair<'_>) -> Result<(), StoreError> {
-        record(&self.tx, self.dialect, repair).await?;
-        Ok(self.tx.commit().await.map_err(TxError::from_commit)?)
+        let Self { tx, dialect, .. } = self;
+        let Repair { event_id, kind, payload, schema_version, actor, reason } = *repair;
+        let upsert = Insert::new(dialect, "outbox_repairs")
+            .value("event_id", dialect.uuid(event_id))
+            .value("kind", kind)
+            .value("payload", payload.clone())
+            .value("schema_version", i32::from(schema_version))
+            .value("actor", actor)
+            .value("reason", reason)
+            .expr("repaired_at", dialect.now())
+            .upsert(&["event_id"]);
+        tx.execute_raw(upsert).await?;
+        audit(&tx, dialect, event_id, [kind, actor, reason]).await?;
+        Ok(tx.commit().await.map_err(TxError::from_commit)?)
     }
 
     pub(crate) async fn rollback(self) -> Result<(), StoreError> {

@@ -31,10 +31,8 @@ pub(crate) struct ReplaySpec {
     pub(crate) event_type: Option<String>,
     pub(crate) recorded_from: Option<DateTime<Utc>>,
     pub(crate) recorded_until: Option<DateTime<Utc>>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) published_from: Option<DateTime<Utc>>,
     /// The only consumer that processes the published events.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) recipient: Option<String>,
 }
 

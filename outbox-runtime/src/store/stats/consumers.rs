@@ -78,8 +78,15 @@ pub struct ConsumerInstance {
     pub age: Duration,
 }
 
-/// Returns the consumers, ordered by name.
-pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreError> {
+/// Reports the health of the consumers in this database, ordered by name.
+///
+/// A consumer appears when it first starts with a source, and stays until it is removed.
+/// `testing::deliver_pending` does not add one.
+///
+/// # Errors
+/// Returns [`StoreError`] if the inbox tables are missing or a query fails.
+#[doc(alias("consumer lag", "heartbeat"))]
+pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreError> {
     let dialect = Dialect::of(db)?;
     let ages = ["started", "heartbeat", "progress", "error", "loss"]
         .map(|name| format!("{} AS {name}_ms", millis_since(dialect, &format!("{name}_at"))))

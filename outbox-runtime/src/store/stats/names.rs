@@ -7,8 +7,11 @@ use sea_orm::{DatabaseConnection, Value};
 use super::{query::fetch, verify::received_names};
 use crate::db::StoreError;
 
-/// Returns all consumers.
-pub(crate) async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
+/// Returns the names of all consumers that have an inbox in this database, even if they received no events.
+///
+/// # Errors
+/// Returns [`StoreError`] if the inbox tables are missing or the query fails.
+pub async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
     Ok(fetch::<String>(db, "SELECT consumer_name FROM consumer_registry", &[]).await?.into_iter().collect())
 }
 
