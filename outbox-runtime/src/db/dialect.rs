@@ -125,8 +125,8 @@ impl Dialect {
 
     /// Returns the clause with which an `INSERT` keeps an existing row. The row count is then meaningless.
     ///
-    /// MySQL assigns `column` to itself, which requires the privilege to update it. `INSERT IGNORE` would also hide
-    /// unrelated errors.
+    /// MySQL assigns `column` to itself, which requires the privilege to update the table. `INSERT IGNORE` would also
+    /// hide unrelated errors.
     pub(crate) fn keep_existing(self, column: &str) -> String {
         match self {
             Self::MySql => format!("ON DUPLICATE KEY UPDATE {column} = {column}"),

@@ -52,10 +52,12 @@ pub(crate) async fn declare(
         let requires_tenant = tenant_types.contains(aggregate_type);
         rows.push(format!("({}, {}, {requires_tenant})", params.bind(aggregate_type), params.bind(sequence_name)));
     }
-    // A writer may update no other column.
-    let (rows, keep) = (rows.join(", "), dialect.keep_existing("requires_tenant"));
-    let sql =
-        format!("INSERT INTO outbox_aggregates (aggregate_type, sequence_name, requires_tenant) VALUES {rows} {keep}");
+    let rows = format!("outbox_aggregates (aggregate_type, sequence_name, requires_tenant) VALUES {}", rows.join(", "));
+    let sql = match dialect {
+        // A writer may update only one column, which is not enough for `Dialect::keep_existing` on MariaDB.
+        Dialect::MySql => format!("INSERT IGNORE INTO {rows}"),
+        Dialect::Postgres | Dialect::Sqlite => format!("INSERT INTO {rows} ON CONFLICT DO NOTHING"),
+    };
     autocommit::execute(db, &dialect.statement(sql, params.0)).await.map(drop)
 }
 
