@@ -189,9 +189,17 @@ fn remove_name(node: &mut Keywords, keyword: &str, name: &str) {
     }
 }
 
+fn has_reference(value: &Value) -> bool {
+    match value {
+        Value::Object(node) => node.get("$ref").is_some_and(Value::is_string) || node.values().any(has_reference),
+        Value::Array(items) => items.iter().any(has_reference),
+        _ => false,
+    }
+}
+
 fn insert_property(node: &mut Keywords, key: &str, mut schema: Schema) -> Result<(), String> {
     // The references would be resolved in another root.
-    if schema.as_value().to_string().contains("\"$ref\":\"") {
+    if has_reference(schema.as_value()) {
         return Err("the old type is recursive".to_owned());
     }
     // schemars adds the name of the Rust type only to a root schema.
