@@ -54,6 +54,9 @@ pub(super) async fn run(
     }
     if args.mode.dry_run {
         broker::check_reachable(&args.broker.to).await?;
+        if args.resume.is_none() && !args.accept_gaps {
+            selection.check_gaps(db).await.map_err(|error| describe_error(None, error, false))?;
+        }
         let text = format!("{} would be replayed.", plural(total, "event", "events"));
         return Ok(Output::new(text, json!({ "events": total, "dry_run": true })));
     }

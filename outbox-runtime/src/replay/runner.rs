@@ -21,6 +21,7 @@ use super::{
     error::{Interrupt, ReplayError},
     point::ResumePoint,
     report::{RejectedEvent, ReplayReport},
+    selection::check_gaps,
 };
 use crate::{
     backoff::Backoff,
@@ -31,7 +32,7 @@ use crate::{
     store::{
         outbox::{
             history::{self, LogRow, Range},
-            replays::{self, Gap},
+            replays,
         },
         quarantine::redacted_error,
     },
@@ -74,7 +75,7 @@ impl<P: Publisher> Runner<P> {
 
     pub(super) async fn run(mut self) -> Result<ReplayReport, ReplayError> {
         if !self.config.accepts_gaps {
-            self.check_gaps().await?;
+            check_gaps(&self.db, &self.point.spec).await?;
         }
         self.report_progress();
         let result = self.send_pages().await;
@@ -86,22 +87,13 @@ impl<P: Publisher> Runner<P> {
         }
     }
 
-    async fn check_gaps(&self) -> Result<(), ReplayError> {
-        match replays::find_gap(&self.db, &self.point.spec).await? {
-            Some(Gap { sequence_name, sequence_id, expected, next_found: found }) => {
-                Err(ReplayError::HistoryGap { sequence_name, sequence_id, expected, found })
-            }
-            None => Ok(()),
-        }
-    }
-
     async fn send_pages(&mut self) -> Result<(), Interrupt> {
         let mut range = self.point.range;
         loop {
             let (mut rows, mut finished) = self.read_page(range).await?;
             // Cleanup records a deletion in the same transaction, so this finds any that preceded the read.
             if !self.config.accepts_gaps && !history::expired(&self.db, range.after.timestamp).await?.is_empty() {
-                self.check_gaps().await?;
+                check_gaps(&self.db, &self.point.spec).await?;
             }
             let log_order: Vec<_> = rows.iter().map(|row| (row.event_id, row.cursor)).collect();
             let Some(&(_, end)) = log_order.last() else { return Ok(()) };

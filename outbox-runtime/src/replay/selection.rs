@@ -3,9 +3,10 @@
 use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 
+use super::error::ReplayError;
 use crate::{
     db::StoreError,
-    store::outbox::replays::{self, ReplaySpec},
+    store::outbox::replays::{self, Gap, ReplaySpec},
 };
 
 /// The events to replay. An event is selected if it matches every filter.
@@ -98,5 +99,22 @@ impl Selection {
     pub async fn count(&self, db: &DatabaseConnection) -> Result<u64, StoreError> {
         let spec = replays::resolve(db, self.0.clone()).await?;
         replays::count_events(db, &spec).await
+    }
+
+    /// Checks that the log contains every selected event, as a replay does before it sends the first one.
+    ///
+    /// # Errors
+    /// Returns [`ReplayError::HistoryGap`] for the first missing event, or an error if a query fails.
+    pub async fn check_gaps(&self, db: &DatabaseConnection) -> Result<(), ReplayError> {
+        check_gaps(db, &replays::resolve(db, self.0.clone()).await?).await
+    }
+}
+
+pub(super) async fn check_gaps(db: &DatabaseConnection, spec: &ReplaySpec) -> Result<(), ReplayError> {
+    match replays::find_gap(db, spec).await? {
+        Some(Gap { sequence_name, sequence_id, expected, next_found: found }) => {
+            Err(ReplayError::HistoryGap { sequence_name, sequence_id, expected, found })
+        }
+        None => Ok(()),
     }
 }

@@ -206,6 +206,20 @@ async fn migrate_shares_its_ledger_with_the_library(kind: Kind) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
+async fn dry_run_of_a_replay_reports_a_gap(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 1, 2).await;
+    db.run("DELETE FROM outbox_pending").await;
+    db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 1").await;
+    let dry_run = ["replay", "--to", "bus", "--aggregate-type", "order", "--dry-run"];
+    let failed = outbox(&db, &dry_run).await;
+    assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
+    assert!(failed.stderr.contains("history gap: sequence 1 of order"), "{failed:?}");
+    let accepted = outbox_ok(&db, &[&dry_run[..], &["--accept-gaps", "--json"]].concat()).await;
+    assert_eq!(accepted.json()["events"], 1);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn old_events_are_replayed_and_cleaned(db: TestDb) {
     fixtures::create_tables(&db).await;
     let id = save_orders(&db, 3, 2).await[0].to_string();
