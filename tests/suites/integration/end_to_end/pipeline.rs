@@ -650,7 +650,7 @@ impl Pipeline {
     /// Reads the outstanding work first, so that the other fields include the results of any that has finished.
     async fn snapshot(&self) -> Snapshot {
         let parked = "SELECT consumer_name || ' ' || aggregate_id || ' ' || CAST(aggregate_sequence AS text) || \
-                      CASE WHEN reason = 'quarantined' THEN ' quarantined' ELSE ' waiting' END FROM consumer_parked";
+                      CASE WHEN reason = 'quarantined' THEN ' quarantined' ELSE ' parked' END FROM consumer_parked";
         let rows = "SELECT consumer || ' ' || aggregate_id || ' ' || CAST(sequence AS text) || ' ' || \
                     CAST(cents AS text) FROM read_models ORDER BY nth";
         let log = self.db.log().await;
