@@ -36,9 +36,8 @@ pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<O
         }
     })?;
     let text = format!(
-        "{} deleted, {} kept (unpublished or published too recently).",
+        "{} deleted. Cleanup keeps events that are unpublished, unread or within a service's retention.",
         plural(report.deleted, "event", "events"),
-        report.kept
     );
     Ok(Output::new(text, json!({ "deleted": report.deleted, "kept": report.kept, "dry_run": false })))
 }
