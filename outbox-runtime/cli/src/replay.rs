@@ -55,7 +55,12 @@ pub(super) async fn run(
     if args.mode.dry_run {
         broker::check_reachable(&args.broker.to).await?;
         if args.resume.is_none() && !args.accept_gaps {
-            selection.check_gaps(db).await.map_err(|error| describe_error(None, error, false))?;
+            match selection.check_gaps(db).await {
+                Err(gap @ ReplayError::HistoryGap { .. }) => {
+                    let _ = writeln!(err, "warning: the replay would fail: {}", describe_error(None, gap, false));
+                }
+                result => result.map_err(|error| CliError::from(error_chain(&error)))?,
+            }
         }
         let text = format!("{} would be replayed.", plural(total, "event", "events"));
         return Ok(Output::new(text, json!({ "events": total, "dry_run": true })));
@@ -92,7 +97,8 @@ pub(super) async fn run(
             break outcome;
         }
         tokio::select! {
-            outcome = &mut running, if result.is_none() => result = Some(outcome),
+            // Prints the first point before the replay sends an event.
+            biased;
             Some(progress) = reports.recv() => {
                 bar.set_position(progress.sent);
                 // A process that is killed cannot report its point later. The reader may have closed the pipe.
@@ -107,6 +113,7 @@ pub(super) async fn run(
                 }
                 point = Some(progress.resume_point);
             }
+            outcome = &mut running, if result.is_none() => result = Some(outcome),
             () = &mut stall_timer, if !stall_checked => {
                 stall_checked = true;
                 if bar.position() == 0 {

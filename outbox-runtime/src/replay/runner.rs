@@ -78,6 +78,8 @@ impl<P: Publisher> Runner<P> {
             check_gaps(&self.db, &self.point.spec).await?;
         }
         self.report_progress();
+        // A caller that receives reports through a channel can then store the point before the first event is sent.
+        tokio::task::yield_now().await;
         let result = self.send_pages().await;
         self.report.was_stopped = matches!(result, Err(Interrupt::Stopped));
         self.report_progress();

@@ -212,11 +212,11 @@ async fn dry_run_of_a_replay_reports_a_gap(db: TestDb) {
     db.run("DELETE FROM outbox_pending").await;
     db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 1").await;
     let dry_run = ["replay", "--to", "bus", "--aggregate-type", "order", "--dry-run"];
-    let failed = outbox(&db, &dry_run).await;
-    assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
-    assert!(failed.stderr.contains("history gap: sequence 1 of order"), "{failed:?}");
+    let warned = outbox_ok(&db, &dry_run).await;
+    assert!(warned.stderr.contains("the replay would fail: history gap: sequence 1 of order"), "{warned:?}");
     let accepted = outbox_ok(&db, &[&dry_run[..], &["--accept-gaps", "--json"]].concat()).await;
     assert_eq!(accepted.json()["events"], 1);
+    assert!(!accepted.stderr.contains("history gap"), "{accepted:?}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
