@@ -149,8 +149,9 @@ fn inherent_methods_are_in_the_file_of_their_type() {
             while generics.is_match(&header) {
                 header = generics.replace_all(&header, "").into_owned();
             }
-            let words: Vec<_> = header.split_whitespace().collect();
-            let is_defined = ["struct", "enum"].iter().any(|kind| code.contains(&format!("{kind} {}", words[1])));
+            let words: Vec<_> = header.split_whitespace().filter(|word| *word != "dyn").collect();
+            let is_defined =
+                ["struct", "enum", "trait"].iter().any(|kind| code.contains(&format!("{kind} {}", words[1])));
             if words.get(2) != Some(&"for") && !is_defined {
                 misplaced.push(format!("{module}: {}", words[1]));
             }
