@@ -43,7 +43,7 @@ pub struct Status {
 
 /// Reports the backlog, relays, lanes, consumers, parked events and sagas that need attention.
 ///
-/// Runs about a dozen queries that are bounded like those of [`backlog()`], and takes no locks.
+/// Runs about a dozen queries that are bounded like those of [`backlog`](super::unstable::backlog), and takes no locks.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the database has neither outbox nor inbox tables, or a query fails.
