@@ -33,7 +33,7 @@ use crate::event::Envelope;
 ///     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
 ///         use std::io::Write;
 ///         let line = serde_json::to_string(event).map_err(PublishError::rejected)?;
-///         let mut file = self.inner.lock().await;
+///         let mut file = self.0.lock().await;
 ///         writeln!(file, "{line}").and_then(|()| file.sync_data()).map_err(PublishError::unavailable)
 ///     }
 /// }
