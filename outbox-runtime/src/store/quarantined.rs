@@ -3,10 +3,10 @@
 use std::fmt;
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ColIdx, DbErr, QueryResult, TryGetError};
+use sea_orm::{ColIdx, QueryResult, TryGetError};
 use uuid::Uuid;
 
-use crate::db::{Column, FromRow, Row as _};
+use crate::db::{Column, FromRow};
 
 /// Selects quarantined events. The default matches all of them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,11 +25,13 @@ pub struct RepairFilter<'a> {
 }
 
 /// A number of events, which limits [`skip_all`](crate::admin::repair::skip_all) to those events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, FromRow)]
 pub struct Count {
     /// The number of events.
+    #[row("total")]
     pub events: u64,
     /// When the last of them failed or was repaired, by the database clock.
+    #[row("last_change")]
     pub as_of: DateTime<Utc>,
 }
 
@@ -37,34 +39,26 @@ pub struct Count {
 ///
 /// A word counts as an ID if it contains a digit or `@`, unless it is a short number after a word such as `HTTP`,
 /// `status` or `code`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct Group {
     /// Why the events are quarantined.
     pub reason: Reason,
     /// See [`QuarantinedEvent::event_type`].
+    #[row("type_name")]
     pub event_type: String,
     /// Identifies the kind of error. `none` for events without an error.
+    #[row("group_name")]
     pub error_group: String,
     /// The first 2,000 characters of one of the errors.
+    #[row("example")]
     pub error: Option<String>,
     /// When the oldest event was held or parked, by the database clock.
+    #[row("oldest")]
     pub since: DateTime<Utc>,
     /// The number of events.
+    #[row(try_with = Count::from_row)]
     pub count: Count,
-}
-
-impl FromRow for Group {
-    fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
-        Ok(Self {
-            reason: row.get("reason")?,
-            event_type: row.get("type_name")?,
-            error_group: row.get("group_name")?,
-            error: row.get("example")?,
-            since: row.get("oldest")?,
-            count: Count { events: row.get("total")?, as_of: row.get("last_change")? },
-        })
-    }
 }
 
 /// An event that a relay could not publish or a consumer could not apply.

@@ -14,7 +14,7 @@ use super::{
     scope::{ConsumerScope, aggregate_key_of, parked_for},
 };
 use crate::{
-    db::{Decode as _, Row as _, StoreError, Tx, autocommit},
+    db::{Decode as _, FromRow, Row as _, StoreError, Tx, autocommit},
     event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy, is_erasure, is_shared_sequence},
     store::quarantine::error_group,
 };
@@ -55,6 +55,15 @@ pub enum ErasureState {
     Finished,
 }
 
+#[derive(FromRow)]
+struct ProgressRow {
+    aggregate_key: String,
+    aggregate_sequence: i64,
+    is_scrubbing: bool,
+    is_parked: bool,
+    is_skipped: bool,
+}
+
 /// Returns the state of the erasure with this marker, and the omissions that precede it.
 pub(crate) async fn progress(
     db: &DatabaseConnection,
@@ -69,21 +78,21 @@ pub(crate) async fn progress(
            EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind IN ('skip', 'discard')) AS is_skipped
          FROM consumer_repairs {event} AND kind = 'erase'"
     );
-    let Some(row) = autocommit::query_one(db, &erasures.scope.event_statement(sql, marker, [])).await? else {
+    let statement = erasures.scope.event_statement(sql, marker, []);
+    let Some(row) = autocommit::fetch_optional::<ProgressRow>(db, &statement).await? else {
         return Ok((ErasureState::NotReceived, Vec::new()));
     };
-    let state = if row.get::<bool>("is_parked")? {
+    let state = if row.is_parked {
         ErasureState::Parked
-    } else if row.get::<bool>("is_skipped")? {
+    } else if row.is_skipped {
         ErasureState::Skipped
-    } else if row.get::<bool>("is_scrubbing")? {
+    } else if row.is_scrubbing {
         ErasureState::Scrubbing
     } else {
         ErasureState::Finished
     };
-    let (key, sequence): (String, i64) = (row.get("aggregate_key")?, row.get("aggregate_sequence")?);
     let sql = format!("{OMISSIONS} AND {} AND aggregate_sequence < $3 ORDER BY repair_id", erasures.of_aggregate());
-    let statement = erasures.scope.key_statement(sql, &key, [sequence.into()]);
+    let statement = erasures.scope.key_statement(sql, &row.aggregate_key, [row.aggregate_sequence.into()]);
     Ok((state, Erasures::fetch_omissions(db, &statement).await?))
 }
 

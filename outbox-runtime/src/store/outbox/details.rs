@@ -5,13 +5,13 @@ use sea_orm::{DatabaseConnection, DbErr, QueryResult};
 use uuid::Uuid;
 
 use crate::{
-    db::{Dialect, Row as _, StoreError, autocommit},
+    db::{Decode as _, Dialect, FromRow, Row as _, StoreError, autocommit},
     event::redacted,
     store::preview,
 };
 
 /// An event in the log, with its publication time and repair.
-#[derive(Clone, derive_more::Debug, PartialEq)]
+#[derive(Clone, derive_more::Debug, PartialEq, FromRow)]
 #[non_exhaustive]
 pub struct EventDetails {
     /// Unique ID of the event.
@@ -34,6 +34,7 @@ pub struct EventDetails {
     pub schema_version: i32,
     /// The original payload, even if the event was repaired.
     #[debug("{}", redacted(event_type, u16::try_from(*schema_version).unwrap_or(0), payload))]
+    #[row(try_with = decode_payload)]
     pub payload: serde_json::Value,
     /// Headers such as the correlation ID and trace context.
     pub headers: serde_json::Value,
@@ -45,11 +46,12 @@ pub struct EventDetails {
     /// publications.
     pub published_at: Option<DateTime<Utc>>,
     /// The repair that was published in place of the event.
+    #[row(try_with = decode_repair)]
     pub repair: Option<RepairDetails>,
 }
 
 /// A replacement payload or skip marker that was published in place of an event.
-#[derive(Clone, derive_more::Debug, PartialEq)]
+#[derive(Clone, derive_more::Debug, PartialEq, FromRow)]
 #[non_exhaustive]
 pub struct RepairDetails {
     /// `replace` or `skip`.
@@ -57,8 +59,10 @@ pub struct RepairDetails {
     /// The published payload.
     // The event type is not available here, so the payload is redacted as that of an unknown type.
     #[debug("{:?}", payload.as_ref().map(|payload| redacted("", 0, payload)))]
+    #[row(try_with = decode_repair_payload)]
     pub payload: Option<serde_json::Value>,
     /// Schema version of `payload`.
+    #[row("repair_version")]
     pub schema_version: Option<i32>,
     /// The person or process that made the repair.
     pub actor: String,
@@ -84,43 +88,26 @@ pub(crate) async fn load(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
          WHERE e.event_id = $1"
     );
     let row = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?;
-    row.as_ref().map(decode).transpose().map_err(|error| StoreError::Corrupt {
+    row.decode::<EventDetails>().map_err(|error| StoreError::Corrupt {
         table: "outbox_events",
         found: format!("failed to decode event {event_id}: {error}"),
     })
 }
 
-fn decode(row: &QueryResult) -> Result<EventDetails, DbErr> {
-    let payload = |column: &str| -> Result<Option<serde_json::Value>, DbErr> {
-        let text: Option<String> = row.get(column)?;
-        text.as_deref().map(preview::parse).transpose().map_err(|error| DbErr::Json(error.to_string()))
-    };
-    let repair = match row.get::<Option<String>>("kind")? {
-        Some(kind) => Some(RepairDetails {
-            kind,
-            payload: payload("repair_payload")?,
-            schema_version: row.get("repair_version")?,
-            actor: row.get("actor")?,
-            reason: row.get("reason")?,
-            repaired_at: row.get("repaired_at")?,
-        }),
-        None => None,
-    };
-    Ok(EventDetails {
-        event_id: row.get("event_id")?,
-        aggregate_type: row.get("aggregate_type")?,
-        aggregate_id: row.get("aggregate_id")?,
-        producer_id: row.get("producer_id")?,
-        sequence_name: row.get("sequence_name")?,
-        sequence_id: row.get("sequence_id")?,
-        aggregate_sequence: row.get("aggregate_sequence")?,
-        event_type: row.get("event_type")?,
-        schema_version: row.get("schema_version")?,
-        payload: payload("payload")?.unwrap_or_default(),
-        headers: row.get("headers")?,
-        occurred_at: row.get("occurred_at")?,
-        recorded_at: row.get("recorded_at")?,
-        published_at: row.get("published_at")?,
-        repair,
-    })
+fn decode_repair(row: &QueryResult) -> Result<Option<RepairDetails>, DbErr> {
+    let is_repaired = row.get::<Option<String>>("kind")?.is_some();
+    is_repaired.then(|| RepairDetails::from_row(row)).transpose()
+}
+
+fn decode_payload(row: &QueryResult) -> Result<serde_json::Value, DbErr> {
+    Ok(decode_preview(row, "payload")?.unwrap_or_default())
+}
+
+fn decode_repair_payload(row: &QueryResult) -> Result<Option<serde_json::Value>, DbErr> {
+    decode_preview(row, "repair_payload")
+}
+
+fn decode_preview(row: &QueryResult, column: &str) -> Result<Option<serde_json::Value>, DbErr> {
+    let text: Option<String> = row.get(column)?;
+    text.as_deref().map(preview::parse).transpose().map_err(|error| DbErr::Json(error.to_string()))
 }

@@ -96,6 +96,17 @@ impl Payloads<'_> {
     }
 }
 
+/// A timer of the aggregate. JSON is read as text, because it may be corrupt.
+#[derive(FromRow)]
+struct TimerRow {
+    timer_id: Uuid,
+    name: String,
+    event_type: String,
+    schema_version: u16,
+    payload: String,
+    headers: String,
+}
+
 /// An event in the log, and its repair. JSON is read as text, because it may be corrupt.
 #[derive(FromRow)]
 struct EventRow {
@@ -322,14 +333,13 @@ impl AggregateErasure<'_> {
              WHERE {FILTER} AND name = $3"
         );
         for key in Owner::new(self.aggregate_type, self.sequence_name, key).keys() {
-            for row in self.query(&select, key.to_vec()).await? {
-                let text = |column| row.get::<String>(column);
-                let (id, version) = (row.get("timer_id")?, row.get("schema_version")?);
-                let headers: Headers = serde_json::from_str(&text("headers")?).unwrap_or_else(|_| tenant.clone());
-                let event = payloads.erase(id, &text("event_type")?, version, &parse(&text("payload")?), &headers)?;
+            for row in self.query(&select, key.to_vec()).await?.decode::<TimerRow>()? {
+                let headers: Headers = serde_json::from_str(&row.headers).unwrap_or_else(|_| tenant.clone());
+                let original = parse(&row.payload);
+                let event = payloads.erase(row.timer_id, &row.event_type, row.schema_version, &original, &headers)?;
                 let (payload, headers) = (event.payload, event.context.headers);
                 let values =
-                    [text("name")?.into(), self.dialect.uuid(Uuid::now_v7()), payload.into(), json!(headers).into()];
+                    [row.name.into(), self.dialect.uuid(Uuid::now_v7()), payload.into(), json!(headers).into()];
                 self.execute(&update, key.iter().cloned().chain(values).collect()).await?;
             }
         }
@@ -412,7 +422,7 @@ fn parse(text: &str) -> serde_json::Value {
 }
 
 /// An erasure in the audit log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct ErasedAggregate {
     /// The aggregate's name.
@@ -422,13 +432,20 @@ pub struct ErasedAggregate {
     /// The aggregate's [tenant](crate::aggregate::with_tenant).
     pub tenant: Option<String>,
     /// The time of the erasure, by the database clock.
+    #[row("repaired_at")]
     pub erased_at: DateTime<Utc>,
     /// The person or process that requested it.
     pub actor: String,
     /// The reason that the actor gave.
     pub reason: String,
     /// The changes in the outbox.
+    #[row(try_with = decode_report)]
     pub erasure: Erasure,
+}
+
+fn decode_report(row: &QueryResult) -> Result<Erasure, DbErr> {
+    let report: String = row.get("report")?;
+    serde_json::from_str(&report).map_err(|error| DbErr::Json(format!("report: {error}")))
 }
 
 /// Returns the erasures with an aggregate type and ID, or else all, oldest first.
@@ -443,18 +460,6 @@ pub(crate) async fn list(
          WHERE kind = 'erase' {filter} ORDER BY audit_id"
     );
     let values: Vec<Value> = aggregate.into_iter().flatten().map(Value::from).collect();
-    let mut erasures = Vec::new();
-    for row in autocommit::query_all(db, || dialect.statement(&sql, values.clone())).await? {
-        erasures.push(ErasedAggregate {
-            aggregate_type: row.get("aggregate_type")?,
-            aggregate_id: row.get("aggregate_id")?,
-            tenant: row.get("tenant")?,
-            erased_at: row.get("repaired_at")?,
-            actor: row.get("actor")?,
-            reason: row.get("reason")?,
-            erasure: serde_json::from_str(&row.get::<String>("report")?)
-                .map_err(|error| StoreError::Corrupt { table: "outbox_audit", found: format!("report: {error}") })?,
-        });
-    }
-    Ok(erasures)
+    let rows = autocommit::query_all(db, || dialect.statement(&sql, values.clone())).await?;
+    rows.decode().map_err(|error| StoreError::Corrupt { table: "outbox_audit", found: error.to_string() })
 }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::append::{NewEvent, append, intern};
 use crate::db::{
-    Decode as _, Dialect, FromRow, Row as _, StoreError, TransactionGuard, TxError,
+    Decode as _, Dialect, FromRow, StoreError, TransactionGuard, TxError,
     autocommit::{self, POSTGRES_SETTINGS, Plan},
     begin,
     dialect::{json_list, millis, mysql::BINARY},
@@ -108,9 +108,9 @@ pub(crate) async fn fire(
     }
     let ids: Vec<_> =
         timers.iter().filter(|timer| !skipped.contains(&timer.sequence)).map(|timer| timer.timer_id).collect();
-    let mut rows = take(&tx, dialect, &ids).await?;
-    rows.sort_by_cached_key(|row| (row.get::<DateTime<Utc>>("fire_at").ok(), row.get::<Uuid>("timer_id").ok()));
-    let events = rows.iter().map(to_event).collect::<Result<Vec<_>, _>>()?;
+    let mut rows = take(&tx, dialect, &ids).await?.decode::<TimerRow>()?;
+    rows.sort_by_key(|row| (row.fire_at, row.timer_id));
+    let events = rows.into_iter().map(new_event).collect::<Result<Vec<_>, _>>()?;
     append(&tx, &events).await?;
     tx.commit().await.map_err(TxError::from_commit)?;
     Ok(skipped)
@@ -150,7 +150,20 @@ async fn lock_sequences(
     Ok(tx.query_all_raw(select).await?.decode::<Sequence>()?.into_iter().collect())
 }
 
-/// Deletes timers and returns their rows.
+#[derive(FromRow)]
+struct TimerRow {
+    timer_id: Uuid,
+    fire_at: DateTime<Utc>,
+    sequence_name: String,
+    aggregate_type: String,
+    aggregate_id: String,
+    event_type: String,
+    schema_version: u16,
+    payload: serde_json::Value,
+    headers: serde_json::Value,
+}
+
+/// Deletes timers and returns their [rows](TimerRow).
 async fn take(tx: &TransactionGuard, dialect: Dialect, ids: &[Uuid]) -> Result<Vec<QueryResult>, DbErr> {
     const COLUMNS: &str =
         "timer_id, fire_at, sequence_name, aggregate_type, aggregate_id, event_type, schema_version, payload, headers";
@@ -171,17 +184,16 @@ async fn take(tx: &TransactionGuard, dialect: Dialect, ids: &[Uuid]) -> Result<V
     Ok(rows)
 }
 
-fn to_event(row: &QueryResult) -> Result<NewEvent, DbErr> {
-    let name = |column| row.get(column).map(intern);
+fn new_event(row: TimerRow) -> Result<NewEvent, DbErr> {
     Ok(NewEvent {
         event_id: Uuid::now_v7(),
-        sequence_name: name("sequence_name")?,
-        aggregate_type: name("aggregate_type")?,
-        aggregate_id: row.get("aggregate_id")?,
-        event_type: name("event_type")?,
-        schema_version: row.get("schema_version")?,
-        payload: row.get("payload")?,
-        headers: serde_json::from_value(row.get("headers")?)
+        sequence_name: intern(row.sequence_name),
+        aggregate_type: intern(row.aggregate_type),
+        aggregate_id: row.aggregate_id,
+        event_type: intern(row.event_type),
+        schema_version: row.schema_version,
+        payload: row.payload,
+        headers: serde_json::from_value(row.headers)
             .map_err(|_| DbErr::Json("the timer's headers are not a map of strings".into()))?,
         occurred_at: Utc::now().trunc_subsecs(6),
     })

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use sea_orm::{DatabaseConnection, DbErr, QueryResult};
+use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use super::query::millis_since;
 use crate::{
-    db::{Dialect, Row as _, StoreError, autocommit},
+    db::{Dialect, FromRow, StoreError, autocommit},
     store::inbox::{
         instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION},
         record::{ConsumerProgress, Stage, Verification},
@@ -78,6 +78,24 @@ pub struct ConsumerInstance {
     pub age: Duration,
 }
 
+/// An instance's last heartbeat. The durations are ages.
+#[derive(FromRow)]
+struct InstanceRow {
+    consumer_name: String,
+    instance_id: Uuid,
+    instance_label: Option<String>,
+    state: ConsumerState,
+    problem: Option<String>,
+    last_error: Option<String>,
+    lag_events: Option<u64>,
+    started_ms: Option<Duration>,
+    heartbeat_ms: Option<Duration>,
+    progress_ms: Option<Duration>,
+    error_ms: Option<Duration>,
+    loss_ms: Option<Duration>,
+    paused_ms: Option<Duration>,
+}
+
 /// Reports the health of the consumers in this database, ordered by name.
 ///
 /// A consumer appears when it first starts with a source, and stays until it is removed.
@@ -100,11 +118,10 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
     );
     let entries = registry::list(db).await?;
     let mut consumers = BTreeMap::new();
-    for row in autocommit::query_all(db, || dialect.statement(&sql, [])).await? {
-        let name: String = row.get("consumer_name")?;
-        let entry = entries.iter().find(|entry| entry.name == name);
-        let consumer = consumers.entry(name.clone()).or_insert_with(|| ConsumerHealth {
-            name,
+    for row in autocommit::fetch_all::<InstanceRow>(db, &dialect.statement(sql, [])).await? {
+        let entry = entries.iter().find(|entry| entry.name == row.consumer_name);
+        let consumer = consumers.entry(row.consumer_name.clone()).or_insert_with(|| ConsumerHealth {
+            name: row.consumer_name.clone(),
             alias: entry.and_then(|entry| entry.alias.clone()),
             is_projection: entry.is_some_and(|entry| entry.record.is_projection),
             progress: entry
@@ -123,39 +140,30 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
                 entry.record.verification.as_ref().map(|last| (entry.now - last.as_of).to_std().unwrap_or_default())
             }),
         });
-        add_instance(consumer, &row)?;
+        add_instance(consumer, row);
     }
     Ok(consumers.into_values().collect())
 }
 
-fn add_instance(consumer: &mut ConsumerHealth, row: &QueryResult) -> Result<(), DbErr> {
-    let age = |column: &str| row.get::<Option<Duration>>(column);
-    let error = age("error_ms")?.zip(row.get::<Option<String>>("last_error")?);
+fn add_instance(consumer: &mut ConsumerHealth, row: InstanceRow) {
+    let InstanceRow { instance_id: id, instance_label: label, state, problem, .. } = row;
+    let error = row.error_ms.zip(row.last_error);
     consumer.last_error = consumer.last_error.take().into_iter().chain(error).min();
-    consumer.last_progress = consumer.last_progress.into_iter().chain(age("progress_ms")?).min();
-    consumer.paused_for = age("paused_ms")?;
-    consumer.has_lost_messages |= age("loss_ms")?.is_some_and(|loss| loss < INCIDENT_RETENTION);
+    consumer.last_progress = consumer.last_progress.into_iter().chain(row.progress_ms).min();
+    consumer.paused_for = row.paused_ms;
+    consumer.has_lost_messages |= row.loss_ms.is_some_and(|loss| loss < INCIDENT_RETENTION);
 
-    let silence = age("heartbeat_ms")?.unwrap_or_default();
-    let state: ConsumerState = row.get("state")?;
-    let (problem, since_start) = (row.get::<Option<String>>("problem")?, age("started_ms")?.unwrap_or_default());
+    let (silence, since_start) = (row.heartbeat_ms.unwrap_or_default(), row.started_ms.unwrap_or_default());
     if state == ConsumerState::Stopped || silence >= HEARTBEAT_TIMEOUT {
         // A supervisor that keeps restarting a failing consumer must not hide that it has stopped.
         let is_failed_start = problem.is_some() && since_start.saturating_sub(silence) < HEARTBEAT_TIMEOUT;
         if !is_failed_start || consumer.stopped_for == Some(Duration::MAX) {
             consumer.stopped_for = consumer.stopped_for.map(|other| other.min(silence));
         }
-        return Ok(());
+        return;
     }
     consumer.stopped_for = None;
     consumer.state = consumer.state.min(state);
-    consumer.lag = consumer.lag.max(row.get("lag_events")?);
-    consumer.instances.push(ConsumerInstance {
-        id: row.get("instance_id")?,
-        label: row.get("instance_label")?,
-        state,
-        problem,
-        age: since_start,
-    });
-    Ok(())
+    consumer.lag = consumer.lag.max(row.lag_events);
+    consumer.instances.push(ConsumerInstance { id, label, state, problem, age: since_start });
 }

@@ -6,19 +6,23 @@ use super::query::fetch;
 use crate::db::{FromRow, Row as _, StoreError};
 
 /// The replication slot through which Debezium publishes the outbox.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, FromRow)]
 #[non_exhaustive]
 pub struct SlotInfo {
     /// The name of the slot.
     pub name: String,
     /// Whether the slot can be read.
+    #[row(try_with = decode_state)]
     pub state: SlotState,
     /// The amount of write-ahead log that the reader has not confirmed.
+    #[row("lag", default)]
     pub lag_bytes: u64,
     /// The amount of write-ahead log that the server keeps for the slot.
+    #[row("retained", default)]
     pub retained_bytes: u64,
     /// How much more log can be written before the slot is at risk. `None` if retention is unlimited or the slot is
     /// lost.
+    #[row("safe_wal_size")]
     pub headroom_bytes: Option<u64>,
 }
 
@@ -30,21 +34,12 @@ impl SlotInfo {
     }
 }
 
-impl FromRow for SlotInfo {
-    fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
-        let state = match (row.get("is_lost")?, row.get("active")?) {
-            (true, _) => SlotState::Lost,
-            (false, true) => SlotState::Active,
-            (false, false) => SlotState::Inactive,
-        };
-        Ok(Self {
-            name: row.get("name")?,
-            state,
-            lag_bytes: row.get::<Option<u64>>("lag")?.unwrap_or(0),
-            retained_bytes: row.get::<Option<u64>>("retained")?.unwrap_or(0),
-            headroom_bytes: row.get("safe_wal_size")?,
-        })
-    }
+fn decode_state(row: &QueryResult) -> Result<SlotState, DbErr> {
+    Ok(match (row.get("is_lost")?, row.get("active")?) {
+        (true, _) => SlotState::Lost,
+        (false, true) => SlotState::Active,
+        (false, false) => SlotState::Inactive,
+    })
 }
 
 /// The state of a replication slot.
