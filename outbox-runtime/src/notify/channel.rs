@@ -1,6 +1,6 @@
 //! An outbox's PostgreSQL notification channel and its payloads.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{str::FromStr, time::Duration};
 
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, DatabaseConnectionType,
@@ -24,8 +24,7 @@ impl Channel {
     /// Looks up the channel name. Do not pass a [`dedicated_pool`], which may lack the application's `search_path`.
     pub(super) async fn resolve(db: &DatabaseConnection) -> Result<Self, StoreError> {
         let sql = "SELECT relnamespace::bigint AS namespace FROM pg_class WHERE oid = to_regclass('outbox_pending')";
-        let row = autocommit::query_one(db, &Dialect::of(db)?.statement(sql, [])).await?;
-        let namespace: i64 = row.ok_or(StoreError::NotMigrated)?.try_get("", "namespace")?;
+        let namespace: i64 = autocommit::fetch_one(db, &Dialect::of(db)?.statement(sql, [])).await?;
         Ok(Self(format!("outbox_{namespace}")))
     }
 
@@ -45,27 +44,19 @@ impl Channel {
 }
 
 /// The payload of a notification.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 pub(super) enum Notification {
     /// Events were committed.
     Committed,
     /// Events may be committed soon.
+    #[strum(to_string = "soon")]
     Hinted,
     /// A repair changed a hold.
     Repaired,
     /// A listener is testing whether notifications reach it.
+    #[strum(to_string = "probe {0}")]
     Probe(Uuid),
-}
-
-impl fmt::Display for Notification {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Committed => f.write_str("committed"),
-            Self::Hinted => f.write_str("soon"),
-            Self::Repaired => f.write_str("repaired"),
-            Self::Probe(id) => write!(f, "probe {id}"),
-        }
-    }
 }
 
 impl FromStr for Notification {
