@@ -133,7 +133,7 @@ pub(super) struct Incidents {
     shows_loss: bool,
 }
 
-/// What an instance has seen of its progress and problems.
+/// The progress and problems that this instance has recorded.
 #[derive(Debug, Default)]
 struct Observed {
     /// The lag in this turn: `None` until it is measured, and 0 if the source cannot measure it.

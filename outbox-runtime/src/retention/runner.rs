@@ -27,7 +27,7 @@ pub(crate) struct CleanupRunner {
     task: CleanupTask,
     retention_ms: i64,
     config: CleanupConfig,
-    /// The `database` label of the metrics that periodic passes over the log record.
+    /// The value of the `database` label on the metrics for periodic cleanup of the event log.
     pub(super) database: Arc<str>,
 }
 
