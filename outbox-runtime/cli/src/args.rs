@@ -377,9 +377,12 @@ pub(super) enum EventsCommand {
         /// Filter by aggregate type
         #[arg(long, value_name = "NAME")]
         aggregate_type: Option<String>,
-        /// Filter by aggregate ID
+        /// Filter by aggregate ID; a tenant's aggregate also requires --tenant
         #[arg(long, value_name = "ID")]
         aggregate_id: Option<String>,
+        /// Filter by tenant; may read the whole log without --aggregate-id
+        #[arg(long)]
+        tenant: Option<String>,
         /// Filter by event type
         #[arg(long, value_name = "TYPE")]
         event_type: Option<String>,
@@ -423,6 +426,9 @@ pub(super) enum TimersCommand {
         /// Only the timers of aggregates with this ID
         #[arg(long, value_name = "ID")]
         aggregate_id: Option<String>,
+        /// Only the timers of this tenant
+        #[arg(long)]
+        tenant: Option<String>,
         /// Maximum number of timers to list
         #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         limit: u32,
@@ -516,6 +522,9 @@ pub(super) struct FilterArgs {
     /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     aggregate_type: Option<String>,
+    /// Filter by tenant; omits the events of shared sequences
+    #[arg(long)]
+    tenant: Option<String>,
     /// Filter by event type
     #[arg(long, value_name = "TYPE")]
     event_type: Option<String>,
@@ -534,6 +543,7 @@ impl FilterArgs {
     pub(super) fn filter(&self) -> RepairFilter<'_> {
         let mut filter = RepairFilter::default();
         filter.aggregate_type = self.aggregate_type.as_deref();
+        filter.tenant = self.tenant.as_deref();
         filter.event_type = self.event_type.as_deref();
         filter.reason = self.cause.as_ref();
         filter.error = self.error.as_deref();
@@ -542,7 +552,7 @@ impl FilterArgs {
     }
 }
 
-const BULK_OPTIONS: [&str; 6] = ["all", "aggregate_type", "event_type", "cause", "error", "error_group"];
+const BULK_OPTIONS: [&str; 7] = ["all", "aggregate_type", "tenant", "event_type", "cause", "error", "error_group"];
 
 fn parse_cause(text: &str) -> Result<Reason, String> {
     let reason = Reason::from_stored(&text.replace([' ', '-'], "_"));
@@ -1041,9 +1051,12 @@ pub(super) struct ReplayArgs {
     /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     pub(super) aggregate_type: Option<String>,
-    /// Filter by aggregate ID
+    /// Filter by aggregate ID; a tenant's aggregate also requires --tenant
     #[arg(long, value_name = "ID", requires = "aggregate_type")]
     pub(super) aggregate_id: Option<String>,
+    /// Tenant of the aggregate
+    #[arg(long, requires = "aggregate_id", conflicts_with = "resume")]
+    pub(super) tenant: Option<String>,
     /// Filter by the aggregate's sequence numbers, including both ends
     #[arg(long, num_args = 2, action = clap::ArgAction::Set, value_names = ["FIRST", "LAST"], requires = "aggregate_id")]
     pub(super) sequences: Vec<i64>,

@@ -1,14 +1,16 @@
 //! `outbox cleanup`.
 
+use std::{fmt::Write as _, time::Duration};
+
 use indicatif::ProgressBar;
-use outbox_runtime::admin::Cleanup;
+use outbox_runtime::admin::{self, Cleanup};
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::{
     args::CleanupArgs,
     error::{CliError, error_chain},
-    output::{Output, plural},
+    output::{Output, escape, format_age, plural},
     prompt::confirm,
 };
 
@@ -16,8 +18,9 @@ pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<O
     let CleanupArgs { older_than, yes, .. } = *args;
     let cleanup = Cleanup::older_than(older_than);
     let total = cleanup.count(db).await?;
+    let limits = Box::pin(describe_limits(db, &cleanup, older_than)).await?;
     if args.mode.dry_run {
-        let text = format!("{} would be deleted.", plural(total, "published event", "published events"));
+        let text = format!("{} would be deleted.{limits}", plural(total, "published event", "published events"));
         return Ok(Output::new(text, json!({ "deleted": total, "dry_run": true })));
     }
     let events = plural(total, "published event", "published events");
@@ -35,9 +38,23 @@ pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<O
                 .into()
         }
     })?;
-    let text = format!(
-        "{} deleted. Cleanup keeps events that are unpublished, unread or within a service's retention.",
-        plural(report.deleted, "event", "events"),
-    );
+    let text = format!("{} deleted. Unpublished events are kept.{limits}", plural(report.deleted, "event", "events"));
     Ok(Output::new(text, json!({ "deleted": report.deleted, "kept": report.kept, "dry_run": false })))
+}
+
+/// Returns a line for each retention or subscription that keeps events for longer than `older_than`.
+async fn describe_limits(db: &DatabaseConnection, cleanup: &Cleanup, older_than: Duration) -> Result<String, CliError> {
+    let mut text = String::new();
+    let age = cleanup.effective_age(db).await?;
+    if age > older_than {
+        let age = humantime::format_duration(age);
+        let _ = write!(text, "\nA service or relay has a retention of {age}, so newer events are kept.");
+    }
+    for subscription in Box::pin(admin::subscriptions(db)).await? {
+        if let Some(oldest) = subscription.oldest.filter(|oldest| *oldest > age) {
+            let (name, oldest) = (escape(&subscription.consumer), format_age(oldest));
+            let _ = write!(text, "\nConsumer `{name}` has not read the events of the last {oldest}, so they are kept.");
+        }
+    }
+    Ok(text)
 }

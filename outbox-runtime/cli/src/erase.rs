@@ -1,6 +1,11 @@
 //! `outbox erase` and `outbox erasures`.
 
-use std::{collections::BTreeSet, fmt, fs, path::Path};
+use std::{
+    collections::BTreeSet,
+    fmt::{self, Write as _},
+    fs,
+    path::Path,
+};
 
 use outbox_runtime::{
     admin::{
@@ -18,12 +23,12 @@ use super::{
     args::{EraseArgs, ErasuresArgs},
     databases::{self, DEFAULT_CONNECTIONS},
     error::{CliError, EXIT_FAILURE, error_chain},
-    output::{Output, escape, format_time, plural, table},
+    output::{Output, escape, format_aggregate, format_time, plural, table},
     prompt::confirm,
 };
 
-const OUT_OF_REACH: &str = "brokers, archives, log files, backups, external services, other aggregates and shards, and \
-                            read models without a handler for `outbox.erased`";
+const OUT_OF_REACH: &str = "consumers in other databases, brokers, archives, log files, backups, external services, \
+                            other aggregates and shards, and read models without a handler for `outbox.erased`";
 
 /// An entry in the output of `outbox erasures --json`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -35,8 +40,7 @@ struct Target {
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", escape(&self.aggregate_type), escape(&self.aggregate_id))?;
-        self.tenant.as_ref().map_or(Ok(()), |tenant| write!(f, " of tenant {}", escape(tenant)))
+        f.write_str(&escape(&format_aggregate(&self.aggregate_type, &self.aggregate_id, self.tenant.as_deref())))
     }
 }
 
@@ -180,16 +184,30 @@ pub(super) async fn report(db: &DatabaseConnection, args: &ErasuresArgs) -> Resu
     }
     let (sections, entries): (Vec<String>, Vec<Value>) = reports.iter().map(describe).unzip();
     let examined: Vec<String> = inboxes.iter().map(admin::unstable::database_name).collect();
-    let text = format!(
-        "Erasure of {target}\n\n{}\n\nInboxes examined: {}\nNot covered: {OUT_OF_REACH}",
-        sections.join("\n\n"),
-        join(&examined)
-    );
+    let unexamined = Box::pin(unexamined_subscribers(db, &inboxes)).await?;
+    let mut text = format!("Erasure of {target}\n\n{}\n\nInboxes examined: {}", sections.join("\n\n"), join(&examined));
+    if !unexamined.is_empty() {
+        let _ = write!(text, "\nConsumers not examined: {}; add --inbox with their databases", join(&unexamined));
+    }
+    let _ = write!(text, "\nNot covered: {OUT_OF_REACH}");
     let json = json!({
         "aggregate_type": name, "aggregate_id": id, "tenant": args.tenant, "erasures": entries, "inboxes": examined,
-        "not_covered": OUT_OF_REACH,
+        "not_examined": unexamined, "not_covered": OUT_OF_REACH,
     });
     Ok(Output::new(text, json))
+}
+
+/// Returns the consumers on the database transport that none of `inboxes` contains. A broker's consumers are unknown.
+async fn unexamined_subscribers(
+    db: &DatabaseConnection,
+    inboxes: &[DatabaseConnection],
+) -> Result<Vec<String>, CliError> {
+    let mut examined = BTreeSet::new();
+    for inbox in inboxes {
+        examined.extend(admin::unstable::consumers(inbox).await?);
+    }
+    let subscribers = admin::subscriptions(db).await?.into_iter().map(|subscription| subscription.consumer);
+    Ok(subscribers.filter(|name| !examined.contains(name)).collect())
 }
 
 fn describe(report: &ErasureReport) -> (String, Value) {

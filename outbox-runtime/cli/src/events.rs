@@ -1,6 +1,6 @@
 //! `outbox events`.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, io::Write};
 
 use indicatif::ProgressBar;
 use outbox_runtime::{
@@ -9,7 +9,7 @@ use outbox_runtime::{
         repair::Target,
         unstable::{
             events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
-            redacted_error,
+            redacted_error, tenant_of,
         },
     },
     event::{EventDescriptor, OrderingKey},
@@ -25,11 +25,16 @@ use super::{
     output::{Output, escape, format_aggregate, format_elapsed, format_time, plural, table, truncate, with_fields},
 };
 
-pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {
+pub(super) async fn run(
+    db: &DatabaseConnection,
+    command: &EventsCommand,
+    err: &mut (dyn Write + Send),
+) -> Result<Output, CliError> {
     match command {
         EventsCommand::List {
             aggregate_type,
             aggregate_id,
+            tenant,
             event_type,
             correlation_id,
             caused_by,
@@ -46,6 +51,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
             let mut filter = EventFilter::default();
             filter.aggregate_type = aggregate_type.as_deref();
             filter.aggregate_id = aggregate_id.as_deref();
+            filter.tenant = tenant.as_deref();
             filter.event_type = event_type.as_deref();
             filter.correlation_id = correlation_id.as_deref();
             filter.caused_by = *caused_by;
@@ -59,6 +65,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
             if found.is_empty() {
                 names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;
                 names::check_event_type(db, Target::Outbox, event_type.as_deref()).await?;
+                names::warn_of_tenant(filter.aggregate_id, filter.tenant, err);
             }
             Ok(list(&found, page.limit))
         }
@@ -140,7 +147,7 @@ fn list(events: &[LoggedEvent], limit: u32) -> Output {
             event.event_id.to_string(),
             format_elapsed(event.recorded_at),
             event.event_type.clone(),
-            format_aggregate(&event.aggregate_type, &event.aggregate_id, &event.sequence_id),
+            aggregate(event),
             event.aggregate_sequence.to_string(),
             event.state.to_string(),
             event.error.as_deref().map(|error| truncate(error, 60)).unwrap_or_default(),
@@ -155,6 +162,11 @@ fn list(events: &[LoggedEvent], limit: u32) -> Output {
         Some(_) => {}
     }
     Output::new(text, events.iter().map(to_json).collect())
+}
+
+fn aggregate(event: &LoggedEvent) -> String {
+    let tenant = tenant_of(&event.sequence_id, &event.aggregate_id);
+    format_aggregate(&event.aggregate_type, &event.aggregate_id, tenant.as_deref())
 }
 
 fn to_json(event: &LoggedEvent) -> Value {
@@ -181,10 +193,7 @@ fn show(event: &LoggedEvent, stored: &EventDetails, display: &DisplayArgs) -> Re
     };
     line("event", &event.event_id);
     line("type", &format_args!("{} version {}", event.event_type, event.schema_version));
-    line(
-        "aggregate",
-        &format_args!("{} {}, sequence {}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence),
-    );
+    line("aggregate", &format_args!("{}, sequence {}", aggregate(event), event.aggregate_sequence));
     let key = OrderingKey { producer_id: &stored.producer_id, name: &stored.sequence_name, id: &stored.sequence_id };
     line("key", &key);
     line("emitted", &format_time(stored.occurred_at));

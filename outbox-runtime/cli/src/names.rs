@@ -1,6 +1,6 @@
 //! Rejects misspelled consumers, aggregate types and event types, which would otherwise silently match no events.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, io::Write};
 
 use outbox_runtime::{
     admin::{
@@ -97,6 +97,13 @@ pub(super) async fn check_event_type(
         ),
     }
     .into())
+}
+
+/// Explains an empty result for an aggregate ID without a tenant. Finding the tenants with that ID would scan the log.
+pub(super) fn warn_of_tenant(aggregate_id: Option<&str>, tenant: Option<&str>, err: &mut (dyn Write + Send)) {
+    if aggregate_id.is_some() && tenant.is_none() {
+        let _ = writeln!(err, "warning: no events found; if the aggregate belongs to a tenant, add --tenant");
+    }
 }
 
 fn check(kind: &str, name: &str, known: &BTreeSet<String>) -> Result<(), CliError> {

@@ -89,13 +89,9 @@ pub(super) fn format_time(time: DateTime<Utc>) -> String {
     time.to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
-/// Names an aggregate. A tenant's is followed by the ID that `--aggregate-id` expects, as in `order 1 (acme/1)`.
-pub(super) fn format_aggregate(name: &str, id: &str, sequence_id: &str) -> String {
-    if sequence_id.ends_with(&format!("/{id}")) {
-        format!("{name} {id} ({sequence_id})")
-    } else {
-        format!("{name} {id}")
-    }
+/// Names an aggregate, as in `order 1` or `order 1 of tenant acme`.
+pub(super) fn format_aggregate(name: &str, id: &str, tenant: Option<&str>) -> String {
+    tenant.map_or_else(|| format!("{name} {id}"), |tenant| format!("{name} {id} of tenant {tenant}"))
 }
 
 pub(super) fn truncate(text: &str, max_chars: usize) -> String {

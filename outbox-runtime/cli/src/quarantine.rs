@@ -7,7 +7,7 @@ use outbox_runtime::{
     admin::{
         self, AdminError,
         repair::{self, Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
-        unstable::{ParkedCount, redacted_error},
+        unstable::{ParkedCount, redacted_error, tenant_of},
     },
     event::EventDescriptor,
 };
@@ -191,7 +191,7 @@ async fn list(
             event.event_id.to_string(),
             format_elapsed(event.since),
             event.event_type.clone(),
-            format_aggregate(&event.aggregate_type, &event.aggregate_id, &event.sequence_id),
+            aggregate(event),
             event.attempts.to_string(),
             event.reason.to_string(),
             truncate(&explain(event).unwrap_or_default(), if reveal { usize::MAX } else { 60 }),
@@ -225,15 +225,14 @@ async fn show(
     let mut text = format!(
         "event       {event_id}\n\
          type        {} version {schema_version}\n\
-         aggregate   {} {}, sequence {}\n\
+         aggregate   {}, sequence {}\n\
          reason      {}\n\
          attempts    {}\n\
          since       {} ({} ago)\n\
          error       {}\n\
          {headers_line}payload\n{payload:#}",
         escape(&event.event_type),
-        escape(&event.aggregate_type),
-        escape(&event.aggregate_id),
+        escape(&aggregate(&event)),
         event.aggregate_sequence,
         event.reason,
         event.attempts,
@@ -479,8 +478,13 @@ fn report(event: &QuarantinedEvent, action: &str, outcome: &str, dry_run: bool) 
 }
 
 fn describe(event: &QuarantinedEvent) -> String {
-    let QuarantinedEvent { event_id, event_type, aggregate_sequence, aggregate_type, aggregate_id, .. } = event;
-    format!("{event_id} (`{event_type}`, sequence {aggregate_sequence} of {aggregate_type} {aggregate_id})")
+    let QuarantinedEvent { event_id, event_type, aggregate_sequence, .. } = event;
+    format!("{event_id} (`{event_type}`, sequence {aggregate_sequence} of {})", aggregate(event))
+}
+
+fn aggregate(event: &QuarantinedEvent) -> String {
+    let tenant = tenant_of(&event.sequence_id, &event.aggregate_id);
+    format_aggregate(&event.aggregate_type, &event.aggregate_id, tenant.as_deref())
 }
 
 /// Returns the event's last error, or else a description of the condition that it is waiting for.

@@ -8,7 +8,10 @@ use std::{
 
 use indicatif::ProgressBar;
 use outbox_runtime::{
-    admin::{repair::Target, unstable::redacted_error},
+    admin::{
+        repair::Target,
+        unstable::{redacted_error, tenant_prefix},
+    },
     replay::{RejectedEvent, Replay, ReplayError, ReplayReport, Selection},
     transport::BoxPublisher,
 };
@@ -51,6 +54,9 @@ pub(super) async fn run(
         && Selection::all().event_type(name).count(db).await? == 0
     {
         return Err(format!("the log has no events of type `{name}`; see `outbox events list`").into());
+    }
+    if total == 0 {
+        names::warn_of_tenant(args.aggregate_id.as_deref(), args.tenant.as_deref(), err);
     }
     if args.mode.dry_run {
         broker::check_reachable(&args.broker.to).await?;
@@ -219,7 +225,7 @@ fn event_to_json(event: &RejectedEvent) -> Value {
 fn build_selection(args: &ReplayArgs) -> Selection {
     let mut selection = args.aggregate_type.as_ref().map_or_else(Selection::all, Selection::of);
     if let Some(id) = &args.aggregate_id {
-        selection = selection.aggregate(id);
+        selection = selection.aggregate(args.tenant.as_deref().map(tenant_prefix).unwrap_or_default() + id);
     }
     if let &[first, last] = args.sequences.as_slice() {
         selection = selection.sequences(first, last);

@@ -291,7 +291,7 @@ async fn execute_on(
             top::run(db, *interval, *count, cli.json, out).await?;
             return Ok(None);
         }
-        DatabaseCommand::Events(command) => events::run(db, command).await?,
+        DatabaseCommand::Events(command) => events::run(db, command, err).await?,
         DatabaseCommand::Timers(command) => Box::pin(timers::run(db, command, cli.log_format)).await?,
         DatabaseCommand::Consumers(command) => Box::pin(consumers::run(db, command)).await?,
         DatabaseCommand::Quarantine(command) => Box::pin(quarantine::run(db, command)).await?,

@@ -13,7 +13,7 @@ use super::{
     args::{LogFormat, RepairArgs, TimersCommand},
     error::CliError,
     monitoring,
-    output::{Output, escape, format_time, table},
+    output::{Output, escape, format_aggregate, format_time, table},
     prompt::confirm,
     relay::shutdown_signal,
 };
@@ -24,8 +24,8 @@ pub(super) async fn run(
     log_format: LogFormat,
 ) -> Result<Output, CliError> {
     match command {
-        TimersCommand::List { aggregate_id, limit, reveal } => {
-            let mut found = timers::list(db, aggregate_id.as_deref(), *limit).await?;
+        TimersCommand::List { aggregate_id, tenant, limit, reveal } => {
+            let mut found = timers::list(db, aggregate_id.as_deref(), tenant.as_deref(), *limit).await?;
             for timer in found.iter_mut().filter(|_| !reveal) {
                 timer.error = timer.error.as_deref().map(|error| redacted_error(Some(&timer.event_type), error));
             }
@@ -67,8 +67,7 @@ async fn change(
 }
 
 fn aggregate(timer: &Timer) -> String {
-    let tenant = timer.tenant.as_ref().map(|tenant| format!(" ({tenant})")).unwrap_or_default();
-    format!("{} {}{tenant}", timer.aggregate_type, timer.aggregate_id)
+    format_aggregate(&timer.aggregate_type, &timer.aggregate_id, timer.tenant.as_deref())
 }
 
 fn list(timers: &[Timer], limit: u32) -> Output {

@@ -138,7 +138,10 @@ fn explain(state: EventState, is_projection: bool) -> &'static str {
             "not in the log. Use --acknowledge --reason TEXT, or `outbox consumers reset-positions NAME \
              --reason TEXT` after a producer's restore"
         }
-        EventState::Pending => "unpublished, parked or possibly in transit. Check `outbox doctor`, and verify again",
+        EventState::Pending => {
+            "unpublished, parked, quarantined or possibly in transit. Check `outbox doctor` and \
+             `outbox quarantine list --consumer NAME`, and verify again"
+        }
         EventState::Unknown => "no evidence remains. Use --acknowledge --reason TEXT",
         _ => "",
     }

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, empty, event_table, event_url, quarantined_event_url, state_badge, time, url},
+    html::{PAGE_SIZE, empty, event_table, event_url, quarantined_event_url, state_badge, tenant_suffix, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
     trail::{ORIGIN_HEADERS, Trail, origin},
@@ -44,6 +44,7 @@ pub(super) struct Search {
     id: String,
     aggregate_type: String,
     aggregate_id: String,
+    tenant: String,
     event_type: String,
     correlation_id: String,
     caused_by: String,
@@ -55,11 +56,12 @@ pub(super) struct Search {
 
 impl Search {
     /// Returns the name, label and value of each text field.
-    fn text_fields(&self) -> [(&str, &str, &str); 6] {
+    fn text_fields(&self) -> [(&str, &str, &str); 7] {
         [
             ("id", "Event ID", &self.id),
             ("aggregate_type", "Aggregate type", &self.aggregate_type),
             ("aggregate_id", "Aggregate ID", &self.aggregate_id),
+            ("tenant", "Tenant", &self.tenant),
             ("event_type", "Event type", &self.event_type),
             ("correlation_id", "Correlation ID", &self.correlation_id),
             ("caused_by", "Caused by event", &self.caused_by),
@@ -122,6 +124,7 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
     let mut filter = EventFilter::default();
     filter.aggregate_type = Some(search.aggregate_type.trim()).filter(|text| !text.is_empty());
     filter.aggregate_id = Some(&*search.aggregate_id).filter(|text| !text.is_empty());
+    filter.tenant = Some(&*search.tenant).filter(|text| !text.is_empty());
     filter.event_type = Some(search.event_type.trim()).filter(|text| !text.is_empty());
     filter.correlation_id = Some(search.correlation_id.trim()).filter(|text| !text.is_empty());
     filter.caused_by = parse_id(&search.caused_by)?;
@@ -136,6 +139,9 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
         (search.form())
         @if !page.events.is_empty() { (event_table(&page.events)) }
         @else if is_partial { (empty("No match so far", "Continue the search, or narrow it to an aggregate or a time.")) }
+        @else if filter.aggregate_id.is_some() && filter.tenant.is_none() {
+            (empty("No matching events", "If the aggregate belongs to a tenant, enter it. Cleanup may also have deleted its events."))
+        }
         @else { (empty("No matching events", "Published events are only listed until cleanup deletes them.")) }
         @if let Some(next) = page.next {
             p {
@@ -203,7 +209,7 @@ pub(super) async fn show(
         dl {
             dt { "ID" } dd { code { (id) } }
             dt { "State" } dd { (state_badge(&event.state)) }
-            dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } ", sequence " (event.aggregate_sequence) }
+            dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } (tenant_suffix(&event.sequence_id, &event.aggregate_id)) ", sequence " (event.aggregate_sequence) }
             dt { "Recorded" } dd { (time(event.recorded_at)) }
             @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::event_error(&context, &event.event_type, error, visibility)) } }
             @if let Some(repair) = &stored.repair {

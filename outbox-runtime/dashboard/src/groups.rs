@@ -20,8 +20,8 @@ use uuid::Uuid;
 
 use super::{
     html::{
-        PAGE_SIZE, empty, event_count, message, number, quarantined_event_url, short_id, submit, table, target, time,
-        url,
+        PAGE_SIZE, empty, event_count, message, number, quarantined_event_url, short_id, submit, table, target,
+        tenant_suffix, time, url,
     },
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
@@ -181,7 +181,7 @@ fn section(
             tr {
                 td { a href=(quarantined_event_url(consumer, event.event_id)) { (short_id(event.event_id)) } }
                 td { (event.event_type) }
-                td { (event.aggregate_type) " " (event.aggregate_id) " #" (event.aggregate_sequence) }
+                td { (event.aggregate_type) " " (event.aggregate_id) (tenant_suffix(&event.sequence_id, &event.aggregate_id)) " #" (event.aggregate_sequence) }
                 td {
                     (reason_badge(&event.reason)) " "
                     @if event.reason == Reason::Gap { (describe_gap(event)) }

@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::{
     gap::Gap,
-    html::{badge, event_url, message, quarantined_event_url, submit, target, time},
+    html::{badge, event_url, message, quarantined_event_url, submit, target, tenant_suffix, time},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
     trail,
@@ -242,7 +242,7 @@ async fn render(
         dl {
             dt { "ID" } dd { code { (id) } }
             dt { "Quarantined in" } dd { @if consumer.is_empty() { "the relay" } @else { "consumer " code { (consumer) } } }
-            dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } ", sequence " (event.aggregate_sequence) }
+            dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } (tenant_suffix(&event.sequence_id, &event.aggregate_id)) ", sequence " (event.aggregate_sequence) }
             dt { "Since" } dd { (time(event.since)) ", attempts: " (event.attempts) }
             dt { "Cause" } dd { (reason_badge(&event.reason)) (explanation(context, event, envelope, visibility)) }
             dt { "Parked behind it" }

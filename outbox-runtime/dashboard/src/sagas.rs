@@ -139,8 +139,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
     let instance = find(&context, name, key).await?;
     let progress = &instance.progress;
     let text = |text: &str| payload::library_message(&context, text, visibility);
-    let prefix = instance.headers.get(TENANT_HEADER).map(|tenant| tenant.replace('~', "~0").replace('/', "~1") + "/");
-    let id = prefix.unwrap_or_default() + key.as_str();
+    let tenant = instance.headers.get(TENANT_HEADER).map_or("", String::as_str);
     let repairs: Vec<_> = REPAIRS.iter().filter(|(repair, ..)| progress.repair_obstacle(*repair).is_none()).collect();
     let body = html! {
         @if let Some(repair) = progress.requested_repair() {
@@ -160,7 +159,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
             dt { "Started" } dd { (time(instance.started_at)) }
             @if let Some(deadline) = instance.deadline { dt { "Deadline" } dd { (time(deadline)) } }
             dt { "Commands" }
-            dd { a href=(url("events", &[("aggregate_type", name), ("aggregate_id", &id)])) { "Show the events" } }
+            dd { a href=(url("events", &[("aggregate_type", name), ("aggregate_id", key), ("tenant", tenant)])) { "Show the events" } }
         }
         h2 { "History" @if progress.state().is_none() { (visibility.link(&context, &saga_url(name, key))) } }
         (table(&["Time", "Phase", "Step", "Change"], &html! {

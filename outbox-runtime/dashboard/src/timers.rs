@@ -26,7 +26,7 @@ pub(super) struct Search {
 pub(super) async fn list(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
     let aggregate_id = search.aggregate_id.as_deref().filter(|id| !id.is_empty());
     let has_outbox = context.has(Schema::Outbox).await?;
-    let found = if has_outbox { timers::list(&context.db, aggregate_id, PAGE_SIZE).await? } else { Vec::new() };
+    let found = if has_outbox { timers::list(&context.db, aggregate_id, None, PAGE_SIZE).await? } else { Vec::new() };
     let body = html! {
         form.filters action="timers" {
             label { "Aggregate ID" input name="aggregate_id" value=[aggregate_id]; }
@@ -44,7 +44,7 @@ fn timer_table(timers: &[Timer]) -> Markup {
         @for timer in timers {
             tr {
                 td { a href=(url("timer", &[("id", &timer.timer_id.to_string())])) { (timer.name) } }
-                td { (timer.aggregate_type) " " (timer.aggregate_id) @if let Some(tenant) = &timer.tenant { " (" (tenant) ")" } }
+                td { (timer.aggregate_type) " " (timer.aggregate_id) @if let Some(tenant) = &timer.tenant { " of tenant " (tenant) } }
                 td { (timer.event_type) }
                 td { (time(timer.due_at)) }
                 td { @if let Some(error) = &timer.error { (message(&redacted_error(Some(&timer.event_type), error))) } }

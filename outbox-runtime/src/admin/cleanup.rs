@@ -46,6 +46,14 @@ impl Cleanup {
         self
     }
 
+    /// Returns the age that currently applies, which is the longest of this pass's and the live processes' retentions.
+    ///
+    /// # Errors
+    /// Returns [`CleanupError::RetainedForever`] or [`CleanupError::Store`].
+    pub async fn effective_age(&self, db: &DatabaseConnection) -> Result<Duration, CleanupError> {
+        Ok(Duration::from_millis(self.runner(db)?.effective_retention_ms().await?.unsigned_abs()))
+    }
+
     /// Counts the published events that are old enough to delete. The query scans all of them.
     ///
     /// A pass deletes fewer events if some were published late.

@@ -100,7 +100,8 @@ impl MigrateOptions {
     /// Names the outbox that this program expects to save into. Defaults to none.
     ///
     /// A relay publishes every event in its outbox, so [`run`](Self::run) fails if the relays have recorded another
-    /// [name](crate::relay::RelayBuilder::outbox_name) or none, provided that the role can read `outbox_owner`.
+    /// [name](crate::relay::RelayBuilder::outbox_name) or none, provided that the role can read `outbox_owner`. Nothing
+    /// is checked until a relay has run, so this has no effect on the database transport.
     pub fn outbox_name(mut self, name: &'static str) -> Self {
         self.outbox_name = Some(name);
         self

@@ -12,12 +12,18 @@ use crate::{
 
 /// Returns up to `limit` timers in the order of their next attempt to fire.
 ///
-/// `aggregate_id` selects the timers with that ID, of any aggregate type and tenant. That search reads the whole table.
+/// `aggregate_id` selects the timers of aggregates with that ID, and `tenant` those of one
+/// [tenant](crate::aggregate::with_tenant). Either search can read the whole table.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the query fails.
-pub async fn list(db: &DatabaseConnection, aggregate_id: Option<&str>, limit: u32) -> Result<Vec<Timer>, StoreError> {
-    timers::list(db, aggregate_id, limit).await
+pub async fn list(
+    db: &DatabaseConnection,
+    aggregate_id: Option<&str>,
+    tenant: Option<&str>,
+    limit: u32,
+) -> Result<Vec<Timer>, StoreError> {
+    timers::list(db, aggregate_id, tenant, limit).await
 }
 
 /// Returns a timer, or `None` if it has fired, was cancelled or was scheduled again.

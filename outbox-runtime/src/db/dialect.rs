@@ -115,6 +115,14 @@ impl Dialect {
         if self == Self::Sqlite { "max" } else { "GREATEST" }
     }
 
+    /// Returns the condition that `sequence_id` belongs to the tenant with this `prefix`, in a row with `aggregate_id`.
+    pub(crate) fn is_of_tenant(self, sequence_id: &str, prefix: &str) -> String {
+        match self {
+            Self::MySql => format!("{sequence_id} = CONCAT({prefix}, aggregate_id)"),
+            Self::Postgres | Self::Sqlite => format!("{sequence_id} = {prefix} || aggregate_id"),
+        }
+    }
+
     pub(crate) fn force_index(self, index: &str) -> String {
         if self == Self::MySql { format!("FORCE INDEX ({index})") } else { String::new() }
     }

@@ -176,11 +176,22 @@ pub(crate) fn reply_to(headers: &Headers) -> Option<Uuid> {
 }
 
 /// Returns the sequence ID of an aggregate whose event has these headers. Must match `outbox_append`.
-///
-/// The tenant is escaped like a part of a composite key, so that two tenants cannot produce the same ID.
 pub(crate) fn with_tenant_prefix<'a>(aggregate_id: &'a str, headers: &Headers) -> Cow<'a, str> {
     let Some(tenant) = headers.get(TENANT_HEADER) else { return Cow::Borrowed(aggregate_id) };
-    format!("{}/{aggregate_id}", tenant.replace('~', "~0").replace('/', "~1")).into()
+    (tenant_prefix(tenant) + aggregate_id).into()
+}
+
+/// Returns the text that precedes the aggregate's ID in the sequence IDs of `tenant`.
+///
+/// The tenant is escaped like a part of a composite key, so that two tenants cannot produce the same ID.
+pub fn tenant_prefix(tenant: &str) -> String {
+    tenant.replace('~', "~0").replace('/', "~1") + "/"
+}
+
+/// Returns the tenant in a sequence ID. The ID of a shared sequence has none.
+pub fn tenant_of(sequence_id: &str, aggregate_id: &str) -> Option<String> {
+    let tenant = sequence_id.strip_suffix(aggregate_id)?.strip_suffix('/')?;
+    Some(tenant.replace("~1", "/").replace("~0", "~"))
 }
 
 fn is_valid_value(value: &str) -> bool {

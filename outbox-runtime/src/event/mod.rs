@@ -19,7 +19,7 @@ mod erase;
 mod erased;
 mod error;
 mod foreign;
-mod headers;
+pub(crate) mod headers;
 mod payload;
 mod redact;
 mod revert;

@@ -17,7 +17,7 @@ use crate::{
         Dialect, FromRow, Params, StoreError,
         autocommit::{self, Plan},
     },
-    event::{ERASED_TEXT, SKIPPED_EVENT, UNREADABLE_EVENT, is_sensitive},
+    event::{ERASED_TEXT, SKIPPED_EVENT, UNREADABLE_EVENT, headers::tenant_prefix, is_sensitive},
 };
 
 /// Starts a stored error that has safe text, which ends at the first `]`.
@@ -165,14 +165,19 @@ impl Selection<'_> {
 
     /// Returns a condition on the [table](Self::table) and its parameters. A consumer's name is `$1`.
     pub(super) fn condition(&self, dialect: Dialect) -> (String, Vec<Value>) {
-        let RepairFilter { event_type, reason, error, error_group, .. } = self.filter;
+        let RepairFilter { tenant, event_type, reason, error, error_group, .. } = self.filter;
         let mut params = Params::default();
         let aggregate_type = if self.consumer.is_some() { "aggregate_type =" } else { "sequence_name =" };
         let position = if dialect == Dialect::Postgres { "strpos" } else { "instr" };
         let has_error = |text: String| format!(" AND {position}(last_error, {text}) > 0");
+        let after_slash = |text: &str| format!("substr({text}, {position}({text}, '/') + 1)");
+        // An inbox stores the sequence's ID only as the third part of the ordering key.
+        let id = if self.consumer.is_some() { &after_slash(&after_slash("ordering_key")) } else { "sequence_id" };
+        let has_tenant = |prefix: String| format!(" AND {}", dialect.is_of_tenant(id, &prefix));
         let conditions = [
             params.and("consumer_name =", self.consumer),
             params.and(aggregate_type, self.aggregate_type.as_deref()),
+            tenant.map(|tenant| has_tenant(params.bind(tenant_prefix(tenant)))).unwrap_or_default(),
             params.and("COALESCE(event_type, '') =", event_type),
             params.and("reason =", reason.map(Reason::as_str)),
             error.map(|text| has_error(params.bind(text))).unwrap_or_default(),

@@ -14,6 +14,9 @@ use crate::db::{Column, FromRow};
 pub struct RepairFilter<'a> {
     /// Matches [`QuarantinedEvent::aggregate_type`]. In the outbox, this selects a whole shared sequence.
     pub aggregate_type: Option<&'a str>,
+    /// Matches the events of this [tenant](crate::aggregate::with_tenant), except in a shared sequence, which belongs
+    /// to all tenants.
+    pub tenant: Option<&'a str>,
     /// Matches [`QuarantinedEvent::event_type`].
     pub event_type: Option<&'a str>,
     /// Matches [`QuarantinedEvent::reason`].

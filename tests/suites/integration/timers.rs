@@ -304,7 +304,7 @@ async fn timer_that_cannot_be_appended_is_reported_while_others_fire(db: TestDb)
     db.run("UPDATE outbox_timers SET schema_version = 0 WHERE name = 'broken'").await;
     advance_clock(&db.conn, HOUR + Duration::from_secs(1)).await.unwrap();
     assert_eq!(logged(&db, "number").await, [(1, 2), (1, 3)]);
-    let timers = admin::timers::list(&db.conn, None, 10).await.unwrap();
+    let timers = admin::timers::list(&db.conn, None, None, 10).await.unwrap();
     assert!(matches!(&timers[..], [timer] if timer.name == "broken" && timer.error.is_some()), "{timers:?}");
     assert_eq!(admin::unstable::backlog(&db.conn).await.unwrap().overdue_timers, 1);
 

@@ -15,6 +15,7 @@ pub use super::{
 };
 pub use crate::{
     db::is_behind_pooler,
+    event::headers::{tenant_of, tenant_prefix},
     store::{
         inbox::attempts::{Attempt, attempts},
         quarantine::redacted_error,

@@ -82,6 +82,7 @@ pub(crate) async fn retry_all(
     let scope = ConsumerScope::new(db, consumer)?;
     let filter = json!({
         "aggregate_type": selection.aggregate_type,
+        "tenant": selection.filter.tenant,
         "event_type": selection.filter.event_type,
         "reason": selection.filter.reason.map(Reason::as_str),
         "error": selection.filter.error,

@@ -15,7 +15,7 @@ use crate::{
         Column, Dialect, FromRow, StoreError,
         autocommit::{self, Plan},
     },
-    event::{CAUSATION_HEADER, CORRELATION_HEADER, is_shared_sequence},
+    event::{CAUSATION_HEADER, CORRELATION_HEADER, TENANT_HEADER, headers::tenant_prefix, is_shared_sequence},
 };
 
 /// Returns whether a committed event with this ID is in the log.
@@ -67,8 +67,10 @@ pub struct EventFilter<'a> {
     /// Matches [`LoggedEvent::aggregate_type`]. Any name of a renamed aggregate selects the events of all its names,
     /// unless the aggregate is in a shared sequence. Searching for an aggregate in a shared sequence may scan the log.
     pub aggregate_type: Option<&'a str>,
-    /// Matches [`LoggedEvent::aggregate_id`].
+    /// Matches [`LoggedEvent::aggregate_id`]. A tenant's aggregate also requires `tenant`.
     pub aggregate_id: Option<&'a str>,
+    /// Selects the events of this [tenant](crate::aggregate::with_tenant). Indexed only together with `aggregate_id`.
+    pub tenant: Option<&'a str>,
     /// Matches [`LoggedEvent::event_type`].
     pub event_type: Option<&'a str>,
     /// Selects the events with this [correlation ID](CORRELATION_HEADER), and the event with this ID. Not indexed.
@@ -149,9 +151,11 @@ pub(crate) async fn list(
     let sequence_names = sequence_names.filter(|names| !names.iter().any(|name| is_shared_sequence(name)));
     let by_sequence = sequence_names.is_some();
     query.and_where_option(sequence_names.map(|names| Expr::col(("s", "sequence_name")).is_in(names)));
+    let prefix = filter.tenant.filter(|_| by_sequence).map(tenant_prefix).unwrap_or_default();
+    let id = filter.aggregate_id.map(|id| prefix + id);
     for (column, value) in [
         ("aggregate_type", filter.aggregate_type.filter(|_| !by_sequence)),
-        (if by_sequence { "sequence_id" } else { "aggregate_id" }, filter.aggregate_id),
+        (if by_sequence { "sequence_id" } else { "aggregate_id" }, id.as_deref()),
         ("event_type", filter.event_type),
         ("state", filter.state.map(EventState::as_ref)),
     ] {
@@ -163,6 +167,7 @@ pub(crate) async fn list(
         let is_correlated = header(dialect, CORRELATION_HEADER).eq(id);
         query.and_where(is_first.into_iter().fold(is_correlated, sea_orm::ExprTrait::or));
     }
+    query.and_where_option(filter.tenant.map(|tenant| header(dialect, TENANT_HEADER).eq(tenant)));
     query.and_where_option(filter.caused_by.map(|id| header(dialect, CAUSATION_HEADER).eq(id.to_string())));
     // Drive the query from the smallest table that has all matching events.
     let table = match filter.state {
@@ -203,7 +208,7 @@ pub(crate) async fn list(
 
 /// Returns the value of a header of the event in row `s`. It is null if the headers are corrupt.
 fn header(dialect: Dialect, name: &str) -> Expr {
-    let extract = format!("json_extract(o.headers, '$.{name}')");
+    let extract = format!(r#"json_extract(o.headers, '$."{name}"')"#);
     let value = match dialect {
         Dialect::Postgres => format!("o.headers ->> '{name}'"),
         Dialect::MySql => format!("CASE WHEN json_valid(o.headers) THEN json_unquote({extract}) END"),

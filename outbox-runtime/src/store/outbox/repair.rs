@@ -92,6 +92,7 @@ pub(crate) async fn retry_all(
     // The entry comes first, so that a crash cannot leave a retry unrecorded.
     let entry = audit_entry(dialect, Uuid::nil(), ["retry_all", actor, reason])
         .value("aggregate_type", selection.aggregate_type.clone())
+        .value("tenant", selection.filter.tenant.map(str::to_owned))
         .value("event_type", selection.filter.event_type.map(str::to_owned))
         .build("");
     autocommit::execute(db, &entry).await?;

@@ -14,7 +14,10 @@ use super::{
 };
 use crate::{
     db::{Decode as _, Dialect, FromRow, Params, Row as _, StoreError, autocommit, execute_audited},
-    event::{is_shared_sequence, names_of, sequence_id},
+    event::{
+        headers::{tenant_of, tenant_prefix},
+        is_shared_sequence, names_of, sequence_id,
+    },
 };
 
 const SELECT: &str = "SELECT timer_id, name, aggregate_type, aggregate_id, aggregate_key, event_type, due_at";
@@ -50,9 +53,7 @@ pub struct Timer {
 }
 
 fn tenant(row: &QueryResult) -> Result<Option<String>, DbErr> {
-    let (key, aggregate_id): (String, String) = (row.get("aggregate_key")?, row.get("aggregate_id")?);
-    let prefix = key.strip_suffix(&format!("/{aggregate_id}"));
-    Ok(prefix.map(|tenant| tenant.replace("~1", "/").replace("~0", "~")))
+    Ok(tenant_of(&row.get::<String>("aggregate_key")?, &row.get::<String>("aggregate_id")?))
 }
 
 /// The aggregate that a timer belongs to.
@@ -180,13 +181,15 @@ pub(crate) async fn of_owner(tx: &impl ConnectionTrait, owner: &Owner, lock: &st
 pub(crate) async fn list(
     db: &DatabaseConnection,
     aggregate_id: Option<&str>,
+    tenant: Option<&str>,
     limit: u32,
 ) -> Result<Vec<Timer>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let filter = if aggregate_id.is_some() { "WHERE aggregate_id = $2" } else { "" };
-    let values = [i64::from(limit).into()].into_iter().chain(aggregate_id.map(Value::from));
-    let sql = format!("{SELECT}, last_error FROM outbox_timers {filter} ORDER BY fire_at, timer_id LIMIT $1");
-    autocommit::fetch_all(db, &dialect.statement(sql, values)).await
+    let (dialect, mut params) = (Dialect::of(db)?, Params::default());
+    let tenant = tenant.map(|tenant| dialect.is_of_tenant("aggregate_key", &params.bind(tenant_prefix(tenant))));
+    let filter = tenant.unwrap_or_else(|| "1 = 1".into()) + &params.and("aggregate_id =", aggregate_id);
+    let sql =
+        format!("{SELECT}, last_error FROM outbox_timers WHERE {filter} ORDER BY fire_at, timer_id LIMIT {limit}");
+    autocommit::fetch_all(db, &dialect.statement(sql, params.0)).await
 }
 
 pub(crate) async fn find(db: &DatabaseConnection, timer_id: Uuid) -> Result<Option<Timer>, StoreError> {

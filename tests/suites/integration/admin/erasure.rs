@@ -109,7 +109,7 @@ pub struct Companion;
 #[aggregate(name = "guest", key = String, events(Admitted), tenant)]
 pub struct Guest;
 
-fn admitted(ward: i64) -> Admitted {
+pub fn admitted(ward: i64) -> Admitted {
     Admitted {
         email: format!("{SECRET}@example.com"),
         nickname: Some(SECRET.into()),
@@ -669,7 +669,7 @@ async fn timer_is_erased_and_keeps_its_due_time(db: TestDb) {
     assert_eq!(leaks(&db).await, NOWHERE);
     assert_eq!(publish(&db, 2).await[1].event_type, Erased::TYPE);
 
-    let timer = admin::timers::list(&db.conn, None, 1).await.unwrap().remove(0);
+    let timer = admin::timers::list(&db.conn, None, None, 1).await.unwrap().remove(0);
     assert_eq!(timer.due_at, due_at);
     admin::timers::fire(&db.conn, timer.timer_id, AUDIT).await.unwrap();
     let fired = publish(&db, 1).await.remove(0);
@@ -757,6 +757,24 @@ async fn exported_erasures_are_repeated_after_a_restore(kind: Kind) {
     outbox_ok(&restored, &["erase", "--from", path, "--actor", "ada", "--reason", "restored", "--yes"]).await;
     assert_eq!(leaks(&restored).await, NOWHERE);
     assert_eq!(erasure::list(&restored.conn).await.unwrap().len(), 2);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn report_names_the_subscribers_whose_inboxes_it_has_not_examined(kind: Kind) {
+    let (db, other) = (TestDb::new(kind).await, TestDb::new(kind).await);
+    admit(&db, 1, &[1]).await;
+    erase(&db.conn, 1).await.unwrap();
+    db.run("INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position) VALUES ('remote', 1, 0)")
+        .await;
+    let (broker, source) = Broker::new();
+    let consumer = Consumer::builder(other.conn.clone(), "remote").on(async |_: Admitted, _: Delivery, _: &Tx| Ok(()));
+    drop(broker);
+    within(Box::pin(consumer.run(source))).await.unwrap();
+
+    let report = outbox_ok(&db, &["erasures", "patient", "1"]).await.stdout;
+    assert!(report.contains("Consumers not examined: remote;"), "{report}");
+    let report = outbox_ok(&db, &["erasures", "patient", "1", "--inbox", &other.url, "--json"]).await.json();
+    assert_eq!(report["not_examined"], json!([]));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -11,5 +11,6 @@ pub mod outbox;
 pub mod shards;
 pub mod subscriptions;
 pub mod suggestions;
+mod tenants;
 pub mod timers;
 pub mod verify;

@@ -198,15 +198,8 @@ async fn revealed_errors_include_their_cause(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn lists_and_suggestions_include_the_tenant(db: TestDb) {
+async fn suggestions_include_the_tenant(db: TestDb) {
     Box::pin(outbox_runtime::aggregate::with_tenant("acme", crate::admin::erasure::admit(&db, 1, &[1]))).await;
-    let logged = outbox_ok(&db, &["events", "list", "--aggregate-type=patient", "--aggregate-id=acme/1"]).await;
-    assert!(logged.stdout.contains("patient 1 (acme/1)"), "{logged:?}");
     let erased = outbox_ok(&db, &["erase", "patient", "1", "--tenant=acme", "--actor=ada", "--reason=x", "-y"]).await;
     follow(&db, &erased.stdout.replace("TYPE", "patient").replace("TENANT", "acme"), "erasures").await;
-
-    park(&db, "billing", &[event("a", 1)]).await;
-    db.run("UPDATE consumer_parked SET ordering_key = 'shop/ledger/acme/a'").await;
-    let parked = outbox_ok(&db, &["quarantine", "list", "--consumer=billing"]).await;
-    assert!(parked.stdout.contains(" a (acme/a)"), "{parked:?}");
 }

@@ -20,7 +20,7 @@ pub async fn save_timer(db: &TestDb, name: &str, days: i64) -> (String, String) 
     let mut order = Order::place(1);
     order.schedule_timer(name, Utc::now() + TimeDelta::days(days), OrderRaised { by_cents: 1 });
     let order_id = order.save(&db.conn).await.unwrap().id.to_string();
-    let timer_id = timers::list(&db.conn, Some(&order_id), 1).await.unwrap()[0].timer_id;
+    let timer_id = timers::list(&db.conn, Some(&order_id), None, 1).await.unwrap()[0].timer_id;
     (order_id, timer_id.to_string())
 }
 
@@ -50,9 +50,9 @@ async fn timers_are_cancelled_and_fired_with_audit_entries(db: TestDb) {
     for (action, sequences) in [("cancel", vec![1]), ("fire", vec![1, 2])] {
         let (order, id) = save_timer(&db, "renewal", 365).await;
         let command = ["timers", action, &id, "--actor", "ada", "--reason", "asked", "--yes"];
-        let before = timers::list(&db.conn, None, 10).await.unwrap();
+        let before = timers::list(&db.conn, None, None, 10).await.unwrap();
         outbox_ok(&db, &[&command[..], &["--dry-run"]].concat()).await;
-        assert_eq!(timers::list(&db.conn, None, 10).await.unwrap(), before);
+        assert_eq!(timers::list(&db.conn, None, None, 10).await.unwrap(), before);
         outbox_ok(&db, &command).await;
 
         let recorder = Recorder::new();

@@ -128,3 +128,17 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     Page::fetch(site.form("operator", "redeliver", &fields)).await.assert(200, "Events sent: 1.");
     assert_eq!(outbox_runtime::admin::subscriptions(&db.conn).await.unwrap()[0].backlog, 1);
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn aggregate_link_lists_the_events_of_its_tenant(db: TestDb) {
+    for tenant in ["acme", "zeta"] {
+        Box::pin(outbox_runtime::aggregate::with_tenant(tenant, append(&db, "a", 1))).await;
+    }
+    let site = Site::start(&db.conn).await;
+    let search = "events?aggregate_type=card&aggregate_id=a";
+    site.get("reader", "events").await.assert(200, &format!("{search}&tenant=acme").replace('&', "&amp;"));
+    let page = site.get("reader", &format!("{search}&tenant=acme")).await;
+    page.assert(200, "of tenant acme");
+    assert!(!page.body.contains("zeta"), "{}", page.body);
+    site.get("reader", search).await.assert(200, "If the aggregate belongs to a tenant");
+}

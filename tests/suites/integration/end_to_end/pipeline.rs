@@ -502,7 +502,7 @@ impl Pipeline {
 
     async fn change_timer(&self, id: Uuid, change: TimerChange) {
         let db = &self.db.conn;
-        let timer_id = admin::timers::list(db, Some(&id.to_string()), 1).await.unwrap()[0].timer_id;
+        let timer_id = admin::timers::list(db, Some(&id.to_string()), None, 1).await.unwrap()[0].timer_id;
         let due = match change {
             TimerChange::OperatorCancel => return admin::timers::cancel(db, timer_id, AUDIT).await.unwrap(),
             TimerChange::OperatorFire => return admin::timers::fire(db, timer_id, AUDIT).await.unwrap(),

@@ -14,6 +14,7 @@ use super::policy::{HOUR, age, fast_cleanup, published_long_ago};
 use crate::{
     admin::sampler::sampled_gauges,
     bus::fixture::{bus, connect, create_tables, open, receive},
+    cli::outbox::outbox_ok,
     support::TestDb,
 };
 
@@ -49,6 +50,8 @@ async fn events_are_kept_for_a_subscription_that_is_far_behind(db: TestDb) {
 
     assert_eq!(Cleanup::older_than(HOUR).count(&db.conn).await.unwrap(), 2);
     assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 2);
+    let text = outbox_ok(&db, &["cleanup", "--older-than", "1h", "--dry-run"]).await.stdout;
+    assert!(text.contains("Consumer `slow` has not read") && !text.contains("`fast`"), "{text}");
     let findings = admin::unstable::examine(&db.conn).await.unwrap();
     let finding = findings.iter().find(|finding| finding.found.contains("`slow`")).unwrap();
     assert!(matches!(finding.severity, Severity::Warning | Severity::Problem), "{finding:?}");
@@ -84,6 +87,8 @@ async fn longest_retention_of_running_services_applies(db: TestDb) {
     day.stop().await.unwrap();
     age(&db, "outbox_cleanup_leases", "lease_until", 1, "retention_ms > 86400000").await;
     db.until(EVENTS, 3).await;
+    let text = outbox_ok(&db, &["cleanup", "--older-than", "1h", "--dry-run"]).await.stdout;
+    assert!(text.contains("has a retention of 1day"), "{text}");
     age(&db, "outbox_cleanup_leases", "lease_until", 1, "retention_ms = 86400000").await;
     db.until(EVENTS, 0).await;
     hour.stop().await.unwrap();

@@ -228,7 +228,7 @@ async fn change_timer(fixture: &RoleFixture, db: &DatabaseConnection) {
     let mut order = Order::place(1);
     order.schedule_timer("raise", chrono::Utc::now() + HOUR, OrderRaised { by_cents: 1 });
     order.save(&fixture.db.conn).await.unwrap();
-    let timer_id = admin::timers::list(db, None, 1).await.unwrap()[0].timer_id;
+    let timer_id = admin::timers::list(db, None, None, 1).await.unwrap()[0].timer_id;
     admin::timers::fire(db, timer_id, AUDIT).await.unwrap();
     admin::timers::cancel(db, timer_id, AUDIT).await.unwrap();
 }

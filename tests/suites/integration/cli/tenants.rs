@@ -1,0 +1,149 @@
+//! Every command selects a tenant's aggregate by its own ID and `--tenant`.
+
+use chrono::{TimeDelta, Utc};
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, Tx,
+    aggregate::{Append as _, TxPolicy, with_tenant},
+    consumer::permanent,
+    transact,
+    transport::PublishError,
+};
+use serde_json::{Value, json};
+
+use super::outbox::{CliOutput, outbox_ok};
+use crate::{
+    admin::erasure::{Admitted, Outpatient, Patient, admit, admitted, publish},
+    consumer::fixture::{Broker, within},
+    relay::long_lease_relay,
+    support::{
+        TestDb,
+        publisher::{Failing, Recorder},
+    },
+};
+
+/// `patient` is also the aggregate's name, and the last one must be escaped and is not ASCII.
+const TENANTS: [&str; 4] = ["acme", "ACME", "patient", "acme/~é"];
+
+async fn run(db: &TestDb, command: &str) -> CliOutput {
+    outbox_ok(db, &command.split_whitespace().collect::<Vec<_>>()).await
+}
+
+/// Returns one field of each entry that the command lists.
+async fn listed(db: &TestDb, command: &str, field: &str) -> Value {
+    let entries = run(db, &format!("{command} --json")).await.json();
+    entries.as_array().unwrap().iter().map(|entry| entry[field].clone()).collect()
+}
+
+fn sequence_id(tenant: &str) -> String {
+    format!("{}/1", tenant.replace("/~", "~1~0"))
+}
+
+/// Admits patient 1 of each tenant, and patient 2 without one.
+async fn admit_patients(db: &TestDb) {
+    for tenant in TENANTS {
+        Box::pin(with_tenant(tenant, admit(db, 1, &[1]))).await;
+    }
+    admit(db, 2, &[1]).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn events_are_listed_and_replayed_by_tenant(db: TestDb) {
+    admit_patients(&db).await;
+    publish(&db, 5).await;
+    let one = "--aggregate-type patient --aggregate-id 1";
+    let replay = format!("replay --to database --dry-run --json {one}");
+    for tenant in TENANTS {
+        for filter in [one, "--aggregate-id 1", "--aggregate-type patient", "--limit 9"] {
+            let found = listed(&db, &format!("events list {filter} --tenant {tenant}"), "sequence_id").await;
+            assert_eq!(found, json!([sequence_id(tenant)]), "{filter}");
+        }
+        let text = run(&db, &format!("events list {one} --tenant {tenant}")).await.stdout;
+        assert!(text.contains(&format!("patient 1 of tenant {tenant} ")), "{text}");
+        assert_eq!(run(&db, &format!("{replay} --tenant {tenant}")).await.json()["events"], 1);
+    }
+    // An export must not be empty without explanation.
+    for command in [format!("events list {one}"), format!("events list {one} --json"), replay] {
+        let output = run(&db, &command).await;
+        assert!(output.stderr.contains("add --tenant"), "{output:?}");
+    }
+    assert_eq!(run(&db, "events list --aggregate-type patient --aggregate-id 2").await.stderr, "");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn events_of_a_shared_sequence_are_listed_by_tenant(db: TestDb) {
+    for tenant in TENANTS {
+        let append = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            anyhow::Ok(Outpatient::append(tx, 1_i64, admitted(1)).await?)
+        });
+        Box::pin(with_tenant(tenant, append)).await.unwrap();
+    }
+    for (tenant, sequence) in TENANTS.into_iter().zip(1..) {
+        let command = format!("events list --aggregate-type outpatient --aggregate-id 1 --tenant {tenant}");
+        assert_eq!(listed(&db, &command, "aggregate_sequence").await, json!([sequence]));
+    }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn timers_are_listed_by_tenant(db: TestDb) {
+    for tenant in TENANTS {
+        let schedule = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            anyhow::Ok(
+                Patient::schedule_timer_for(tx, 1_i64, "visit", Utc::now() + TimeDelta::days(1), admitted(1)).await?,
+            )
+        });
+        Box::pin(with_tenant(tenant, schedule)).await.unwrap();
+    }
+    for tenant in TENANTS {
+        for filter in ["--aggregate-id 1", "--limit 9"] {
+            assert_eq!(
+                listed(&db, &format!("timers list {filter} --tenant {tenant}"), "tenant").await,
+                json!([tenant])
+            );
+        }
+    }
+    assert_eq!(listed(&db, "timers list --aggregate-id 2 --tenant acme", "tenant").await, json!([]));
+}
+
+async fn quarantine_in_billing(db: &TestDb, events: &[Envelope]) {
+    let decline = async |_: Admitted, _: Delivery, _: &Tx| Err(permanent("declined"));
+    let (mut broker, source) = Broker::new();
+    let running = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(decline).run(source));
+    for event in events {
+        broker.settle(event).await;
+    }
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+}
+
+/// Lists and repairs the five events of `admit_patients`, which are quarantined in `target`.
+async fn repair_by_tenant(db: &TestDb, target: &str, cause: &str) {
+    for tenant in TENANTS {
+        let found = listed(db, &format!("quarantine list {target} --tenant {tenant}"), "sequence_id").await;
+        assert_eq!(found, json!([sequence_id(tenant)]));
+    }
+    let ids = listed(db, &format!("quarantine list {target} --tenant acme"), "event_id").await;
+    let planned = run(db, &format!("quarantine retry {target} {} --dry-run", ids[0].as_str().unwrap())).await;
+    assert!(planned.stdout.contains("patient 1 of tenant acme"), "{planned:?}");
+
+    run(db, &format!("quarantine retry --all {target} --tenant acme --actor ada")).await;
+    run(db, &format!("quarantine skip --all {target} --tenant patient --actor ada --reason test --yes")).await;
+    let left = listed(db, &format!("quarantine list {target} --cause {cause}"), "sequence_id").await;
+    assert_eq!(left, json!(["ACME/1", "acme~1~0é/1", "2"]));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn quarantined_events_of_a_consumer_are_repaired_by_tenant(db: TestDb) {
+    admit_patients(&db).await;
+    quarantine_in_billing(&db, &publish(&db, 5).await).await;
+    repair_by_tenant(&db, "--consumer billing", "quarantined").await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn rejected_events_are_repaired_by_tenant(db: TestDb) {
+    admit_patients(&db).await;
+    let publisher = Failing { recorder: Recorder::new(), decide: |_: &Envelope| Err(PublishError::rejected("no")) };
+    let relay = Box::pin(long_lease_relay(&db.conn, publisher).start()).await.unwrap();
+    db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 5).await;
+    relay.stop().await.unwrap();
+    repair_by_tenant(&db, "", "rejected").await;
+}
