@@ -383,6 +383,9 @@ pub(super) enum EventsCommand {
         /// Filter by tenant; may read the whole log without --aggregate-id
         #[arg(long)]
         tenant: Option<String>,
+        /// Select the aggregate without a tenant, although its type now requires one
+        #[arg(long, requires = "aggregate_id", conflicts_with = "tenant")]
+        no_tenant: bool,
         /// Filter by event type
         #[arg(long, value_name = "TYPE")]
         event_type: Option<String>,
@@ -1057,6 +1060,9 @@ pub(super) struct ReplayArgs {
     /// Tenant of the aggregate
     #[arg(long, requires = "aggregate_id", conflicts_with = "resume")]
     pub(super) tenant: Option<String>,
+    /// Select the aggregate without a tenant, although its type now requires one
+    #[arg(long, requires = "aggregate_id", conflicts_with_all = ["tenant", "resume"])]
+    pub(super) no_tenant: bool,
     /// Filter by the aggregate's sequence numbers, including both ends
     #[arg(long, num_args = 2, action = clap::ArgAction::Set, value_names = ["FIRST", "LAST"], requires = "aggregate_id")]
     pub(super) sequences: Vec<i64>,

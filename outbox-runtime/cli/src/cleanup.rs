@@ -1,6 +1,6 @@
 //! `outbox cleanup`.
 
-use std::{fmt::Write as _, time::Duration};
+use std::time::Duration;
 
 use indicatif::ProgressBar;
 use outbox_runtime::admin::{self, Cleanup};
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{
     args::CleanupArgs,
     error::{CliError, error_chain},
-    output::{Output, escape, format_age, plural},
+    output::{Output, escape, format_age, plural, with_fields},
     prompt::confirm,
 };
 
@@ -19,9 +19,13 @@ pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<O
     let cleanup = Cleanup::older_than(older_than);
     let total = cleanup.count(db).await?;
     let limits = Box::pin(describe_limits(db, &cleanup, older_than)).await?;
+    let output = |summary: String, json| {
+        let lines: Vec<&str> = [&summary].into_iter().chain(&limits).map(String::as_str).collect();
+        Output::new(lines.join("\n"), with_fields(json, [("limits", json!(limits))]))
+    };
     if args.mode.dry_run {
-        let text = format!("{} would be deleted.{limits}", plural(total, "published event", "published events"));
-        return Ok(Output::new(text, json!({ "deleted": total, "dry_run": true })));
+        let text = format!("{} would be deleted.", plural(total, "published event", "published events"));
+        return Ok(output(text, json!({ "deleted": total, "dry_run": true })));
     }
     let events = plural(total, "published event", "published events");
     let age = humantime::format_duration(older_than);
@@ -38,23 +42,27 @@ pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<O
                 .into()
         }
     })?;
-    let text = format!("{} deleted. Unpublished events are kept.{limits}", plural(report.deleted, "event", "events"));
-    Ok(Output::new(text, json!({ "deleted": report.deleted, "kept": report.kept, "dry_run": false })))
+    let text = format!("{} deleted. Unpublished events are kept.", plural(report.deleted, "event", "events"));
+    Ok(output(text, json!({ "deleted": report.deleted, "kept": report.kept, "dry_run": false })))
 }
 
 /// Returns a line for each retention or subscription that keeps events for longer than `older_than`.
-async fn describe_limits(db: &DatabaseConnection, cleanup: &Cleanup, older_than: Duration) -> Result<String, CliError> {
-    let mut text = String::new();
+async fn describe_limits(
+    db: &DatabaseConnection,
+    cleanup: &Cleanup,
+    older_than: Duration,
+) -> Result<Vec<String>, CliError> {
+    let mut lines = Vec::new();
     let age = cleanup.effective_age(db).await?;
     if age > older_than {
         let age = humantime::format_duration(age);
-        let _ = write!(text, "\nA service or relay has a retention of {age}, so newer events are kept.");
+        lines.push(format!("A service or relay has a retention of {age}, so newer events are kept."));
     }
     for subscription in Box::pin(admin::subscriptions(db)).await? {
         if let Some(oldest) = subscription.oldest.filter(|oldest| *oldest > age) {
             let (name, oldest) = (escape(&subscription.consumer), format_age(oldest));
-            let _ = write!(text, "\nConsumer `{name}` has not read the events of the last {oldest}, so they are kept.");
+            lines.push(format!("Consumer `{name}` has not read the events of the last {oldest}, so they are kept."));
         }
     }
-    Ok(text)
+    Ok(lines)
 }

@@ -35,6 +35,7 @@ pub(super) async fn run(
             aggregate_type,
             aggregate_id,
             tenant,
+            no_tenant,
             event_type,
             correlation_id,
             caused_by,
@@ -59,13 +60,21 @@ pub(super) async fn run(
             filter.state = state.as_ref();
             filter.after = page.after;
             let mut found = events::list(db, &filter, page.limit).await?;
+            let may_lack_tenant = aggregate_id.is_some() && tenant.is_none() && !no_tenant;
+            if may_lack_tenant {
+                let types: Vec<&str> =
+                    found.iter().map(|event| &*event.aggregate_type).chain(filter.aggregate_type).collect();
+                names::check_tenant(db, &types).await?;
+            }
             for event in &mut found {
                 event.error = event.error.as_deref().map(|error| redacted_error(Some(&event.event_type), error));
             }
             if found.is_empty() {
                 names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;
                 names::check_event_type(db, Target::Outbox, event_type.as_deref()).await?;
-                names::warn_of_tenant(filter.aggregate_id, filter.tenant, err);
+                if may_lack_tenant {
+                    let _ = writeln!(err, "{}", names::TENANT_WARNING);
+                }
             }
             Ok(list(&found, page.limit))
         }

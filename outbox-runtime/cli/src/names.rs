@@ -1,6 +1,6 @@
 //! Rejects misspelled consumers, aggregate types and event types, which would otherwise silently match no events.
 
-use std::{collections::BTreeSet, io::Write};
+use std::collections::BTreeSet;
 
 use outbox_runtime::{
     admin::{
@@ -13,6 +13,9 @@ use outbox_runtime::{
 use sea_orm::DatabaseConnection;
 
 use super::{broker::DATABASE, error::CliError, output::escape};
+
+/// Explains an empty result for an ID without a tenant. Any type can have tenants, and finding them would scan the log.
+pub(super) const TENANT_WARNING: &str = "warning: no events found; if the aggregate belongs to a tenant, add --tenant";
 
 /// Returns the first name of the consumer with this name or alias.
 pub(super) async fn check_consumer(db: &DatabaseConnection, name: &str) -> Result<String, CliError> {
@@ -99,10 +102,15 @@ pub(super) async fn check_event_type(
     .into())
 }
 
-/// Explains an empty result for an aggregate ID without a tenant. Finding the tenants with that ID would scan the log.
-pub(super) fn warn_of_tenant(aggregate_id: Option<&str>, tenant: Option<&str>, err: &mut (dyn Write + Send)) {
-    if aggregate_id.is_some() && tenant.is_none() {
-        let _ = writeln!(err, "warning: no events found; if the aggregate belongs to a tenant, add --tenant");
+/// Refuses an ID without a tenant if its type requires one. It would select another aggregate, from before the tenants.
+pub(super) async fn check_tenant(db: &DatabaseConnection, selected: &[&str]) -> Result<(), CliError> {
+    let types = admin::unstable::tenant_types(db).await?;
+    match selected.iter().find(|name| types.contains(**name)) {
+        Some(name) => Err(CliError::Usage(format!(
+            "aggregate type `{}` has tenants; add --tenant, or --no-tenant for events that were saved without one",
+            escape(name)
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -40,6 +40,10 @@ pub(super) async fn run(
     err: &mut (dyn Write + Send),
 ) -> Result<Output, CliError> {
     names::check_aggregate_type(db, Target::Outbox, args.aggregate_type.as_deref()).await?;
+    let may_lack_tenant = args.aggregate_id.is_some() && args.tenant.is_none() && !args.no_tenant;
+    if may_lack_tenant {
+        names::check_tenant(db, args.aggregate_type.as_deref().as_slice()).await?;
+    }
     if let Some(name) = &args.consumer
         && let Some(warning) = Box::pin(names::check_recipient(db, &args.broker.to, name)).await?
     {
@@ -55,8 +59,8 @@ pub(super) async fn run(
     {
         return Err(format!("the log has no events of type `{name}`; see `outbox events list`").into());
     }
-    if total == 0 {
-        names::warn_of_tenant(args.aggregate_id.as_deref(), args.tenant.as_deref(), err);
+    if total == 0 && may_lack_tenant {
+        let _ = writeln!(err, "{}", names::TENANT_WARNING);
     }
     if args.mode.dry_run {
         broker::check_reachable(&args.broker.to).await?;

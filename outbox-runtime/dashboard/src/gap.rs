@@ -73,12 +73,16 @@ impl<'a> Gap<'a> {
     }
 
     fn command(&self) -> String {
+        let tenant = admin::unstable::tenant_of(self.key.id, &self.event.aggregate_id);
+        let id = if tenant.is_some() { &self.event.aggregate_id } else { self.key.id };
         // The sender of the message has chosen these names.
-        let [consumer, name, id] = [self.consumer, self.key.name, self.key.id].map(|text| text.replace('\'', r"'\''"));
+        let quote = |text: &str| text.replace('\'', r"'\''");
+        let [consumer, name, id] = [self.consumer, self.key.name, id].map(quote);
+        let tenant = tenant.map(|tenant| format!(" --tenant='{}'", quote(&tenant))).unwrap_or_default();
         let (first, last) = self.range();
         format!(
             "outbox replay --to \"$BROKER_URL\" --from 1970-01-01T00:00:00Z \\\n  \
-             --consumer='{consumer}' --aggregate-type='{name}' --aggregate-id='{id}' --sequences {first} {last}"
+             --consumer='{consumer}' --aggregate-type='{name}' --aggregate-id='{id}'{tenant} --sequences {first} {last}"
         )
     }
 

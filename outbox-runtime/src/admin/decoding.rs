@@ -15,7 +15,9 @@ use uuid::Uuid;
 use super::migrations::installed_schemas;
 use crate::{
     db::StoreError,
-    event::{DecodeError, Envelope, UNREADABLE_EVENT, UpcasterError, chain, check_decodable, is_sensitive},
+    event::{
+        DecodeError, Envelope, TENANT_HEADER, UNREADABLE_EVENT, UpcasterError, chain, check_decodable, is_sensitive,
+    },
     store::{
         migrations::Schema,
         outbox::history::{self, Filter, Range},
@@ -107,7 +109,9 @@ impl DecodeReport {
             let aggregate = context
                 .map(|context| format!(", {} {}", context.aggregate_type, context.aggregate_id))
                 .unwrap_or_default();
-            count.failures.push((id, format!("{location}{consumer}{aggregate}{erased}: {problem}")));
+            let tenant = context.and_then(|context| context.headers.get(TENANT_HEADER));
+            let tenant = tenant.map(|tenant| format!(" of tenant {tenant}")).unwrap_or_default();
+            count.failures.push((id, format!("{location}{consumer}{aggregate}{tenant}{erased}: {problem}")));
         }
     }
 }

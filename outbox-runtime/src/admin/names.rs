@@ -30,3 +30,11 @@ pub async fn aggregate_types(db: &DatabaseConnection, schema: Schema) -> Result<
         Schema::Inbox => names::inbox_aggregate_types(db).await,
     }
 }
+
+/// Returns the aggregate types that `migrate` has declared with `tenant`, or none if the role cannot read them.
+///
+/// # Errors
+/// Returns [`StoreError`] if the outbox tables are missing or the query fails.
+pub async fn tenant_types(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
+    Ok(StoreError::unless_denied(outbox_names::declarations(db).await)?.unwrap_or_default().tenant_types)
+}

@@ -213,8 +213,7 @@ pub enum SaveError {
     /// The aggregate is declared with `tenant`, but the operation ran outside
     /// [`with_tenant`](crate::aggregate::with_tenant). Nothing was written.
     #[error(
-        "cannot use aggregate `{aggregate}` without a tenant; use `with_tenant` or \
-         `outbox erase {aggregate} ID --tenant TENANT --reason TEXT`"
+        "cannot use aggregate `{aggregate}` without a tenant; use `with_tenant`, or `--tenant` on the command line"
     )]
     #[non_exhaustive]
     TenantRequired {

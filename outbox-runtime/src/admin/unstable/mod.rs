@@ -9,7 +9,7 @@ pub use super::{
     consumers::{InboxPolicy, remove_consumer},
     doctor::{Finding, Severity, examine, examine_quickly},
     migrations::installed_schemas,
-    names::aggregate_types,
+    names::{aggregate_types, tenant_types},
     positions::{ResetPositions, reset_positions},
     status::{Status, status},
 };

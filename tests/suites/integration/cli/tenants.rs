@@ -10,9 +10,9 @@ use outbox_runtime::{
 };
 use serde_json::{Value, json};
 
-use super::outbox::{CliOutput, outbox_ok};
+use super::outbox::{CliOutput, outbox, outbox_ok};
 use crate::{
-    admin::erasure::{Admitted, Outpatient, Patient, admit, admitted, publish},
+    admin::erasure::{Admitted, Outpatient, Patient, Resident, admit, admitted, publish},
     consumer::fixture::{Broker, within},
     relay::long_lease_relay,
     support::{
@@ -67,6 +67,28 @@ async fn events_are_listed_and_replayed_by_tenant(db: TestDb) {
         assert!(output.stderr.contains("add --tenant"), "{output:?}");
     }
     assert_eq!(run(&db, "events list --aggregate-type patient --aggregate-id 2").await.stderr, "");
+}
+
+/// The ID alone would select the resident from before the tenants, who may be another person.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn id_without_a_tenant_is_refused_if_its_type_requires_one(db: TestDb) {
+    outbox_runtime::migrate(&db.conn).await.unwrap();
+    let append = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        anyhow::Ok(Resident::append(tx, 1_i64, admitted(1)).await?)
+    });
+    Box::pin(with_tenant("none", append)).await.unwrap();
+    db.run("UPDATE outbox_events SET headers = '{}', sequence_id = '1'").await;
+    let one = "--aggregate-type resident --aggregate-id 1";
+    for command in [
+        format!("events list {one}"),
+        "events list --aggregate-id 1".to_owned(),
+        format!("replay --to database --dry-run {one}"),
+    ] {
+        let refused = outbox(&db, &command.split(' ').collect::<Vec<_>>()).await;
+        assert!(refused.stdout.is_empty() && refused.stderr.contains("has tenants; add --tenant"), "{refused:?}");
+        run(&db, &format!("{command} --no-tenant")).await;
+    }
+    assert_eq!(listed(&db, &format!("events list {one} --no-tenant"), "sequence_id").await, json!(["1"]));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
