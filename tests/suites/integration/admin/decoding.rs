@@ -216,9 +216,10 @@ async fn inbox_is_checked_without_an_outbox(kind: Kind) {
 async fn command_fails_unless_the_failing_version_is_ignored(db: TestDb) {
     fixtures::create_tables(&db).await;
     let (_, timer_id) = save_timer(&db, "renewal", 1).await;
-    db.run("UPDATE outbox_timers SET schema_version = 9").await;
+    db.run(r#"UPDATE outbox_timers SET schema_version = 9, headers = '{"outbox-tenant": "acme"}'"#).await;
     let failed = outbox(&db, &["events", "check", "--ignore", "order.raised@1"]).await;
     assert_eq!(failed.code, ExitCode::from(3));
+    assert!(failed.stdout.contains(" of tenant acme: "), "{failed:?}");
     for expected in ["order.placed", timer_id.as_str(), "newer than", "1 failure.", "`outbox events show EVENT_ID`"] {
         assert!(failed.stdout.contains(expected), "{failed:?}");
     }

@@ -129,6 +129,19 @@ async fn gap_of_a_subscriber_is_redelivered_through_the_database() {
     assert_eq!(outbox_runtime::admin::subscriptions(&db.conn).await.unwrap()[0].backlog, 1);
 }
 
+#[tokio::test]
+async fn replay_command_of_a_gap_selects_its_tenant() {
+    let db = TestDb::new(crate::support::Kind::Sqlite).await;
+    let mut billing = Billing::start(&db);
+    let mut event = charge("a", 2, 1);
+    event.context.sequence_id = Some("acme/a".to_owned());
+    event.context.headers.insert(outbox_runtime::event::TENANT_HEADER.to_owned(), "acme".to_owned());
+    billing.broker.settle(&event).await;
+    let path = format!("quarantined-event?consumer=billing&id={}", event.context.event_id);
+    let page = Site::start(&db.conn).await.get("operator", &path).await;
+    page.assert(200, "--aggregate-id='a' --tenant='acme' --sequences 1 1");
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn aggregate_link_lists_the_events_of_its_tenant(db: TestDb) {
     for tenant in ["acme", "zeta"] {

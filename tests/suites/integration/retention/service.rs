@@ -89,6 +89,8 @@ async fn longest_retention_of_running_services_applies(db: TestDb) {
     db.until(EVENTS, 3).await;
     let text = outbox_ok(&db, &["cleanup", "--older-than", "1h", "--dry-run"]).await.stdout;
     assert!(text.contains("has a retention of 1day"), "{text}");
+    let json = outbox_ok(&db, &["cleanup", "--older-than", "1h", "--dry-run", "--json"]).await.json();
+    assert_eq!(json["limits"][0].as_str(), text.lines().nth(1), "{json}");
     age(&db, "outbox_cleanup_leases", "lease_until", 1, "retention_ms = 86400000").await;
     db.until(EVENTS, 0).await;
     hour.stop().await.unwrap();
