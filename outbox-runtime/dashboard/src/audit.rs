@@ -124,7 +124,7 @@ pub(super) async fn show(
 }
 
 fn side(consumer: Option<&str>) -> Markup {
-    html! { @match consumer { Some(name) => { " in consumer " (name) }, None => " in the relay" } }
+    html! { @match consumer { Some(name) => { " in consumer " (name) }, None => " in the outbox" } }
 }
 
 fn subject(entry: &AuditEntry) -> Markup {

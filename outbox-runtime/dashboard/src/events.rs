@@ -135,11 +135,22 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
     filter.after = search.after;
     let page = events::search(&context.db, &filter, PAGE_SIZE).await?;
     let is_partial = page.next.is_some() && page.events.len() < PAGE_SIZE as usize;
+    let may_lack_tenant = filter.aggregate_id.is_some() && filter.tenant.is_none();
+    let lacks_tenant = may_lack_tenant && {
+        let types = admin::unstable::tenant_types(&context.db).await?;
+        page.events.iter().any(|event| types.contains(&event.aggregate_type))
+    };
     let body = html! {
         (search.form())
+        @if lacks_tenant {
+            p.notice.warning {
+                "This aggregate type has tenants, so these events may belong to another aggregate with the same ID. "
+                "Enter the tenant."
+            }
+        }
         @if !page.events.is_empty() { (event_table(&page.events)) }
         @else if is_partial { (empty("No match so far", "Continue the search, or narrow it to an aggregate or a time.")) }
-        @else if filter.aggregate_id.is_some() && filter.tenant.is_none() {
+        @else if may_lack_tenant {
             (empty("No matching events", "If the aggregate belongs to a tenant, enter it. Cleanup may also have deleted its events."))
         }
         @else { (empty("No matching events", "Published events are only listed until cleanup deletes them.")) }

@@ -155,3 +155,17 @@ async fn aggregate_link_lists_the_events_of_its_tenant(db: TestDb) {
     assert!(!page.body.contains("zeta"), "{}", page.body);
     site.get("reader", search).await.assert(200, "If the aggregate belongs to a tenant");
 }
+
+#[tokio::test]
+async fn search_without_a_required_tenant_shows_a_warning() {
+    let db = TestDb::new(crate::support::Kind::Sqlite).await;
+    append(&db, "a", 1).await;
+    let site = Site::start(&db.conn).await;
+    let (search, notice) = ("events?aggregate_type=card&aggregate_id=a", "This aggregate type has tenants");
+    assert!(!site.get("reader", search).await.body.contains(notice));
+    db.run(
+        "REPLACE INTO outbox_aggregates (aggregate_type, sequence_name, requires_tenant) VALUES ('card', 'card', 1)",
+    )
+    .await;
+    site.get("reader", search).await.assert(200, notice);
+}

@@ -125,6 +125,7 @@ async fn search_and_timeline_lead_to_the_event_that_blocks_the_relay(db: TestDb)
     Page::fetch(stale).await.assert(409, "");
     publisher.recorder.wait_for(4).await;
     assert_eq!(audit_log(&db).await, ["operator skip ticket 7"]);
+    site.get("reader", "audit").await.assert(200, " in the outbox");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
