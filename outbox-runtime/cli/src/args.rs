@@ -261,7 +261,10 @@ pub(super) struct EraseArgs {
     /// Tenant of the aggregate, if its events were saved inside `with_tenant`
     #[arg(long, conflicts_with = "from")]
     pub(super) tenant: Option<String>,
-    /// Erase only the events of --tenant, or those without a tenant, even if the ID has both
+    /// Select the aggregate without a tenant, although its type now requires one
+    #[arg(long, conflicts_with_all = ["from", "tenant", "partial"])]
+    pub(super) no_tenant: bool,
+    /// Erase the events of --tenant, and keep those of the same ID that have no tenant
     #[arg(long, conflicts_with = "from")]
     pub(super) partial: bool,
     /// Erase the ID even if the outbox has never seen it
@@ -284,6 +287,9 @@ pub(super) struct ErasuresArgs {
     /// Tenant of the aggregate
     #[arg(long, requires = "aggregate_id")]
     pub(super) tenant: Option<String>,
+    /// Select the aggregate without a tenant, although its type now requires one
+    #[arg(long, requires = "aggregate_id", conflicts_with = "tenant")]
+    pub(super) no_tenant: bool,
     /// Database URL of consumers; can be repeated, and defaults to the producer's database
     #[arg(long = "inbox", value_name = "URL", requires = "aggregate_id")]
     #[debug(skip)]

@@ -23,6 +23,7 @@ use super::{
     args::{EraseArgs, ErasuresArgs},
     databases::{self, DEFAULT_CONNECTIONS},
     error::{CliError, EXIT_FAILURE, error_chain},
+    names,
     output::{Output, escape, format_aggregate, format_time, plural, table},
     prompt::confirm,
 };
@@ -59,15 +60,14 @@ impl Summary<'_> {
         format!("{} with {events} in the log", plural(self.aggregates, "aggregate", "aggregates"))
     }
 
-    fn output(&self, dry_run: bool, has_tenant: bool) -> Output {
+    /// `report` is the command that shows the progress of the erasure.
+    fn output(&self, dry_run: bool, report: &str) -> Output {
         let mut lines = vec![format!("{} {}.", if dry_run { "Would erase" } else { "Erased" }, self.subject())];
         lines.extend(describe_fields(&self.total));
         lines.extend(self.unknown.iter().map(|target| format!("Unknown to this outbox: {target}")));
         lines.extend(self.running_sagas.iter().map(|target| format!("Not erased, because it is running: {target}")));
         if !self.total.markers.is_empty() {
-            let command =
-                if has_tenant { "`outbox erasures TYPE ID --tenant TENANT`" } else { "`outbox erasures TYPE ID`" };
-            lines.push(format!("Run {command} to see which consumers have cleared their copies."));
+            lines.push(format!("Run {report} to see which consumers have cleared their copies."));
         }
         let json = json!({
             "aggregates": self.aggregates, "events": self.total.events, "dry_run": dry_run,
@@ -82,6 +82,10 @@ impl Summary<'_> {
 pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Output, CliError> {
     let EraseArgs { aggregate_type, aggregate_id, tenant, force, from, repair, .. } = args;
     repair.audit().validate()?;
+    if args.partial && tenant.is_none() {
+        let message = "--partial requires --tenant; to erase events that were saved without one, pass --no-tenant";
+        return Err(CliError::Usage(message.into()));
+    }
     // Lock files cannot tell which erased values the event types decode.
     if EventDescriptor::all().next().is_none() {
         return Err(CliError::Usage(
@@ -103,13 +107,19 @@ pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Out
         let remedy = "check the ID and the tenant, or pass --force";
         return Err(format!("cannot erase {target}: this outbox has no record of it; {remedy}").into());
     }
-    let has_tenant = targets.iter().any(|target| target.tenant.is_some());
+    let report = if args.no_tenant {
+        "`outbox erasures TYPE ID --no-tenant`"
+    } else if targets.iter().any(|target| target.tenant.is_some()) {
+        "`outbox erasures TYPE ID --tenant TENANT`"
+    } else {
+        "`outbox erasures TYPE ID`"
+    };
     if repair.mode.dry_run {
-        return Ok(planned.output(true, has_tenant));
+        return Ok(planned.output(true, report));
     }
     confirm(&format!("Permanently erase {}?", planned.subject()), repair.yes)?;
     let erased = erase_all(db, &targets, args, false).await?;
-    Ok(erased.output(false, has_tenant))
+    Ok(erased.output(false, report))
 }
 
 async fn erase_all<'a>(
@@ -119,7 +129,7 @@ async fn erase_all<'a>(
     dry_run: bool,
 ) -> Result<Summary<'a>, CliError> {
     // Each exported entry stands for the events of one tenant, or for those without one.
-    let options = EraseOptions { partial: args.partial || args.from.is_some(), dry_run };
+    let options = EraseOptions { partial: args.partial || args.no_tenant || args.from.is_some(), dry_run };
     let mut summary = Summary::default();
     for target in targets {
         let (name, id) = (target.aggregate_type.as_str(), target.aggregate_id.as_str());
@@ -170,6 +180,9 @@ fn read(file: &Path) -> Result<BTreeSet<Target>, CliError> {
 
 pub(super) async fn report(db: &DatabaseConnection, args: &ErasuresArgs) -> Result<Output, CliError> {
     let (Some(name), Some(id)) = (&args.aggregate_type, &args.aggregate_id) else { return list(db).await };
+    if args.tenant.is_none() && !args.no_tenant {
+        names::check_tenant(db, &[name]).await?;
+    }
     let target = Target { aggregate_type: name.clone(), aggregate_id: id.clone(), tenant: args.tenant.clone() };
     let mut inboxes = Vec::new();
     for url in databases::split_urls(&args.inboxes) {

@@ -53,6 +53,7 @@ pub(super) async fn run(
             filter.aggregate_type = aggregate_type.as_deref();
             filter.aggregate_id = aggregate_id.as_deref();
             filter.tenant = tenant.as_deref();
+            filter.without_tenant = *no_tenant;
             filter.event_type = event_type.as_deref();
             filter.correlation_id = correlation_id.as_deref();
             filter.caused_by = *caused_by;
@@ -76,6 +77,9 @@ pub(super) async fn run(
                     let _ = writeln!(err, "{}", names::TENANT_WARNING);
                 }
             }
+            if Box::pin(omits_events_without_tenant(db, &filter)).await? {
+                let _ = writeln!(err, "warning: this ID also has events without a tenant; list them with --no-tenant");
+            }
             Ok(list(&found, page.limit))
         }
         EventsCommand::Show { event_id, display } => match events::find(db, *event_id).await? {
@@ -91,6 +95,18 @@ pub(super) async fn run(
         },
         EventsCommand::Check { ignore } => Box::pin(check(db, ignore)).await,
     }
+}
+
+/// Returns whether `filter` selects a tenant's aggregate whose ID was already in use before the tenants were added.
+async fn omits_events_without_tenant(db: &DatabaseConnection, filter: &EventFilter<'_>) -> Result<bool, CliError> {
+    if filter.tenant.is_none() || filter.aggregate_id.is_none() {
+        return Ok(false);
+    }
+    let mut earlier = EventFilter::default();
+    earlier.aggregate_type = filter.aggregate_type;
+    earlier.aggregate_id = filter.aggregate_id;
+    earlier.without_tenant = true;
+    Ok(!events::list(db, &earlier, 1).await?.is_empty())
 }
 
 async fn check(db: &DatabaseConnection, ignore: &[String]) -> Result<Output, CliError> {

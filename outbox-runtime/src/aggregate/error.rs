@@ -255,11 +255,11 @@ pub enum SaveError {
     },
     /// [`erase`](crate::aggregate::Append::erase) has found events of the same ID from before the aggregate was
     /// declared with `tenant`. They could belong to any tenant, so nothing was erased. Use
-    /// `outbox erase --partial` to erase or keep them.
+    /// `outbox erase` with `--no-tenant` to erase them, or with `--tenant` and `--partial` to keep them.
     #[error(
         "cannot erase aggregate `{aggregate}`: its ID also has events without a tenant; if they are this tenant's, \
-         first run `outbox erase {aggregate} ID --partial --reason TEXT` without `--tenant`; to keep them, pass both \
-         options"
+         first run `outbox erase {aggregate} ID --no-tenant --reason TEXT`; to keep them, pass `--tenant` and \
+         `--partial` instead"
     )]
     #[non_exhaustive]
     EventsWithoutTenant {

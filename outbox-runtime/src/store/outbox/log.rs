@@ -71,6 +71,8 @@ pub struct EventFilter<'a> {
     pub aggregate_id: Option<&'a str>,
     /// Selects the events of this [tenant](crate::aggregate::with_tenant). Indexed only together with `aggregate_id`.
     pub tenant: Option<&'a str>,
+    /// Selects only the events that were saved without a tenant.
+    pub without_tenant: bool,
     /// Matches [`LoggedEvent::event_type`].
     pub event_type: Option<&'a str>,
     /// Selects the events with this [correlation ID](CORRELATION_HEADER), and the event with this ID. Not indexed.
@@ -168,6 +170,7 @@ pub(crate) async fn list(
         query.and_where(is_first.into_iter().fold(is_correlated, sea_orm::ExprTrait::or));
     }
     query.and_where_option(filter.tenant.map(|tenant| header(dialect, TENANT_HEADER).eq(tenant)));
+    query.and_where_option(filter.without_tenant.then(|| header(dialect, TENANT_HEADER).is_null()));
     query.and_where_option(filter.caused_by.map(|id| header(dialect, CAUSATION_HEADER).eq(id.to_string())));
     // Drive the query from the smallest table that has all matching events.
     let table = match filter.state {

@@ -1159,6 +1159,7 @@ async fn erasure_affects_only_its_tenant_and_can_be_exported(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants(db: TestDb) {
+    outbox_runtime::migrate(&db.conn).await.unwrap();
     for tenant in ["none", "acme", "zeta"] {
         let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
             Resident::append(tx, 1_i64, admitted(1)).await?;
@@ -1177,12 +1178,13 @@ async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants
     Box::pin(with_tenant("acme", refused)).await.unwrap_err();
 
     // The flags, the remedy if the erasure is refused, and the number of events that are intact afterwards.
-    let steps: [(&[&str], Option<&str>, i64); 6] = [
+    let steps: [(&[&str], Option<&str>, i64); 7] = [
         (&[], Some("--tenant"), 3),
+        (&["--partial"], Some("--tenant"), 3),
         (&["--tenant", "acme"], Some("--partial"), 3),
         (&["--tenant", "zeta", "--partial"], None, 2),
         (&["--tenant", "acme"], Some("--partial"), 2),
-        (&["--partial"], None, 1),
+        (&["--no-tenant"], None, 1),
         (&["--tenant", "acme"], None, 0),
     ];
     let command = ["erase", "--actor", "ada", "--reason", "requested", "--yes"];
@@ -1197,6 +1199,10 @@ async fn erasure_is_refused_if_it_could_miss_events_from_before_or_after_tenants
             assert!(remedy.is_none_or(|flag| output.stderr.contains(flag)), "{output:?}");
             assert_eq!(db.count(&intact).await, expected, "{aggregate} {flags:?}");
         }
+        // The report on the earlier events must not pass for one on a tenant's aggregate.
+        let refused = outbox(&db, &["erasures", aggregate, "1"]).await;
+        assert!(refused.stdout.is_empty() && refused.stderr.contains("add --tenant"), "{refused:?}");
+        outbox_ok(&db, &["erasures", aggregate, "1", "--no-tenant"]).await;
     }
 
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -1354,7 +1360,7 @@ async fn erasure_without_a_tenant_keeps_a_tenants_events(db: TestDb) {
         Ok::<(), Failed>(())
     });
     Box::pin(with_tenant("acme", saved)).await.unwrap();
-    let command = ["erase", "--actor", "ada", "--reason", "requested", "--yes", "--partial", "guest", "acme/1"];
+    let command = ["erase", "--actor", "ada", "--reason", "requested", "--yes", "--no-tenant", "guest", "acme/1"];
     let output = outbox(&db, &command).await;
     assert_eq!((leaks(&db).await, db.rows("outbox_events").await), (vec!["outbox_events".to_owned()], 1));
     assert!(output.stderr.contains("another tenant"), "{output:?}");

@@ -91,6 +91,28 @@ async fn id_without_a_tenant_is_refused_if_its_type_requires_one(db: TestDb) {
     assert_eq!(listed(&db, &format!("events list {one} --no-tenant"), "sequence_id").await, json!(["1"]));
 }
 
+#[databases(sqlite, postgres, mariadb)]
+async fn list_of_a_tenants_aggregate_warns_of_events_without_a_tenant(db: TestDb) {
+    let append = || {
+        Box::pin(transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            Outpatient::append(tx, 1_i64, admitted(1)).await?;
+            anyhow::Ok(Patient::append(tx, 1_i64, admitted(1)).await?)
+        }))
+    };
+    // Outpatients share a sequence.
+    let lists = ["patient", "outpatient"].map(|name| format!("events list --aggregate-type {name} --aggregate-id 1"));
+    with_tenant("acme", append()).await.unwrap();
+    for list in &lists {
+        assert_eq!(run(&db, &format!("{list} --tenant acme")).await.stderr, "");
+    }
+    append().await.unwrap();
+    for list in &lists {
+        let output = run(&db, &format!("{list} --tenant acme")).await;
+        assert!(output.stderr.contains("--no-tenant"), "{output:?}");
+        assert_eq!(listed(&db, &format!("{list} --no-tenant"), "aggregate_id").await, json!(["1"]));
+    }
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn events_of_a_shared_sequence_are_listed_by_tenant(db: TestDb) {
     for tenant in TENANTS {
