@@ -243,6 +243,7 @@ fn describe(report: &ErasureReport) -> (String, Value) {
             Some(ErasureState::NotReceived) => "not_received",
             Some(ErasureState::Parked) => "parked",
             Some(ErasureState::Skipped) => "skipped",
+            Some(ErasureState::Unconfirmed) => "unconfirmed",
             Some(ErasureState::Scrubbing) => "scrubbing",
             Some(ErasureState::Finished) => "finished",
         };
@@ -250,6 +251,9 @@ fn describe(report: &ErasureReport) -> (String, Value) {
         lines.push(format!("Consumer {} in {}: {shown}", found.consumer, found.database));
         if found.state.is_some() && !found.has_handler {
             lines.push("  has no handler for outbox.erased, so its own tables are unchanged".to_owned());
+        }
+        if found.state == Some(ErasureState::Unconfirmed) {
+            lines.push("  its handler for outbox.erased may not have run; erase the ID again".to_owned());
         }
         for omission in &found.omissions {
             let part = if omission.only_effects { "the effects of " } else { "" };

@@ -149,14 +149,15 @@ async fn examine(inbox: &DatabaseConnection, erasure: &Erasure) -> Result<Vec<Co
     let mut consumers = Vec::new();
     for entry in registry::list(inbox).await? {
         let (mut states, mut omissions) = (Vec::new(), Vec::new());
+        let handled_since = entry.record.handles_since(Erased::TYPE);
         for &marker in &erasure.markers {
-            let (state, omitted) = progress(inbox, &entry.name, marker).await?;
+            let (state, omitted) = progress(inbox, &entry.name, marker, handled_since).await?;
             states.push(state);
             omissions.extend(omitted);
         }
         let Some(state) = states.into_iter().min() else { break };
         let state = (state != ErasureState::NotReceived || entry.record.reads(&erasure.sequence_name)).then_some(state);
-        let has_handler = entry.record.handles(Erased::TYPE);
+        let has_handler = handled_since.is_some();
         let consumer = entry.alias.unwrap_or(entry.name);
         consumers.push(ConsumerErasure { database: database_name(inbox), consumer, state, has_handler, omissions });
     }

@@ -3,6 +3,7 @@
 //! Each erasure is also kept in `consumer_repairs`, so that it applies to an original that arrives later. A
 //! running attempt can still store a response or an error, so the scrub is repeated at that row's `scrub_at`.
 
+use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
 use serde::Serialize;
 use serde_json::json;
@@ -49,6 +50,8 @@ pub enum ErasureState {
     Parked,
     /// An operator has skipped or discarded the [`Erased`] event.
     Skipped,
+    /// The consumer handles [`Erased`] now, but may have passed the event before it had that handler.
+    Unconfirmed,
     /// The [`Erased`] event is applied, and a final check for late writes is scheduled.
     Scrubbing,
     /// The [`Erased`] event is applied, and the inbox is cleared.
@@ -62,18 +65,25 @@ struct ProgressRow {
     is_scrubbing: bool,
     is_parked: bool,
     is_skipped: bool,
+    received_at: DateTime<Utc>,
+    /// `None` once the inbox row has expired.
+    processed_at: Option<DateTime<Utc>>,
 }
 
 /// Returns the state of the erasure with this marker, and the omissions that precede it.
+///
+/// `handled_since` is the time from which the consumer has had a handler for [`Erased`].
 pub(crate) async fn progress(
     db: &DatabaseConnection,
     consumer: &str,
     marker: Uuid,
+    handled_since: Option<DateTime<Utc>>,
 ) -> Result<(ErasureState, Vec<Omission>), StoreError> {
     let erasures = Erasures::new(ConsumerScope::new(db, consumer)?);
     let event = "WHERE consumer_name = $1 AND event_id = $2";
     let sql = format!(
-        "SELECT aggregate_key, aggregate_sequence, scrub_at IS NOT NULL AS is_scrubbing,
+        "SELECT aggregate_key, aggregate_sequence, scrub_at IS NOT NULL AS is_scrubbing, repaired_at AS received_at,
+           (SELECT processed_at FROM consumer_processed {event}) AS processed_at,
            EXISTS (SELECT 1 FROM consumer_parked {event}) AS is_parked,
            EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind IN ('skip', 'discard')) AS is_skipped
          FROM consumer_repairs {event} AND kind = 'erase'"
@@ -86,6 +96,8 @@ pub(crate) async fn progress(
         ErasureState::Parked
     } else if row.is_skipped {
         ErasureState::Skipped
+    } else if handled_since.is_some_and(|since| row.processed_at.unwrap_or(row.received_at) < since) {
+        ErasureState::Unconfirmed
     } else if row.is_scrubbing {
         ErasureState::Scrubbing
     } else {

@@ -191,6 +191,10 @@ impl Record {
         self.event_types.contains_key(event_type) || self.event_types.contains_key(ANY_EVENT_TYPE)
     }
 
+    pub(crate) fn handles_since(&self, event_type: &str) -> Option<DateTime<Utc>> {
+        [event_type, ANY_EVENT_TYPE].into_iter().filter_map(|name| self.event_types.get(name)).min().copied()
+    }
+
     pub(crate) fn has_always_read(&self, sequence_name: &str) -> bool {
         self.aggregates.as_ref().is_none_or(|names| names.contains(sequence_name))
     }

@@ -8,13 +8,17 @@ use outbox_runtime::{
         repair::Audit,
         sagas,
     },
+    event::Erased,
     prelude::*,
     saga::{Repair, Saga},
     testing::advance_clock,
 };
 use serde_json::{Value, json};
 
-use super::erasure::{Outpatient, admit, leaks, publish};
+use super::{
+    erasure::{Outpatient, admit, leaks, publish},
+    verify::run_and_stop,
+};
 use crate::{
     cli::outbox::{outbox, outbox_ok},
     consumer::fixture::{Broker, within},
@@ -193,4 +197,29 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
         assert!(text.contains(part), "{text}");
     }
     assert!(!text.contains("Not yet published"), "{text}");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
+    let old = || Consumer::builder(db.conn.clone(), "mailer").on(async |_: Enrolled, _: Delivery, _: &Tx| Ok(()));
+    let new = || old().on(async |_: Erased, _: Delivery, _: &Tx| Ok(()));
+    let states = async || {
+        let report = outbox_ok(&db, &["erasures", "donor", "1", "--json"]).await.json();
+        let erasures = report["erasures"].as_array().unwrap();
+        erasures.iter().map(|erasure| erasure["consumers"][0]["state"].clone()).collect::<Vec<_>>()
+    };
+    enrol(&db).await;
+    outbox_ok(&db, &erase_command(&["donor", "1"])).await;
+    let events = publish(&db, 4).await;
+    run_and_stop(old(), &events).await;
+    assert_eq!(states().await, ["scrubbing"]);
+    run_and_stop(new(), &events).await;
+    assert_eq!(states().await, ["unconfirmed"]);
+
+    outbox_ok(&db, &erase_command(&["donor", "1"])).await;
+    run_and_stop(new(), &publish(&db, 1).await).await;
+    assert_eq!(states().await, ["unconfirmed", "scrubbing"]);
+    // The report outlives the inbox's retention.
+    db.run("DELETE FROM consumer_processed").await;
+    assert_eq!(states().await, ["unconfirmed", "scrubbing"]);
 }
