@@ -999,6 +999,7 @@ fn parse_retention(text: &str) -> Result<Retention, &'static str> {
 
 #[derive(derive_more::Debug, Args)]
 #[command(group(ArgGroup::new("action").requires("reason").requires("actor")))]
+#[command(group(ArgGroup::new("selection").requires("action").conflicts_with_all(["repair", "acknowledge"])))]
 #[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct VerifyArgs {
     /// Consumer to verify; --database-url is its database
@@ -1020,8 +1021,8 @@ pub(super) struct VerifyArgs {
     /// Copy the missing events from the log to the consumer
     #[arg(long, group = "action")]
     pub(super) repair: bool,
-    /// Run the unhandled and skipped events out of order, with effects; requires --since
-    #[arg(long, group = "action", requires = "since")]
+    /// Run the unhandled and skipped events out of order, with effects; requires --since or --event
+    #[arg(long, group = "action", requires = "selection")]
     pub(super) run_missed: bool,
     /// Stop reporting the unhandled and skipped events, without running them
     #[arg(long, group = "action")]
@@ -1030,8 +1031,11 @@ pub(super) struct VerifyArgs {
     #[arg(long, group = "action")]
     pub(super) acknowledge: bool,
     /// Run or dismiss only events recorded at or after this time, such as 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", requires = "action", conflicts_with_all = ["repair", "acknowledge"])]
+    #[arg(long, value_name = "TIME", group = "selection")]
     pub(super) since: Option<DateTime<Utc>>,
+    /// Run or dismiss only this event; can be repeated
+    #[arg(long = "event", value_name = "EVENT_ID", group = "selection")]
+    pub(super) events: Vec<Uuid>,
     /// Reason to record in the audit log; required for any change
     #[arg(long)]
     pub(super) reason: Option<String>,

@@ -1,7 +1,8 @@
 //! `outbox verify`.
 
-use std::{fmt::Write as _, time::Duration};
+use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
+use chrono::DateTime;
 use outbox_runtime::admin::{
     self, Schema,
     repair::Audit,
@@ -10,6 +11,7 @@ use outbox_runtime::admin::{
 use sea_orm::DatabaseConnection;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
+use uuid::Uuid;
 
 use super::{
     args::VerifyArgs,
@@ -83,10 +85,14 @@ async fn resolve(
 ) -> Result<Output, CliError> {
     let audit = Audit::new(args.actor.as_deref().unwrap_or_default(), args.reason.as_deref().unwrap_or_default());
     audit.validate()?;
-    let selection = || args.since.into_iter().fold(configure(db, outboxes, args), Verify::since);
+    let since = if args.events.is_empty() { args.since } else { Some(DateTime::UNIX_EPOCH) };
+    let selection = || since.into_iter().fold(configure(db, outboxes, args), Verify::since);
     let (consumer, mut report) = (&args.consumer, verify(selection()).await?);
     if args.run_missed && report.is_projection {
         return Err(format!("cannot run events out of order for projection `{consumer}`; rebuild it instead").into());
+    }
+    if !args.events.is_empty() {
+        select_events(&mut report, action, &args.events)?;
     }
     let affected = report.affected(action);
     let warning = if args.run_missed { " out of order, with effects" } else { "" };
@@ -101,7 +107,7 @@ async fn resolve(
         resolved = Box::pin(selection().resolve(&report, action, audit)).await?;
     }
     let done = format!("{past} {}{warning}", plural(resolved, "event", "events"));
-    if affected > 0 || args.since.is_some() {
+    if affected > 0 || since.is_some() {
         let repeated = verify(configure(db, outboxes, args)).await;
         report = repeated
             .map_err(|error| format!("{}, but failed to verify again: {}", done.to_lowercase(), error.message()))?;
@@ -110,6 +116,18 @@ async fn resolve(
     output.text = format!("{done}.\n\n{}", output.text);
     output.json = with_fields(output.json, [("affected", affected.into()), ("resolved", resolved.into())]);
     Ok(output)
+}
+
+/// Fails unless the action applies to each of the events.
+fn select_events(report: &mut Report, action: Action, ids: &[Uuid]) -> Result<(), CliError> {
+    let ids: BTreeSet<Uuid> = ids.iter().copied().collect();
+    report.select_events(&ids);
+    let (found, expected) = (report.affected(action), ids.len() as u64);
+    if found < expected {
+        let problem = format!("found only {found} of {expected} among the unhandled and skipped events");
+        return Err(format!("cannot select the events: {problem}; check the IDs with `outbox events list`").into());
+    }
+    Ok(())
 }
 
 fn configure(db: &DatabaseConnection, outboxes: &[DatabaseConnection], args: &VerifyArgs) -> Verify {

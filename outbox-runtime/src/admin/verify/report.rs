@@ -176,6 +176,13 @@ impl Report {
         }
     }
 
+    /// Limits [`Action::RunMissed`] and [`Action::Dismiss`] to these events.
+    #[doc(hidden)]
+    pub fn select_events(&mut self, ids: &BTreeSet<Uuid>) {
+        self.candidates.missed.retain(|event| ids.contains(&event.event_id));
+        self.candidates.unlogged.retain(|(id, _)| ids.contains(id));
+    }
+
     pub(super) fn lost(&self) -> u64 {
         self.events.iter().filter(|(state, _)| state.is_problem()).map(|(_, count)| count).sum()
     }

@@ -13,7 +13,7 @@ use super::outbox::{CliOutput, outbox, outbox_ok};
 use crate::{
     admin::{
         sampler::sampled_gauges,
-        verify::{billing, run_and_stop},
+        verify::{billing, run_and_stop, run_parked},
     },
     consumer::{
         fixture::{Broker, effects, within},
@@ -93,6 +93,23 @@ async fn missed_events_are_counted_and_then_run_or_dismissed(db: TestDb) {
 }
 
 #[databases(sqlite)]
+async fn missed_events_are_selected_by_id(db: TestDb) {
+    let (ids, live) = shop(&db, 1, 4).await;
+    run_and_stop(billing(&db), &live).await;
+    let [applied, dismissed, run, kept] = [0, 1, 2, 3].map(|index| live[index].context.event_id);
+    db.run(&format!("UPDATE consumer_processed SET missed_type = 'order.raised' WHERE event_id <> '{applied}'")).await;
+    let refused = verify(&db, &format!("--run-missed --event {kept} --event {applied} --yes")).await;
+    assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("only 1 of 2"), "{refused:?}");
+
+    assert_eq!(verify(&db, &format!("--dismiss --event {dismissed} --yes")).await.json()["resolved"], 1);
+    assert_eq!(verify(&db, &format!("--run-missed --event {run} --yes")).await.json()["resolved"], 1);
+    run_parked(&db, Consumer::builder(db.conn.clone(), "billing").on(book)).await;
+    assert_eq!(effects(&db.conn, &ids[0].to_string()).await, [3]);
+    let missed = db.texts("SELECT event_id FROM consumer_processed WHERE missed_type IS NOT NULL").await;
+    assert_eq!(missed, [kept.to_string()]);
+}
+
+#[databases(sqlite)]
 async fn unavailable_outbox_gives_an_unknown_result_and_prevents_changes(db: TestDb) {
     let empty = TestDb::empty(Kind::Sqlite).await;
     let (_, live) = shop(&db, 1, 2).await;
@@ -113,6 +130,7 @@ fn incomplete_and_conflicting_actions_are_refused() {
         ("--run-missed --reason ticket", false),
         ("--repair --dismiss --reason ticket", false),
         ("--repair --since 2000-01-01T00:00:00Z --reason ticket", false),
+        ("--repair --event 01a2c926-283e-7692-87cd-ccfb10ec75c4 --reason ticket", false),
         ("--since 2000-01-01T00:00:00Z", false),
     ] {
         let line = format!("outbox verify --consumer billing --actor ada {flags}");
