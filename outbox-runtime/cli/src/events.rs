@@ -75,6 +75,8 @@ pub(super) async fn run(
                 names::check_event_type(db, Target::Outbox, event_type.as_deref()).await?;
                 if may_lack_tenant {
                     let _ = writeln!(err, "{}", names::TENANT_WARNING);
+                } else if aggregate_id.is_some() && tenant.is_some() && page.after.is_none() {
+                    let _ = writeln!(err, "warning: no events found; check the ID and the tenant");
                 }
             }
             if Box::pin(omits_events_without_tenant(db, &filter)).await? {

@@ -66,6 +66,8 @@ async fn events_are_listed_and_replayed_by_tenant(db: TestDb) {
         let output = run(&db, &command).await;
         assert!(output.stderr.contains("add --tenant"), "{output:?}");
     }
+    let misspelled = run(&db, &format!("events list {one} --tenant Acme --json")).await;
+    assert!(misspelled.stderr.contains("check the ID and the tenant"), "{misspelled:?}");
     assert_eq!(run(&db, "events list --aggregate-type patient --aggregate-id 2").await.stderr, "");
 }
 
