@@ -146,10 +146,13 @@ stage_versions() {
   keep_postgres_small
   # These use none of the replaced servers.
   local unaffected="($BROKERS & test(/kafka|nats|redis/)) | (test(/sqlite$/) - $BROKERS)"
-  unaffected+=' | test(/^(schema::git_baseline|telemetry::alerts)::/)'
+  unaffected+=' | test(/^(schema::git_baseline|telemetry::alerts|relay::simulation)::/) | package(outbox-macros)'
   local selected="($ORDINARY | test(::stage_drills)) - ($unaffected)" status=0
   # Each of these keeps the cores busy, so they run two at a time, as in `drills`.
   local busy="test(::stage_drills) | test(/^end_to_end::invariants::|^relay::mariadb::contending_writers/)"
+  busy+=' | test(/^consumer::scheduling::slow_burst|^projection::catch_up::(aborted_catch_up|each_order)/)'
+  # This test changes a column's collation, after which MySQL scans the table for each lookup.
+  busy+=' | test(/^admin::verify::outboxes_may_differ/)'
   nextest "($selected) & ($busy)" --run-ignored only --no-tests warn --test-threads 2 || status=$?
   nextest "($selected) - ($busy)" --run-ignored only --no-tests warn
   return "$status"
