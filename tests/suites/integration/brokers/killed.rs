@@ -82,6 +82,9 @@ async fn assert_survives_kills(broker: &str, port: u16, destination: &str) {
             _ = first.wait_for_line(has_applied) => {}
             _ = second.wait_for_line(has_applied) => {}
         }
+        // The consumers print a line per transaction. Counting after each would fill their pipes and block them.
+        let reading = async { tokio::join!(first.read_to_end(), second.read_to_end()) };
+        let _ = tokio::time::timeout(Duration::from_secs(1), reading).await;
     }
     let count = async |sql: &str| consumer.count(sql).await;
     let lost = total - count("SELECT count(*) FROM (SELECT DISTINCT aggregate_id, sequence FROM effects) e").await;
