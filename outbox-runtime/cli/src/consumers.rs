@@ -67,7 +67,10 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     }
     confirm(&format!("Really {plan}?"), args.yes)?;
     let (is_changed, result) = match command {
-        Pause(_) => (admin::pause_consumer(db, &name, audit).await?, "is paused"),
+        Pause(_) => (
+            admin::pause_consumer(db, &name, audit).await?,
+            "is paused. Its instances notice within about a second, and running handlers finish",
+        ),
         List | Attempts { .. } => (false, ""),
         Resume(_) => (admin::resume_consumer(db, &name, audit).await?, "is resumed"),
         Start { from, .. } => {

@@ -33,7 +33,7 @@ async fn pause_survives_a_restart_and_loses_nothing(db: TestDb) {
     let old = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).start(source)).await.unwrap();
     broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
     let command = |verb| ["consumers", verb, "billing", "--actor", "ada", "--reason", "migration", "--yes"];
-    outbox_ok(&db, &command("pause")).await;
+    assert!(outbox_ok(&db, &command("pause")).await.stdout.contains("running handlers finish"));
     assert!(!admin::pause_consumer(&db.conn, "billing", AUDIT).await.unwrap());
     until(&mut old.status(), |status| status.paused).await;
     within(old.stop()).await.unwrap();
