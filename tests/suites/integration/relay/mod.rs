@@ -77,7 +77,11 @@ pub async fn hold_for_an_hour(db: &TestDb, filter: &str) {
          FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id WHERE {filter}"
     ))
     .await;
-    db.run("UPDATE outbox_pending SET held = true WHERE event_id IN (SELECT event_id FROM outbox_holds)").await;
+    // MariaDB 10.11 would run the subquery once per row.
+    let subquery = "UPDATE outbox_pending SET held = true WHERE event_id IN (SELECT event_id FROM outbox_holds)";
+    let join = "UPDATE outbox_pending JOIN (SELECT DISTINCT event_id FROM outbox_holds) h USING (event_id) \
+                SET held = true";
+    db.run(db.by_kind(subquery, subquery, join)).await;
 }
 
 /// Returns the lane of an aggregate's pending rows.
