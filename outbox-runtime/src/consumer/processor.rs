@@ -336,7 +336,7 @@ impl Processor {
             let failure = Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() });
             return Err(failed(failure));
         }
-        if self.ignores(event) {
+        if self.ignores(event) || (is_erasure(event) && !self.has_handler(event)) {
             let ids = [event.context.event_id];
             Box::pin(self.instance.store.processed.mark_unhandled(tx, &event.event_type, &ids)).await?;
         }

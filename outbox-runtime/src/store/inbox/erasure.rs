@@ -48,7 +48,7 @@ pub enum ErasureState {
     NotReceived,
     /// The [`Erased`] event is parked, so its handler has not succeeded.
     Parked,
-    /// An operator has skipped or discarded the [`Erased`] event.
+    /// An operator has skipped, discarded or dismissed the [`Erased`] event.
     Skipped,
     /// The consumer handles [`Erased`] now, but may have passed the event before it had that handler.
     Unconfirmed,
@@ -85,7 +85,8 @@ pub(crate) async fn progress(
         "SELECT aggregate_key, aggregate_sequence, scrub_at IS NOT NULL AS is_scrubbing, repaired_at AS received_at,
            (SELECT processed_at FROM consumer_processed {event}) AS processed_at,
            EXISTS (SELECT 1 FROM consumer_parked {event}) AS is_parked,
-           EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind IN ('skip', 'discard')) AS is_skipped
+           COALESCE((SELECT skipped FROM consumer_processed {event}),
+             EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind IN ('skip', 'discard'))) AS is_skipped
          FROM consumer_repairs {event} AND kind = 'erase'"
     );
     let statement = erasures.scope.event_statement(sql, marker, []);

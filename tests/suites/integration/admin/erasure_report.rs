@@ -8,16 +8,18 @@ use outbox_runtime::{
         repair::Audit,
         sagas,
     },
+    consumer::permanent,
     event::Erased,
     prelude::*,
     saga::{Repair, Saga},
     testing::advance_clock,
 };
+use sea_orm::ConnectionTrait as _;
 use serde_json::{Value, json};
 
 use super::{
     erasure::{Outpatient, admit, leaks, publish},
-    verify::run_and_stop,
+    verify::{run_and_stop, run_parked},
 };
 use crate::{
     cli::outbox::{outbox, outbox_ok},
@@ -222,4 +224,44 @@ async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
     // The report outlives the inbox's retention.
     db.run("DELETE FROM consumer_processed").await;
     assert_eq!(states().await, ["unconfirmed", "scrubbing"]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn verification_finds_erasures_whose_handler_has_not_run(db: TestDb) {
+    db.run("CREATE TABLE forgotten (id bigint)").await;
+    let old = || Consumer::builder(db.conn.clone(), "mailer").on(async |_: Enrolled, _: Delivery, _: &Tx| Ok(()));
+    let broken = old().on(async |_: Erased, _: Delivery, _: &Tx| Err(permanent("wrong table")));
+    let new = || {
+        old().on(async |_: Erased, _: Delivery, tx: &Tx| {
+            tx.execute_unprepared("INSERT INTO forgotten VALUES (1)").await?;
+            Ok(())
+        })
+    };
+    let run = async |command: &str| {
+        let line = format!("{command} --consumer mailer --json");
+        outbox(&db, &line.split(' ').collect::<Vec<_>>()).await.json()
+    };
+    let change = async |command: &str| run(&format!("{command} --actor ada --reason late --yes")).await;
+    enrol(&db).await;
+    for _ in 0..3 {
+        outbox_ok(&db, &erase_command(&["donor", "1"])).await;
+    }
+    let events = publish(&db, 6).await;
+    let [dismissed, unhandled, skipped] = [3, 4, 5].map(|index| events[index].context.event_id);
+    run_and_stop(old(), &events[..5]).await;
+    assert_eq!(run("verify --wait 0s").await["events"], json!({ "pending": 1 }));
+
+    run_and_stop(broken, &events[5..]).await;
+    change("quarantine skip --all").await;
+    run_parked(&db, new()).await;
+    assert_eq!(run("verify --wait 0s").await["events"], json!({ "unhandled": 2, "skipped": 1 }));
+
+    change(&format!("verify --wait 0s --dismiss --event {dismissed}")).await;
+    change(&format!("verify --wait 0s --run-missed --event {unhandled} --event {skipped}")).await;
+    run_parked(&db, new()).await;
+    assert_eq!(db.rows("forgotten").await, 2);
+    assert_eq!(run("verify --wait 0s").await["verdict"], "complete");
+    let report = outbox_ok(&db, &["erasures", "donor", "1", "--json"]).await.json();
+    let states = [0, 1, 2].map(|index| report["erasures"][index]["consumers"][0]["state"].clone());
+    assert_eq!(states, ["skipped", "scrubbing", "scrubbing"]);
 }
