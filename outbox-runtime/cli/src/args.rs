@@ -1024,7 +1024,7 @@ pub(super) struct VerifyArgs {
     /// Run the unhandled and skipped events out of order, with effects; requires --since or --event
     #[arg(long, group = "action", requires = "selection")]
     pub(super) run_missed: bool,
-    /// Stop reporting the unhandled and skipped events, without running them
+    /// Stop reporting the unhandled and skipped events. They cannot be run afterwards
     #[arg(long, group = "action")]
     pub(super) dismiss: bool,
     /// Accept the loss of events that have left the log, and of expired evidence

@@ -195,7 +195,8 @@ pub(super) async fn report(db: &DatabaseConnection, args: &ErasuresArgs) -> Resu
     if reports.is_empty() {
         return Err(format!("{target} has not been erased in this outbox; check the ID and the tenant").into());
     }
-    let (sections, entries): (Vec<String>, Vec<Value>) = reports.iter().map(describe).unzip();
+    let (sections, entries): (Vec<String>, Vec<Value>) =
+        reports.iter().enumerate().map(|(index, report)| describe(report, index + 1 == reports.len())).unzip();
     let examined: Vec<String> = inboxes.iter().map(admin::unstable::database_name).collect();
     let unexamined = Box::pin(unexamined_subscribers(db, &inboxes)).await?;
     let mut text = format!("Erasure of {target}\n\n{}\n\nInboxes examined: {}", sections.join("\n\n"), join(&examined));
@@ -223,7 +224,7 @@ async fn unexamined_subscribers(
     Ok(subscribers.filter(|name| !examined.contains(name)).collect())
 }
 
-fn describe(report: &ErasureReport) -> (String, Value) {
+fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
     let (entry, erasure) = (&report.entry, &report.entry.erasure);
     let time = format_time(entry.erased_at);
     let mut lines = vec![format!("Erased at {time} by {}: {}", entry.actor, entry.reason)];
@@ -253,7 +254,8 @@ fn describe(report: &ErasureReport) -> (String, Value) {
             lines.push("  has no handler for outbox.erased, so its own tables are unchanged".to_owned());
         }
         if found.state == Some(ErasureState::Unconfirmed) {
-            lines.push("  its handler for outbox.erased may not have run; erase the ID again".to_owned());
+            let advice = if is_newest { "erase the ID again" } else { "see the newest erasure below" };
+            lines.push(format!("  its handler for outbox.erased may not have run; {advice}"));
         }
         for omission in &found.omissions {
             let part = if omission.only_effects { "the effects of " } else { "" };

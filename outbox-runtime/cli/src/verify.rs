@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
 use chrono::DateTime;
 use outbox_runtime::admin::{
-    self, Schema,
+    self, ConsumerProgress, Schema,
     repair::Audit,
     verify::{Action, EventState, Report, Verdict, Verify},
 };
@@ -120,12 +120,14 @@ async fn resolve(
 
 /// Fails unless the action applies to each of the events.
 fn select_events(report: &mut Report, action: Action, ids: &[Uuid]) -> Result<(), CliError> {
-    let ids: BTreeSet<Uuid> = ids.iter().copied().collect();
-    report.select_events(&ids);
-    let (found, expected) = (report.affected(action), ids.len() as u64);
-    if found < expected {
-        let problem = format!("found only {found} of {expected} among the unhandled and skipped events");
-        return Err(format!("cannot select the events: {problem}; check the IDs with `outbox events list`").into());
+    report.select_events(&ids.iter().copied().collect());
+    for &id in ids {
+        let mut single = report.clone();
+        single.select_events(&BTreeSet::from([id]));
+        if single.affected(action) == 0 {
+            let problem = "it is not unhandled or skipped, has been dismissed, or has expired";
+            return Err(format!("cannot select event {id}: {problem}; check the ID with `outbox events list`").into());
+        }
     }
     Ok(())
 }
@@ -147,10 +149,11 @@ fn explain(state: EventState, is_projection: bool) -> &'static str {
             "not applied. Rebuild, or use --dismiss --reason TEXT"
         }
         EventState::Unhandled => {
-            "passed without being applied. Use --run-missed --since TIME --reason TEXT, or --dismiss --reason TEXT"
+            "passed without being applied. Use --run-missed or --dismiss, with --reason TEXT and --event ID or \
+             --since TIME"
         }
         EventState::Skipped => {
-            "skipped by an operator. Use --run-missed --since TIME --reason TEXT, or --dismiss --reason TEXT"
+            "skipped by an operator. Use --run-missed or --dismiss, with --reason TEXT and --event ID or --since TIME"
         }
         EventState::Unrecoverable => {
             "not in the log. Use --acknowledge --reason TEXT, or `outbox consumers reset-positions NAME \
@@ -184,7 +187,9 @@ fn describe(consumer: &str, report: &Report) -> Output {
         let _ = write!(text, "\n{count} {state}: {}", explain(*state, report.is_projection));
     }
     if let Some(progress) = &report.progress {
-        let _ = write!(text, "\nVerify it again once it has caught up. Progress: {}", escape(&progress.to_string()));
+        let needs_rebuild = matches!(progress, ConsumerProgress::NeedsRebuild { .. });
+        let condition = if needs_rebuild { "you have rebuilt it" } else { "it has caught up" };
+        let _ = write!(text, "\nVerify it again once {condition}. Progress: {}", escape(&progress.to_string()));
     }
     if !report.unread_types.is_empty() {
         let types = names::format_list(&report.unread_types);

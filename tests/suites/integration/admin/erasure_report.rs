@@ -217,10 +217,13 @@ async fn report_does_not_credit_a_handler_that_was_added_later(db: TestDb) {
     assert_eq!(states().await, ["scrubbing"]);
     run_and_stop(new(), &events).await;
     assert_eq!(states().await, ["unconfirmed"]);
+    let asks_to_repeat = async || outbox_ok(&db, &["erasures", "donor", "1"]).await.stdout.contains("the ID again");
+    assert!(asks_to_repeat().await);
 
     outbox_ok(&db, &erase_command(&["donor", "1"])).await;
     run_and_stop(new(), &publish(&db, 1).await).await;
     assert_eq!(states().await, ["unconfirmed", "scrubbing"]);
+    assert!(!asks_to_repeat().await);
     // The report outlives the inbox's retention.
     db.run("DELETE FROM consumer_processed").await;
     assert_eq!(states().await, ["unconfirmed", "scrubbing"]);

@@ -99,7 +99,7 @@ async fn missed_events_are_selected_by_id(db: TestDb) {
     let [applied, dismissed, run, kept] = [0, 1, 2, 3].map(|index| live[index].context.event_id);
     db.run(&format!("UPDATE consumer_processed SET missed_type = 'order.raised' WHERE event_id <> '{applied}'")).await;
     let refused = verify(&db, &format!("--run-missed --event {kept} --event {applied} --yes")).await;
-    assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains("only 1 of 2"), "{refused:?}");
+    assert!(refused.code == ExitCode::FAILURE && refused.stderr.contains(&applied.to_string()), "{refused:?}");
 
     assert_eq!(verify(&db, &format!("--dismiss --event {dismissed} --yes")).await.json()["resolved"], 1);
     assert_eq!(verify(&db, &format!("--run-missed --event {run} --yes")).await.json()["resolved"], 1);
