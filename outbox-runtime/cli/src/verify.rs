@@ -149,11 +149,12 @@ fn explain(state: EventState, is_projection: bool) -> &'static str {
             "not applied. Rebuild, or use --dismiss --reason TEXT"
         }
         EventState::Unhandled => {
-            "passed without being applied. Use --run-missed or --dismiss, with --reason TEXT and --event ID or \
-             --since TIME"
+            "passed without being applied. Use --run-missed --event EVENT_ID --reason TEXT, \
+             --run-missed --since TIME --reason TEXT, or --dismiss --reason TEXT"
         }
         EventState::Skipped => {
-            "skipped by an operator. Use --run-missed or --dismiss, with --reason TEXT and --event ID or --since TIME"
+            "skipped by an operator. Use --run-missed --event EVENT_ID --reason TEXT, \
+             --run-missed --since TIME --reason TEXT, or --dismiss --reason TEXT"
         }
         EventState::Unrecoverable => {
             "not in the log. Use --acknowledge --reason TEXT, or `outbox consumers reset-positions NAME \
