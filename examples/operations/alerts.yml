@@ -267,8 +267,30 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} needs a start, expired events or a rebuild
+          summary: Consumer {{ $labels.consumer }} in {{ $labels.database }} needs a start, its tables, expired events or a rebuild
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerneedsattention
+
+      # The instances stay ready, so no probe reports this. Five minutes allows for retries, and for a rolling
+      # deployment that adds an event type.
+      - alert: OutboxProjectionStopped
+        expr: max without (instance, pod) (outbox_projection_stopped_seconds) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Projection {{ $labels.consumer }} in {{ $labels.database }} is stopped at event {{ $labels.event_id }}
+          description: "To see the error, run: outbox quarantine show {{ $labels.event_id }} --consumer {{ $labels.consumer }} --reveal"
+          runbook_url: http://localhost:3000/runbooks.html#outboxprojectionstopped
+
+      # The lag is normally a few seconds, even without events. This threshold is the one that `outbox doctor` uses.
+      - alert: OutboxProjectionLags
+        expr: |
+          max without (instance, pod) (outbox_projection_lag_seconds) > 300
+          unless max without (instance, pod) (outbox_consumer_paused) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Projection {{ $labels.consumer }} in {{ $labels.database }} may lack the events of the last {{ $value | humanizeDuration }}
+          runbook_url: http://localhost:3000/runbooks.html#outboxprojectionlags
 
       # Uses the median, because retried events are expected to be late. Fifteen minutes allows for
       # catching up after a deployment.

@@ -8,7 +8,7 @@
 //! the service only if its pool was closed or it never subscribed: the relays could then only wait forever, or publish
 //! events that it would miss.
 
-use std::{any::Any, collections::HashSet, sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use sea_orm::DatabaseConnection;
@@ -22,7 +22,6 @@ use tokio_util::{
 use crate::notify::Notifier;
 use crate::{
     admin::periodic::{self, Target},
-    bus::DatabaseSource,
     consumer::{
         Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask, Projection,
         ProjectionBuilder,
@@ -236,6 +235,7 @@ impl<T: Transport> ServiceBuilder<T> {
 
     /// Sets how long published events stay in the log. By default this service deletes nothing, but does not prevent
     /// other processes from doing so. Events that are pending, or that a subscription has not read, are never deleted.
+    /// Cleanup begins once all consumers of the service have subscribed.
     ///
     /// The longest retention of any live service or relay applies. A service without a relay counts as live for up to
     /// 30 seconds after it has stopped.
@@ -264,7 +264,8 @@ impl<T: Transport> ServiceBuilder<T> {
         self
     }
 
-    /// Adds a [`Projection`], like [`consumer`](Self::consumer). With a broker, give it a [log](ConsumerBuilder::log).
+    /// Adds a [`Projection`], like [`consumer`](Self::consumer). With a broker, give it a [log](ConsumerBuilder::log)
+    /// and call [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate).
     pub fn projection(mut self, name: &str, configure: impl FnOnce(ProjectionBuilder) -> ProjectionBuilder) -> Self {
         let projection = configure(Projection::builder(self.db.clone(), name));
         self.components.add_consumer(projection.into(), |name| self.transport.source(name));
@@ -433,10 +434,11 @@ impl Components {
     fn add_retention(&mut self, db: DatabaseConnection, retention: LogRetention) -> Result<(), ServiceError> {
         retention.validate().map_err(ServiceError::InvalidConfig)?;
         let Some(policy) = retention.policy else { return Ok(()) };
+        let connected = self.connected.clone();
         self.helpers.push(Box::pin(async move {
             check_outbox(&db).await?;
             let schemas = pin_schemas(&db).await?;
-            let stop_task = retention.start(db, policy).await?;
+            let stop_task = retention.start(db, policy, connected).await?;
             let stop: Stop = Box::pin(async move {
                 stop_task.await;
                 drop(schemas);
@@ -464,7 +466,7 @@ impl Components {
             Ok(source) => {
                 let (db, name, mut logs) = consumer.verification_target();
                 // The feed may be in another database than the service's.
-                logs.extend(<dyn Any>::downcast_ref::<DatabaseSource>(&source).map(DatabaseSource::log));
+                logs.extend(source.database());
                 self.verify_targets.push(Target { db, consumer: name, logs });
                 self.consumers.push(consumer.move_after(self.connected.clone()).into_task(source));
             }

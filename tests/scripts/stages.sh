@@ -166,6 +166,10 @@ stage_quickstart() {
     quickstart "$database" 1 --uninterrupted
     quickstart "$database" 64
   done
+  postgres_sql -c 'CREATE DATABASE outbox_test_replay'
+  run_quietly "$CARGO_TARGET_DIR/debug/replay" "$OUTBOX_TEST_POSTGRES/outbox_test_replay"
+  mysql_sql -e 'CREATE DATABASE outbox_test_replay'
+  run_quietly "$CARGO_TARGET_DIR/debug/replay" "$OUTBOX_TEST_MARIADB/outbox_test_replay"
   postgres_sql -c 'CREATE DATABASE outbox_test_rolling'
   timeout 900 "$CARGO_TARGET_DIR/debug/deployment" rolling "$OUTBOX_TEST_POSTGRES/outbox_test_rolling"
   require_packages nats-server:nats-server

@@ -1,15 +1,14 @@
-//! Replaces a faulty read model beside the old one, while the quickstart's purchases arrive and the service is killed.
+//! Rebuilds one read model and replaces another, using the quickstart's purchases.
 //!
 //! ```text
-//! purchases ─► log ─┬─► revenue_v1: drops the cents ─► reads, until revenue_v2 has caught up
-//!                   └─► revenue_v2: added later     ─► reads, from then on
+//! purchases ─► feed ─┬─► leaderboard: depends on their order ─► identical after a rebuild
+//!                    ├─► revenue_v1: drops the cents         ─► reads, until revenue_v2 has caught up
+//!                    └─► revenue_v2: added in a rollout      ─► reads, from then on
 //! ```
 //!
-//! Fixing a handler does not correct the rows that it has written. The fix is therefore a projection with a new name
-//! and a new table, which starts at the beginning of the log while the old one keeps serving.
-//!
-//! **Start with `revenue`, which contains the application.** `harness` runs it in child processes, and fails if a read
-//! sees a partial model or the totals differ from the input file.
+//! **Start with `leaderboard` and `revenue`, which contain the application.** `harness` runs it in two child processes,
+//! with concurrent writers, random kills, failing handlers and a rollout. It fails if the rebuild changes a row, a read
+//! sees a partial model, or the totals differ from the input file. The injected failures appear in the log.
 //!
 //! ```text
 //! cargo run -p replay                                                            # a temporary SQLite file
@@ -23,12 +22,15 @@ mod customer;
 mod harness;
 #[path = "../../quickstart/src/input.rs"]
 mod input;
+mod leaderboard;
 mod revenue;
 
 use std::{env, io};
 
 use anyhow::{Result, bail};
 use tracing_subscriber::filter::LevelFilter;
+
+use crate::harness::replica::{self, Release};
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -40,7 +42,8 @@ async fn main() -> Result<()> {
             Box::pin(harness::run(&url)).await
         }
         [url] if !url.starts_with('-') => Box::pin(harness::run(url)).await,
-        [command, url, has_fix] if command == "serve" => Box::pin(harness::child::serve(url, has_fix.parse()?)).await,
+        [command, url] if command == "serve-faulty" => Box::pin(replica::serve(url, Release::Faulty)).await,
+        [command, url] if command == "serve-fixed" => Box::pin(replica::serve(url, Release::Fixed)).await,
         _ => bail!("usage: replay [DATABASE_URL]"),
     }
 }

@@ -1,9 +1,12 @@
-//! The application: two versions of a monthly revenue report, and the switch between them.
+//! Two versions of a monthly revenue report, and the switch between them.
+//!
+//! Fixing a handler does not correct the rows that it has written. The fix is therefore a projection with a new name
+//! and a new table, which starts at the beginning of the log while the old one keeps serving.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Result;
-use outbox_runtime::{ServiceBuilder, prelude::*};
+use outbox_runtime::prelude::*;
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection,
     sea_query::{ColumnDef, Expr, ExprTrait as _, OnConflict, Query, Table},
@@ -16,8 +19,8 @@ pub const OLD: &str = "revenue_v1";
 /// The name of its replacement, and of that one's table.
 pub const NEW: &str = "revenue_v2";
 
-/// Kept short, because a restarted service must wait for the killed process's leases to expire.
-const LEASE: Duration = Duration::from_secs(2);
+/// How stale the new table may be. This exceeds the time of a restart, so that reads do not switch back during one.
+const MAX_LAG: Duration = Duration::from_mins(2);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Total {
@@ -28,20 +31,18 @@ pub struct Total {
 /// Totals by month, such as `1997-01`.
 pub type Report = BTreeMap<String, Total>;
 
-/// Returns the service. The release with the fix runs both projections, and a later one can remove the old one.
-pub fn service(db: &DatabaseConnection, has_fix: bool) -> ServiceBuilder<DatabaseBus> {
-    let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()).lease(LEASE))
-        .projection(OLD, |projection| projection.on(add_whole_dollars).batch_size(64).lease(LEASE));
-    if has_fix {
-        service.projection(NEW, |projection| projection.on(add_exact_amount).batch_size(64).lease(LEASE))
-    } else {
-        service
-    }
+pub fn configure_old(projection: ProjectionBuilder) -> ProjectionBuilder {
+    projection.table(OLD).on(add_whole_dollars).batch_size(64)
+}
+
+/// Configures the replacement. The release with the fix runs both projections, and a later one can remove the old one.
+pub fn configure_new(projection: ProjectionBuilder) -> ProjectionBuilder {
+    projection.table(NEW).on(add_exact_amount).batch_size(64)
 }
 
 /// Returns the table that reads should use. The new one is incomplete until its projection has caught up.
 pub async fn current_table(db: &DatabaseConnection) -> Result<&'static str> {
-    Ok(if Projection::is_caught_up(db, NEW).await? { NEW } else { OLD })
+    Ok(if Projection::is_caught_up(db, NEW, MAX_LAG).await? { NEW } else { OLD })
 }
 
 /// Adds a purchase with a deliberate bug: the cents are dropped.

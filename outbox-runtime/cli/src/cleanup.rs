@@ -59,8 +59,15 @@ async fn describe_limits(
         lines.push(format!("A service or relay has a retention of {age}, so newer events are kept."));
     }
     for subscription in Box::pin(admin::subscriptions(db)).await? {
-        if let Some(oldest) = subscription.oldest.filter(|oldest| *oldest > age) {
-            let (name, oldest) = (escape(&subscription.consumer), format_age(oldest));
+        let name = escape(&subscription.consumer);
+        if let Some(time) = subscription.protects_log_for {
+            lines.push(format!(
+                "Consumer `{name}` has protected the whole log for {}, so no events are deleted until it has caught \
+                 up. Check it with `outbox doctor`.",
+                format_age(time)
+            ));
+        } else if let Some(oldest) = subscription.oldest.filter(|oldest| *oldest > age) {
+            let oldest = format_age(oldest);
             lines.push(format!("Consumer `{name}` has not read the events of the last {oldest}, so they are kept."));
         }
     }

@@ -5,7 +5,7 @@ use std::{fmt::Write as _, time::Duration};
 use outbox_runtime::{
     admin::{
         self, AdminError, ConsumerHealth, ConsumerProgress, Schema,
-        unstable::{InboxPolicy, ResetPositions},
+        unstable::{Finding, InboxPolicy, ResetPositions},
     },
     transport::StartFrom,
 };
@@ -185,8 +185,11 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
     for consumer in consumers {
         let ConsumerHealth { name, progress, instances, paused_for, last_error, has_lost_messages, .. } = consumer;
         let name = escape(name);
-        if consumer.is_projection || *progress != ConsumerProgress::CaughtUp {
+        if consumer.is_projection || !matches!(progress, ConsumerProgress::Live { .. }) {
             let _ = write!(text, "\n\n`{name}`: {}", escape(&progress.to_string()));
+        }
+        if let Some(stop) = Finding::for_stopped_projection(&consumer.name, progress) {
+            let _ = write!(text, "\n  → {}", escape(&stop.remedy));
         }
         if let Some(time) = paused_for {
             let _ = write!(text, "\n\nConsumer `{name}` has been paused for {}.", format_age(*time));
@@ -250,8 +253,15 @@ pub(super) fn progress_json(progress: &ConsumerProgress) -> Value {
             let remaining = remaining.map(|time| time.as_secs());
             json!({ "state": "catching_up", "read": read, "total": total, "remaining_seconds": remaining })
         }
-        ConsumerProgress::Finishing => json!({ "state": "finishing" }),
-        ConsumerProgress::CaughtUp => json!({ "state": "caught_up" }),
+        ConsumerProgress::Live { lag, .. } => {
+            json!({ "state": "live", "lag_seconds": lag.map(|lag| lag.as_secs_f64()) })
+        }
+        ConsumerProgress::Stopped { event_id, reason, age, .. } => json!({
+            "state": "stopped",
+            "event_id": event_id,
+            "reason": reason.to_string(),
+            "age_seconds": age.as_secs_f64(),
+        }),
         ConsumerProgress::NeedsRebuild { reason, .. } => json!({ "state": "needs_rebuild", "reason": reason }),
         ConsumerProgress::Unknown { reason, .. } => json!({ "state": "unknown", "reason": reason }),
         _ => json!({ "state": "unknown" }),

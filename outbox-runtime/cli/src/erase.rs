@@ -253,6 +253,13 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
         if found.state.is_some() && !found.has_handler {
             lines.push("  has no handler for outbox.erased, so its own tables are unchanged".to_owned());
         }
+        if found.state == Some(ErasureState::Parked) {
+            let name = &found.consumer;
+            lines.push(format!(
+                "  outbox.erased is parked, or waits behind the event at which a projection is stopped; run \
+                 `outbox quarantine list --consumer {name}` on that database"
+            ));
+        }
         if found.state == Some(ErasureState::Unconfirmed) {
             let advice = if is_newest { "erase the ID again" } else { "see the newest erasure below" };
             lines.push(format!("  its handler for outbox.erased may not have run; {advice}"));

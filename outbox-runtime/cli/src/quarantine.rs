@@ -276,7 +276,8 @@ async fn retry(
         let cause = explain(&event).unwrap_or_default();
         let remedy = format!(
             "resend with `outbox verify --consumer {consumer} --repair --reason TEXT`, or run \
-             `outbox quarantine accept-gap {event_id} --consumer {consumer} --reason TEXT`"
+             `outbox quarantine accept-gap {event_id} --consumer {consumer} --reason TEXT`; for a projection, \
+             rebuild it instead"
         );
         return Err(format!("cannot retry event {event_id}: {cause}; {remedy}").into());
     }

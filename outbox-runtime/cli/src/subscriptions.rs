@@ -97,6 +97,7 @@ pub(super) fn to_json(subscriptions: &[SubscriptionInfo]) -> Value {
             "instances": subscription.instances,
             "backlog": subscription.backlog,
             "oldest_seconds": subscription.oldest.map(|age| age.as_secs_f64()),
+            "protects_log_seconds": subscription.protects_log_for.map(|time| time.as_secs_f64()),
         })
     });
     entries.collect()

@@ -6,6 +6,7 @@ use chrono::DateTime;
 use outbox_runtime::admin::{
     self, ConsumerProgress, Schema,
     repair::Audit,
+    unstable::Finding,
     verify::{Action, EventState, Report, Verdict, Verify},
 };
 use sea_orm::DatabaseConnection;
@@ -91,6 +92,9 @@ async fn resolve(
     if args.run_missed && report.is_projection {
         return Err(format!("cannot run events out of order for projection `{consumer}`; rebuild it instead").into());
     }
+    if args.repair && report.keeps_feed_order {
+        return Err(format!("cannot apply missing events late in projection `{consumer}`; rebuild it instead").into());
+    }
     if !args.events.is_empty() {
         select_events(&mut report, action, &args.events)?;
     }
@@ -142,11 +146,21 @@ async fn verify(verify: Verify) -> Result<Report, CliError> {
     Ok(Box::pin(verify.run()).await?)
 }
 
-fn explain(state: EventState, is_projection: bool) -> &'static str {
+fn explain(state: EventState, report: &Report) -> &'static str {
     match state {
+        EventState::Missing if report.keeps_feed_order => "published, but never received. Rebuild the projection",
         EventState::Missing => "published, but never received. Use --repair --reason TEXT",
-        EventState::Unhandled | EventState::Skipped if is_projection => {
-            "not applied. Rebuild, or use --dismiss --reason TEXT"
+        EventState::Unhandled if report.is_projection => {
+            "passed without being applied. Use --dismiss --reason TEXT, or rebuild with a handler that accepts these \
+             events, even if they are erased"
+        }
+        EventState::Skipped if report.is_projection => {
+            "skipped by an operator, which a plain rebuild repeats. Use --dismiss --reason TEXT, or fix the handler \
+             and rebuild with `forget_repairs()`"
+        }
+        EventState::Unrecoverable if report.is_projection => {
+            "not in the log. Use --acknowledge --reason TEXT, or rebuild with `accept_partial_history(true)` after a \
+             producer's restore"
         }
         EventState::Unhandled => {
             "passed without being applied. Use --run-missed --event EVENT_ID --reason TEXT, \
@@ -185,12 +199,18 @@ fn describe(consumer: &str, report: &Report) -> Output {
     let sequences = plural(report.sequences, "sequence", "sequences");
     let _ = write!(text, "`{consumer}` {summary} {}. Compared {sequences}.", format_time(report.as_of));
     for (state, count) in &report.events {
-        let _ = write!(text, "\n{count} {state}: {}", explain(*state, report.is_projection));
+        let _ = write!(text, "\n{count} {state}: {}", explain(*state, report));
     }
     if let Some(progress) = &report.progress {
-        let needs_rebuild = matches!(progress, ConsumerProgress::NeedsRebuild { .. });
-        let condition = if needs_rebuild { "you have rebuilt it" } else { "it has caught up" };
+        let condition = match progress {
+            ConsumerProgress::NeedsRebuild { .. } => "you have rebuilt it",
+            ConsumerProgress::Stopped { .. } => "you have repaired the event",
+            _ => "it has caught up",
+        };
         let _ = write!(text, "\nVerify it again once {condition}. Progress: {}", escape(&progress.to_string()));
+        if let Some(stop) = Finding::for_stopped_projection(consumer, progress) {
+            let _ = write!(text, "\n  → {}", escape(&stop.remedy));
+        }
     }
     if !report.unread_types.is_empty() {
         let types = names::format_list(&report.unread_types);

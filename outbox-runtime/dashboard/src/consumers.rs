@@ -7,12 +7,18 @@ use axum::{
 };
 use maud::{Markup, html};
 use outbox_runtime::admin::{
-    self, ConsumerHealth, ConsumerProgress, ConsumerState, Schema, unstable::InboxPolicy, verify::Verdict,
+    self, ConsumerHealth, ConsumerProgress, ConsumerState, Schema,
+    unstable::{Finding, InboxPolicy},
+    verify::Verdict,
 };
 use serde::Deserialize;
+use uuid::Uuid;
 
 use super::{
-    html::{badge, duration, empty, event_count, instance_name, number, submit, table, time, url},
+    html::{
+        badge, duration, empty, event_count, instance_name, message, number, quarantined_event_url, submit, table,
+        time, url,
+    },
     page::{Context, PageError, PageResult},
     payload::stored_error,
 };
@@ -32,17 +38,36 @@ pub(super) fn names(ConsumerHealth { name, alias, .. }: &ConsumerHealth) -> Stri
     alias.as_ref().map_or_else(|| name.clone(), |alias| format!("{name} (now {alias})"))
 }
 
+/// Returns the health of the consumers, of which a database without an inbox has none.
+pub(super) async fn list(context: &Context) -> Result<Vec<ConsumerHealth>, PageError> {
+    if !context.has(Schema::Inbox).await? {
+        return Ok(Vec::new());
+    }
+    Ok(Box::pin(admin::consumer_health(&context.db)).await?)
+}
+
+/// Returns the event at which a projection is stopped.
+pub(super) fn stopped_at(consumer: &ConsumerHealth) -> Option<Uuid> {
+    match consumer.progress {
+        ConsumerProgress::Stopped { event_id, .. } => Some(event_id),
+        _ => None,
+    }
+}
+
 /// The headings of [`summary`].
 pub(super) const SUMMARY: [&str; 5] = ["Kind", "State", "Ready", "Lag", "Last progress"];
 
 /// Renders the cells that summarize a consumer.
 pub(super) fn summary(consumer: &ConsumerHealth) -> Markup {
+    let is_live = matches!(consumer.progress, ConsumerProgress::Live { .. });
     html! {
         td { @if consumer.is_projection { "projection" } @else { "consumer" } }
         td {
             (state_badge(consumer.state))
             @if let Some(time) = consumer.stopped_for { " for " (duration(time)) }
-            @if consumer.is_projection || consumer.progress != ConsumerProgress::CaughtUp {
+            @if let Some(event_id) = stopped_at(consumer) {
+                div { a href=(quarantined_event_url(&consumer.name, event_id)) { (consumer.progress.to_string()) } }
+            } @else if consumer.is_projection || !is_live {
                 div.muted { (consumer.progress.to_string()) }
             }
         }
@@ -61,8 +86,7 @@ pub(super) async fn show(
     Extension(context): Extension<Context>,
     Query(Parameters { name }): Query<Parameters>,
 ) -> PageResult {
-    let consumers =
-        if context.has(Schema::Inbox).await? { admin::consumer_health(&context.db).await? } else { Vec::new() };
+    let consumers = list(&context).await?;
     let renamed = consumers.iter().find(|consumer| consumer.alias.as_ref() == Some(&name));
     let Some(consumer) = consumers.iter().find(|consumer| consumer.name == name).or(renamed) else {
         return Err(PageError::NotFound("This consumer has not run on this database, or it was removed.".into()));
@@ -77,6 +101,12 @@ pub(super) async fn show(
         }
     };
     let body = html! {
+        @if let Some(stop) = Finding::for_stopped_projection(&consumer.name, &consumer.progress) {
+            div.notice.problem {
+                p { strong { "Problem: " } (message(&stop.found)) }
+                p.muted { (message(&stop.remedy)) }
+            }
+        }
         @if consumer.has_lost_messages {
             p.notice.warning {
                 "The broker has dropped unread messages. Find them with "

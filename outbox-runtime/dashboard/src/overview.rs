@@ -20,7 +20,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     consumers as health,
-    html::{badge, duration, empty, event_count, message, number, table, url},
+    html::{badge, duration, empty, event_count, message, number, quarantined_event_url, table, url},
     page::{Context, PageResult},
     payload::{Visibility, library_message},
 };
@@ -137,7 +137,9 @@ fn issue(context: &Context, finding: &Finding, visibility: Visibility) -> Markup
         div.notice.(tone) {
             p { strong { (label) ": " } (library_message(context, &finding.found, visibility)) }
             p {
-                @if let Some((href, text)) = link { a href=(href) { (text) } " · " }
+                @if let Some((consumer, id)) = &finding.parked_event {
+                    a href=(quarantined_event_url(consumer, *id)) { "Open the event" } " · "
+                } @else if let Some((href, text)) = link { a href=(href) { (text) } " · " }
                 span.muted { (message(&finding.remedy)) }
             }
         }

@@ -20,6 +20,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
+    consumers,
     gap::Gap,
     html::{badge, event_url, message, quarantined_event_url, submit, target, tenant_suffix, time},
     page::{Context, PageError, PageResult},
@@ -233,6 +234,9 @@ async fn render(
         let blocked = repair::blocked_by(&context.db, consumer, id, MAX_BLOCKED).await?;
         (blocked, trail::attempts(context, consumer, id, visibility).await?)
     };
+    let health = if consumer.is_empty() { Vec::new() } else { Box::pin(consumers::list(context)).await? };
+    let stops_projection =
+        health.iter().any(|found| found.name == consumer && consumers::stopped_at(found) == Some(id));
     let envelope = repair::envelope(&context.db, target(consumer), id).await?;
     let envelope = envelope.as_ref();
     let gap =
@@ -248,6 +252,7 @@ async fn render(
             dt { "Parked behind it" }
             dd {
                 @if consumer.is_empty() { a href=(event_url(id)) { "See the aggregate's timeline" } }
+                @else if stops_projection { "The projection is stopped, so later events of all aggregates wait. " }
                 @else if blocked.is_empty() { span.muted { "No later event has arrived." } }
                 @for (sequence, blocked_id) in &blocked { span.badge.warning title=(blocked_id) { "#" (sequence) } " " }
                 @if blocked.len() == MAX_BLOCKED as usize { "…" }
@@ -324,7 +329,7 @@ fn forms(
             @if missing > 0 {
                 @let text = help(&format!("Applies this event without the missing ones. Events given up: {missing}."));
                 (form(Action::AcceptGap, "accept_gap", "Accept gap", text, Some("The missing events will never be applied")))
-                @let text = help("Removes a message whose sequence is wrong. The consumer's position does not change.");
+                @let text = help("Removes a message whose sequence is wrong. The consumer's position does not change. A projection's rebuild repeats skips, but not discards.");
                 (form(Action::Discard, "discard", "Discard", text, Some("This event will never be processed")))
             }
             @if event.reason != Reason::Gap {

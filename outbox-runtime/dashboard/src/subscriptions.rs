@@ -5,10 +5,11 @@ use axum::{
     response::{IntoResponse as _, Redirect},
 };
 use maud::html;
-use outbox_runtime::admin::{self, Schema};
+use outbox_runtime::admin::{self, ConsumerState, Schema};
 use serde::Deserialize;
 
 use super::{
+    consumers,
     html::{badge, duration, empty, number, submit, table},
     page::{Context, PageError, PageResult},
 };
@@ -16,13 +17,25 @@ use super::{
 pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
     let subscriptions =
         if context.has(Schema::Outbox).await? { admin::subscriptions(&context.db).await? } else { Vec::new() };
-    let stopped: Vec<_> = subscriptions.iter().filter(|subscription| subscription.instances == 0).collect();
+    // A projection that is stopped at an event, or waits for its tables, runs without a connection to its subscription.
+    let mut waiting = consumers::list(&context).await?;
+    waiting.retain(|consumer| consumer.state == ConsumerState::Waiting);
+    let is_waiting = |name: &str| waiting.iter().any(|consumer| consumer.name == name);
+    let stopped: Vec<_> =
+        subscriptions.iter().filter(|found| found.instances == 0 && !is_waiting(&found.consumer)).collect();
     let rows = html! {
         @for subscription in &subscriptions {
             tr {
-                td { (subscription.consumer) }
                 td {
-                    @if subscription.instances == 0 { (badge("warning", "stopped")) } @else { (badge("good", "running")) }
+                    (subscription.consumer)
+                    @if let Some(time) = subscription.protects_log_for {
+                        div.muted { "has protected the whole log from cleanup for " (duration(time)) }
+                    }
+                }
+                td {
+                    @if is_waiting(&subscription.consumer) { (consumers::state_badge(ConsumerState::Waiting)) }
+                    @else if subscription.instances == 0 { (badge("warning", "stopped")) }
+                    @else { (badge("good", "running")) }
                 }
                 td { (subscription.instances) }
                 td { (number(subscription.backlog)) }

@@ -90,7 +90,7 @@ impl Trail {
 
     pub(super) fn is_empty(&self) -> bool {
         self.caused.as_ref().is_none_or(Vec::is_empty)
-            && self.consumers.iter().all(|(_, consumption)| *consumption == Consumption::TimedOut)
+            && self.consumers.iter().all(|(_, state)| matches!(state, Consumption::TimedOut | Consumption::Stopped(_)))
     }
 
     pub(super) fn render(&self) -> Markup {
@@ -124,6 +124,10 @@ impl Trail {
             Consumption::Parked(Some(reason)) => {
                 html! { a.badge.problem href=(quarantined_event_url(consumer, self.id)) { (reason) } }
             }
+            Consumption::Stopped(blocker) => html! {
+                (badge("warning", "no record")) " The projection is stopped at "
+                a href=(quarantined_event_url(consumer, *blocker)) { code { (blocker) } } "."
+            },
             _ => {
                 html! { (badge("note", "no record")) span.muted { " Not received, or older than the inbox's retention." } }
             }

@@ -9,7 +9,7 @@ use crate::{
     db::{Dialect, StoreError, TxError, begin, execute_audited, read_committed},
     store::{
         inbox::{
-            record::Record,
+            record::{Record, Stage},
             registry::{self, Entry, Registry},
             repair::{self, audit_statement},
         },
@@ -119,6 +119,7 @@ pub async fn drop_event_type(
 ///
 /// It is no longer reported, a pause ends, and its subscription to the database transport in `db` is
 /// [removed](unsubscribe). Delete a broker's queue or group yourself. If this call is interrupted, repeat it.
+/// A projection's tables keep their rows, but no longer have an owner.
 ///
 /// # Errors
 /// Returns [`AdminError::ConsumerRunning`] or [`AdminError::SubscriptionInUse`] until all instances count as stopped,
@@ -130,7 +131,7 @@ pub async fn remove_consumer(
     audit: Audit<'_>,
 ) -> Result<(), AdminError> {
     audit.validate()?;
-    let Entry { name, is_leased, .. } = find(db, name).await?;
+    let Entry { name, is_leased, record, .. } = find(db, name).await?;
     if is_leased || list(db).await?.iter().any(|consumer| consumer.name == name && !consumer.instances.is_empty()) {
         return Err(AdminError::ConsumerRunning(name));
     }
@@ -141,7 +142,9 @@ pub async fn remove_consumer(
     {
         Box::pin(unsubscribe(db, &name, audit)).await?;
     }
-    let statements = repair::removal(Dialect::of(db)?, &name, inbox == InboxPolicy::Delete);
+    // Such a projection has no inbox to keep, and its record would hide one that is renamed to its name.
+    let has_only_waited = record.stage == Stage::New && record.table_conflict.is_some();
+    let statements = repair::removal(Dialect::of(db)?, &name, inbox == InboxPolicy::Delete || has_only_waited);
     Box::pin(execute(db, &name, "remove", audit, statements)).await?;
     Ok(())
 }

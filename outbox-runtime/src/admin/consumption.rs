@@ -9,11 +9,11 @@ use uuid::Uuid;
 use super::repair::Reason;
 use crate::{
     backoff::Backoff,
-    db::{StoreError, with_timeout},
+    db::{ConnectionRef, StoreError, with_timeout},
     store::inbox::{
         lookup::{self, Recorded},
         record::Stage,
-        registry,
+        registry, stops,
     },
     telemetry::quiet,
 };
@@ -39,6 +39,8 @@ pub enum Consumption {
     Skipped,
     /// The consumer has parked the event. Contains `None` if it is only blocked by an earlier event.
     Parked(Option<Reason>),
+    /// The projection has not reached the event, because it has stopped at the event with this ID.
+    Stopped(Uuid),
     /// The consumer has no record of the event. It may be behind, be stopped, have started after it or not exist.
     TimedOut,
 }
@@ -59,9 +61,9 @@ impl From<Recorded> for Consumption {
 /// Waits up to `timeout` for `consumer` to apply an event, so that a request can read its own writes. `db` is the
 /// consumer's database. Works with every transport.
 ///
-/// Returns early if the event needs a repair or a newer consumer. A zero timeout checks once. It polls the inbox, so
-/// the event must be within the inbox's retention. The interval grows from 2 ms to 25 ms, and to 100 ms after half a
-/// second. Cancel safe.
+/// Returns early if the event, or one at which a projection has stopped, needs a repair or a newer release. A zero
+/// timeout checks once. It polls the inbox, so the event must be within the inbox's retention. The interval grows from
+/// 2 ms to 25 ms, and to 100 ms after half a second. Cancel safe.
 ///
 /// An event of an aggregate that the consumer [omits](crate::consumer::ConsumerBuilder::aggregates) leaves no record.
 /// It is unhandled immediately if `db` can read it from the log, even if the consumer has not reached it. If the
@@ -95,25 +97,38 @@ pub async fn wait_for_consumer(
     let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     let limit = || remaining().max(MIN_QUERY_TIMEOUT);
     let (mut name, mut has_started) = (consumer.to_owned(), false);
+    let mut can_stop = false;
     loop {
         // A new consumer has not stored its aggregates yet.
         if !has_started
-            && let Some(entry) = with_timeout(limit(), Box::pin(quiet(registry::find(db, consumer)))).await?
+            && let Some(entry) =
+                with_timeout(limit(), Box::pin(quiet(registry::find_in(&ConnectionRef::pool(db), consumer)))).await?
         {
             if with_timeout(limit(), Box::pin(quiet(lookup::is_omitted(db, &entry.record, event_id)))).await? {
                 return Ok(Consumption::Unhandled);
             }
+            can_stop = entry.record.keeps_feed_order();
             (name, has_started) = (entry.name, entry.record.stage != Stage::New);
         }
+        // This is read first, because the projection may apply the event and then stop at a later one.
+        let stop = if can_stop {
+            with_timeout(limit(), Box::pin(quiet(stops::first_failure(db, &name)))).await?
+        } else {
+            None
+        };
         let query = Box::pin(quiet(lookup::find(db, &name, event_id)));
         let state = Consumption::from(with_timeout(limit(), query).await?);
-        let may_progress = matches!(
-            state,
-            Consumption::TimedOut
-                | Consumption::Parked(None | Some(Reason::Gap | Reason::Failing | Reason::Unavailable))
-        );
+        let is_retried = |reason: &Reason| matches!(reason, Reason::Gap | Reason::Failing | Reason::Unavailable);
+        let may_progress = match &state {
+            Consumption::TimedOut => stop.as_ref().is_none_or(|stop| is_retried(&stop.reason)),
+            Consumption::Parked(reason) => reason.as_ref().is_none_or(is_retried),
+            _ => false,
+        };
         if !may_progress || remaining().is_zero() {
-            return Ok(state);
+            return Ok(match stop {
+                Some(stop) if state == Consumption::TimedOut => Consumption::Stopped(stop.event_id),
+                _ => state,
+            });
         }
         let max = if started.elapsed() < EARLY_PERIOD { MAX_EARLY_POLL_INTERVAL } else { MAX_POLL_INTERVAL };
         sleep(backoff.next().min(max).min(remaining())).await;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use sea_orm::{DatabaseConnection, DbBackend};
+use uuid::Uuid;
 
 use super::{
     repair::Reason,
@@ -17,6 +18,7 @@ use crate::{
     db::StoreError,
     store::{
         inbox::{
+            erasure::doubtful_omission,
             instances::{ConsumerState, HEARTBEAT_TIMEOUT},
             record::{ConsumerProgress, Verdict},
         },
@@ -44,6 +46,9 @@ const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
 const MAX_SLOT_RETENTION_USAGE: f64 = 0.75;
 const MAX_SLOT_LAG_BYTES: u64 = 1 << 30;
 const MAX_CONSUMER_LAG: u64 = 1_000;
+const MAX_PROJECTION_LAG: Duration = Duration::from_mins(5);
+/// A running consumer is reported once it has kept cleanup from deleting anything for this long.
+const MAX_LOG_PROTECTION: Duration = Duration::from_hours(24);
 /// The growing tables that no retention applies to.
 const PERMANENT_TABLES: [&str; 4] = ["outbox_sequences", "outbox_audit", "consumer_positions", "consumer_repairs"];
 
@@ -73,6 +78,40 @@ pub struct Finding {
     pub found: String,
     /// The suggested action. Empty if the check passed.
     pub remedy: String,
+    /// The consumer and the ID of the parked event that causes the condition, if a single event does.
+    pub parked_event: Option<(String, Uuid)>,
+}
+
+impl Finding {
+    /// Describes the event at which the projection `name` is stopped. Returns `None` for any other `progress`.
+    pub fn for_stopped_projection(name: &str, progress: &ConsumerProgress) -> Option<Self> {
+        let ConsumerProgress::Stopped { event_id, reason, age, .. } = progress else { return None };
+        let show = format!("`outbox quarantine show {event_id} --consumer {name} --reveal`");
+        let retry = format!("`outbox quarantine retry {event_id} --consumer {name}`");
+        let skip = format!("`outbox quarantine skip {event_id} --consumer {name} --reason TEXT`");
+        let remedy = match reason {
+            Reason::NewerVersion => format!(
+                "deploy a release that handles the event's type and version; see {show}. If the handler was removed \
+                 on purpose, run `outbox consumers drop-type {name} TYPE --reason TEXT`"
+            ),
+            Reason::SequenceConflict => {
+                format!(
+                    "check the event with {show}. If it is a duplicate, run {skip}. Otherwise rebuild the projection"
+                )
+            }
+            Reason::Failing | Reason::Unavailable => format!(
+                "find the error with {show} and fix its cause; the event is retried automatically. If it needs \
+                 the rows of an erased event that was omitted, rebuild the projection. To continue without the event, \
+                 run {skip}"
+            ),
+            _ => format!(
+                "find the error with {show}, fix its cause and run {retry}. To continue without the event, run {skip}"
+            ),
+        };
+        let found = format!("projection `{name}` is {progress}; the event has waited for {}", format_age(*age));
+        let parked_event = Some((name.to_owned(), *event_id));
+        Some(Self { parked_event, ..finding("consumers", Severity::Problem, found, &remedy) })
+    }
 }
 
 /// Checks the schema, server settings, relays, consumers and sagas. Changes no data.
@@ -152,6 +191,7 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
     findings.extend(check_settings(db.get_database_backend(), &doctor::settings(db).await?, blocking));
 
     let has_outbox = tables.contains("outbox_pending");
+    let mut consumers = Vec::new();
     match status(db).await {
         Ok(status) => {
             if has_outbox && (status.debezium_slot.is_none() || status.backlog.pending > 0) {
@@ -172,8 +212,13 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             findings.extend(status.consumers.iter().flat_map(check_consumer));
             findings.extend(status.parked.iter().filter_map(check_parked));
             findings.extend(status.consumers.iter().filter_map(check_progress));
+            findings.extend(status.consumers.iter().filter_map(check_projection_lag));
+            for projection in status.consumers.iter().filter(|consumer| consumer.is_projection) {
+                findings.extend(Box::pin(check_omissions(db, &projection.name)).await?);
+            }
             findings.extend(status.consumers.iter().map(check_verification));
             findings.extend(status.sagas.iter().flat_map(check_saga));
+            consumers = status.consumers;
         }
         // Continue, because other findings usually show the cause, such as a missing table or privilege.
         Err(error) => {
@@ -184,29 +229,66 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
     if has_outbox {
         // Other findings show why the query fails, such as a missing table or privilege.
         let subscriptions = Box::pin(subscriptions::list(db)).await.unwrap_or_default();
-        findings.extend(subscriptions.iter().map(check_subscription));
+        for subscription in &subscriptions {
+            let health = consumers.iter().find(|consumer| consumer.name == subscription.consumer);
+            findings.push(check_subscription(subscription, health));
+        }
     }
     Ok((findings, tables))
 }
 
-fn check_subscription(subscription: &SubscriptionInfo) -> Finding {
-    let SubscriptionInfo { consumer, backlog, instances, .. } = subscription;
+/// `health` is `None` if the consumer's inbox is in another database.
+fn check_subscription(subscription: &SubscriptionInfo, health: Option<&ConsumerHealth>) -> Finding {
+    let SubscriptionInfo { consumer, backlog, instances, protects_log_for, .. } = subscription;
     let age = subscription.oldest.unwrap_or_default();
-    let backlog_text = format!("a backlog of {backlog} events, the oldest from {} seconds ago", age.as_secs());
-    let retention = "Cleanup keeps its unread events and all later ones, regardless of the retention";
-    if *instances == 0 && *backlog > 0 {
-        let severity = if age > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
-        let found = format!("consumer `{consumer}` is not running and has {backlog_text}");
+    let mut conditions = Vec::new();
+    if *backlog > 0 {
+        conditions.push(format!("has a backlog of {backlog} events, the oldest from {} seconds ago", age.as_secs()));
+    }
+    let retention = if let Some(time) = protects_log_for {
+        conditions.push(format!("has protected the whole log for {}", format_age(*time)));
+        "Cleanup deletes no events until it has caught up, regardless of the retention"
+    } else {
+        "Cleanup keeps its unread events and all later ones, regardless of the retention"
+    };
+    let condition = conditions.join(", and ");
+    let protection = protects_log_for.unwrap_or_default();
+    if *instances == 0 && !health.is_some_and(is_running_unconnected) && !conditions.is_empty() {
+        let severity = if age.max(protection) > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
         let remedy = format!(
             "start it, or run `outbox subscriptions remove {consumer} --reason TEXT` if it is obsolete. {retention}"
         );
-        finding("subscriptions", severity, found, &remedy)
-    } else if age > STUCK_THRESHOLD {
-        let found = format!("consumer `{consumer}` has {backlog_text}");
-        let remedy = format!("check the consumer's health, or add instances. {retention}");
-        finding("subscriptions", Severity::Warning, found, &remedy)
+        finding("subscriptions", severity, format!("consumer `{consumer}` is not running and {condition}"), &remedy)
+    } else if age > STUCK_THRESHOLD || protection > MAX_LOG_PROTECTION {
+        let action = if protects_log_for.is_some() || health.is_some_and(|health| health.is_projection) {
+            "check its progress with `outbox consumers list`"
+        } else {
+            "check the consumer's health, or add instances"
+        };
+        let found = format!("consumer `{consumer}` {condition}");
+        finding("subscriptions", Severity::Warning, found, &format!("{action}. {retention}"))
     } else {
         passed("subscriptions", format!("consumer `{consumer}` has a backlog of {backlog} events"))
+    }
+}
+
+/// Returns whether the consumer is running in a state that needs no connection to its source.
+///
+/// A heartbeat alone is not enough: a consumer that has moved to a broker has abandoned its subscription.
+fn is_running_unconnected(consumer: &ConsumerHealth) -> bool {
+    match consumer.progress {
+        ConsumerProgress::Stopped { .. } | ConsumerProgress::Waiting { .. } | ConsumerProgress::CatchingUp { .. } => {
+            !consumer.instances.is_empty()
+        }
+        _ => consumer.state == ConsumerState::Waiting,
+    }
+}
+
+fn format_age(age: Duration) -> String {
+    match age.as_secs() {
+        seconds @ ..120 => count(seconds, "second"),
+        seconds @ ..7_200 => count(seconds / 60, "minute"),
+        seconds => count(seconds / 3_600, "hour"),
     }
 }
 
@@ -219,7 +301,7 @@ fn passed(subject: &'static str, found: impl Into<String>) -> Finding {
 }
 
 fn finding(subject: &'static str, severity: Severity, found: impl Into<String>, remedy: &str) -> Finding {
-    Finding { subject, severity, found: found.into(), remedy: remedy.to_owned() }
+    Finding { subject, severity, found: found.into(), remedy: remedy.to_owned(), parked_event: None }
 }
 
 /// Returns `None` if this build can use the revision of `schema`.
@@ -479,8 +561,12 @@ fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
         ConsumerState::Stalled => {
             report(Severity::Warning, format!("is {lag} events behind and is making no progress"), check_logs);
         }
-        _ if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() => {
-            let remedy = "if the lag does not shrink, speed up the handlers, use batches or raise `concurrency`";
+        state if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() && state != ConsumerState::Waiting => {
+            let remedy = if consumer.is_projection {
+                "if the lag does not shrink, speed up the handlers or use batches"
+            } else {
+                "if the lag does not shrink, speed up the handlers, use batches or raise `concurrency`"
+            };
             report(Severity::Warning, format!("is {lag} events behind"), remedy);
         }
         _ => {}
@@ -532,11 +618,7 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
         Reason::SequenceConflict => format!("has received {events} with a sequence that it has already applied"),
         other => format!("has parked {events} as {other}"),
     };
-    let age = match parked.oldest.as_secs() {
-        seconds @ ..120 => count(seconds, "second"),
-        seconds @ ..7_200 => count(seconds / 60, "minute"),
-        seconds => count(seconds / 3_600, "hour"),
-    };
+    let age = format_age(parked.oldest);
     let found = format!("consumer `{consumer}` {condition}; the oldest has waited for {age}");
     let remedy = format!("run `outbox quarantine list --consumer {consumer}`");
     let needs_operator = matches!(reason, Reason::Quarantined | Reason::SequenceConflict);
@@ -549,6 +631,7 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
     let mut found = format!("`{name}`: {progress}");
     let verify = format!("check it with `outbox verify --consumer {name}`");
     let (severity, remedy) = match progress {
+        ConsumerProgress::Stopped { .. } => return Finding::for_stopped_projection(name, progress),
         ConsumerProgress::Waiting { .. } => (Severity::Problem, "resolve this, because it processes nothing meanwhile"),
         ConsumerProgress::NeedsRebuild { .. } => (Severity::Problem, "rebuild it, or replace it under a new name"),
         ConsumerProgress::Unknown { .. } => (Severity::Warning, verify.as_str()),
@@ -557,10 +640,35 @@ fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
             let severity = if consumer.instances.is_empty() { Severity::Problem } else { Severity::Warning };
             (severity, "start an instance, or check its last error with `outbox consumers list`")
         }
-        ConsumerProgress::CatchingUp { total: 1.., .. } => (Severity::Note, "wait for the catch-up to finish"),
+        ConsumerProgress::CatchingUp { total: 1.., .. } | ConsumerProgress::CatchingUp { read: 1.., .. } => {
+            (Severity::Note, "wait for the catch-up to finish")
+        }
         _ => return None,
     };
     Some(finding("consumers", severity, found, remedy))
+}
+
+async fn check_omissions(db: &DatabaseConnection, name: &str) -> Result<Option<Finding>, StoreError> {
+    let Some(Some(event_id)) = StoreError::unless_denied(doubtful_omission(db, name).await)? else { return Ok(None) };
+    let found = format!("projection `{name}` has omitted the erased event {event_id}, on which its handler failed");
+    let remedy = format!(
+        "if that error was temporary or later events need the event's rows, fix the cause and rebuild the projection. \
+         Otherwise run `outbox verify --consumer {name} --dismiss --event {event_id} --reason TEXT`"
+    );
+    Ok(Some(finding("consumers", Severity::Problem, found, &remedy)))
+}
+
+fn check_projection_lag(consumer: &ConsumerHealth) -> Option<Finding> {
+    let ConsumerProgress::Live { lag: Some(lag), .. } = consumer.progress else { return None };
+    let name = &consumer.name;
+    let found = format!("projection `{name}` may lack the events of the last {}", format_age(lag));
+    let remedy = format!(
+        "find parked events with `outbox quarantine list --consumer {name}`, and unpublished ones with \
+         `outbox status` on the producer's database. If there are none and the projection is running, speed up its \
+         handlers or use batches"
+    );
+    (lag > MAX_PROJECTION_LAG && consumer.paused_for.is_none())
+        .then(|| finding("consumer health", Severity::Warning, found, &remedy))
 }
 
 fn check_saga(SagaProblems { name, stuck, overdue }: &SagaProblems) -> impl Iterator<Item = Finding> {

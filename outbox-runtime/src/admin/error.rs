@@ -213,9 +213,12 @@ pub enum AdminError {
     /// Running missed events was requested without [`Verify::since`](super::verify::Verify::since).
     #[error("cannot run missed events without a start time; set one with `Verify::since`")]
     StartRequired,
-    /// Running missed events was requested for a projection.
+    /// Running missed events was requested for a projection, or queuing missing ones for a default projection.
     #[error("cannot run a projection's missed events out of order; rebuild the projection")]
     RebuildRequired,
+    /// Discarding the event would leave a gap in a projection, after which events would be applied out of order.
+    #[error("cannot discard event {0}: the projection would lose its order; skip the event instead")]
+    SkipRequired(Uuid),
     /// Acknowledging expired evidence would also excuse the report's other events, once their evidence has expired.
     #[error(
         "cannot acknowledge expired evidence while other events are recoverable; repair, run or dismiss them first"

@@ -147,6 +147,7 @@ fn status_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
         values.push(((names::OLDEST_PARKED_SECONDS, labels), parked.oldest.as_secs_f64()));
     }
     values.extend(status.consumers.iter().flat_map(consumer_gauges));
+    values.extend(status.consumers.iter().filter(|consumer| consumer.is_projection).flat_map(projection_gauges));
     for saga in &status.sagas {
         let labels = vec![("saga", saga.name.clone())];
         values.push(((names::STUCK_SAGAS, labels.clone()), to_f64(saga.stuck)));
@@ -209,6 +210,20 @@ fn consumer_gauges(consumer: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
         (names::VERIFY_AGE_SECONDS, consumer.verification_age.map_or(f64::NAN, |age| age.as_secs_f64())),
     ];
     gauges.into_iter().map(|(name, value)| ((name, vec![("consumer", consumer.name.clone())]), value)).collect()
+}
+
+fn projection_gauges(projection: &ConsumerHealth) -> Vec<(GaugeKey, f64)> {
+    let consumer = ("consumer", projection.name.clone());
+    let lag = match projection.progress {
+        ConsumerProgress::Live { lag: Some(lag), .. } => lag.as_secs_f64(),
+        _ => f64::NAN,
+    };
+    let mut values = vec![((names::PROJECTION_LAG_SECONDS, vec![consumer.clone()]), lag)];
+    if let ConsumerProgress::Stopped { event_id, age, .. } = &projection.progress {
+        let labels = vec![consumer, ("event_id", event_id.to_string())];
+        values.push(((names::PROJECTION_STOPPED_SECONDS, labels), age.as_secs_f64()));
+    }
+    values
 }
 
 fn set_gauge(database: &str, (name, labels): &GaugeKey, value: f64) {

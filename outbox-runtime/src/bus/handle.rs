@@ -45,9 +45,10 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 /// # New consumers
 ///
 /// A consumer subscribes when it first starts. It reads the earlier events after its
-/// [start](crate::consumer::ConsumerBuilder::start_from) from the log, and then the feed.
+/// [start](crate::consumer::ConsumerBuilder::start_from) in the feed's order, and then live ones.
 ///
-/// A subscription lasts until it is [removed](crate::admin::unsubscribe). Cleanup keeps its unread events.
+/// A subscription lasts until it is [removed](crate::admin::unsubscribe). Cleanup keeps its unread events, and the
+/// whole log while its consumer waits for a start or catches up.
 ///
 /// # Moving to a broker
 ///

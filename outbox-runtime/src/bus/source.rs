@@ -41,14 +41,12 @@ impl DatabaseSource {
     pub(super) fn new(db: DatabaseConnection, options: Options, reader: Arc<ReaderHandle>) -> Self {
         Self { db, options, reader, subscribing: None, subscription: None, connection: None }
     }
-
-    pub(crate) fn log(&self) -> DatabaseConnection {
-        self.db.clone()
-    }
 }
 
 impl Source for DatabaseSource {
-    const IS_DATABASE: bool = true;
+    fn database(&self) -> Option<DatabaseConnection> {
+        Some(self.db.clone())
+    }
 
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         if let (Some(subscription), Some(_)) = (&self.subscription, &self.connection) {

@@ -16,6 +16,8 @@ use crate::{
 };
 
 const MAX_NAME_CHARS: usize = 255;
+/// Limits the queries that scan past all pending events.
+const SCAN_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Returns the consumer's subscription. Every step can be repeated, also concurrently.
 pub(super) async fn subscribe(
@@ -32,9 +34,8 @@ pub(super) async fn subscribe(
         result => result?,
     }
     // Read first, because events move once a subscription exists.
-    // This scans past all pending events.
     let scan = without_deadlines(Box::pin(history::oldest_published(db)));
-    let oldest_published = with_timeout(Duration::from_mins(10), scan).await?;
+    let oldest_published = with_timeout(SCAN_TIMEOUT, scan).await?;
     let is_new = subscriptions::find(db, name).await?.is_none();
     if is_new {
         Box::pin(create(db, consumer)).await?;
@@ -64,6 +65,9 @@ async fn create(db: &DatabaseConnection, consumer: &ConsumerInfo) -> Result<(), 
     if feed::last(db).await?.is_some_and(|last| last.is_closed()) {
         return Err(DatabaseBusError::Closed);
     }
-    subscriptions::create(db, &consumer.name).await?;
+    // A source that is read without a consumer never catches up.
+    let protects_log = !consumer.inbox_id.is_empty();
+    with_timeout(SCAN_TIMEOUT, without_deadlines(Box::pin(subscriptions::create(db, &consumer.name, protects_log))))
+        .await?;
     Ok(reach(FaultPoint::AfterSubscription).await.map_err(StoreError::from)?)
 }

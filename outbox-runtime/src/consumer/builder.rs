@@ -1,8 +1,13 @@
 //! Configures, starts and stops a consumer.
 
-use std::{future::pending, marker::PhantomData, sync::Arc, time::Duration};
+use std::{
+    future::pending,
+    marker::PhantomData,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use sea_orm::{ConnectionTrait, DatabaseConnection};
+use sea_orm::{ConnectionTrait, DatabaseConnection, EntityName};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -17,7 +22,8 @@ use super::{
     lifecycle,
     memory::MemoryBudget,
     processor::Processor,
-    rebuild::{self, RebuildError},
+    progress,
+    rebuild::{self, RebuildError, RebuildReport},
     saga::SagaRunner,
     settings::ConsumerSettings,
     status::{ConsumerStatus, StatusReporter},
@@ -29,7 +35,7 @@ use crate::{
     retention::CleanupConfig,
     saga::Saga,
     settings::apply_settings,
-    store::inbox::{Inbox, RetryOrder, erasure::Omission, record::ConsumerProgress, registry},
+    store::inbox::{Inbox, RetryOrder, record::ConsumerProgress, registry, tables::Table},
     telemetry::chain,
     transport::{Source, StartFrom},
 };
@@ -156,12 +162,16 @@ impl Consumer {
 
 /// A consumer that only derives tables from events, and can therefore do so again.
 ///
-/// A new projection reads its [logs](ConsumerBuilder::log) from the beginning, in the order in which the events were
-/// recorded, and then continues with live events. By default, one instance applies one transaction at a time, and the
+/// A projection applies every event in the order of the [database transport](crate::transport::DatabaseBus)'s feed,
+/// whether it is catching up, running live or being rebuilt. One instance applies one transaction at a time, and the
 /// others stand by. Its handlers cannot emit events, change timers or erase aggregates.
 ///
-/// The order between aggregates holds in a catch-up and on the database transport, but not on a broker or past a parked
-/// event. A handler must therefore fail if a row that it needs is missing, so that it is retried.
+/// **A failure stops the projection** until that event succeeds or is [repaired](crate::admin::repair). Its tables
+/// become stale meanwhile, but never reflect another order. See
+/// [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate) for the alternative, which brokers require.
+///
+/// It must declare its tables with [`entity`](ConsumerBuilder::entity), [`table`](ConsumerBuilder::table) or
+/// [`unmanaged_tables`](ConsumerBuilder::unmanaged_tables).
 ///
 /// ```
 /// use outbox_runtime::{Envelope, prelude::*};
@@ -169,7 +179,8 @@ impl Consumer {
 ///
 /// async fn start(db: sea_orm::DatabaseConnection) -> Result<Service, BoxError> {
 ///     let service = Service::builder(db.clone(), DatabaseBus::new(db));
-///     Ok(service.projection("order-totals", |projection| projection.on(update_totals)).start().await?)
+///     let service = service.projection("order-totals", |projection| projection.table("totals").on(update_totals));
+///     Ok(service.start().await?)
 /// }
 /// ```
 #[derive(Debug)]
@@ -184,9 +195,13 @@ impl Projection {
         ConsumerBuilder::new(db, name.into().into(), config)
     }
 
-    /// Returns whether the projection has applied the events in its logs and has reached the live ones, which can lag
-    /// or be parked as usual. Returns `false` for an unknown name, and while it waits,
-    /// catches up or needs a rebuild.
+    /// Returns whether the projection has applied every event that was committed more than `max_lag` ago, by the clock
+    /// of its database. Returns `false` for an unknown name, and while it waits, catches up, needs a rebuild or lacks a
+    /// log.
+    ///
+    /// A running instance records its progress about once per second, even while it is idle. Allow at least 5 seconds
+    /// on the database transport, and 15 with a broker. A broker that reports no
+    /// [partitions](crate::transport::Lag::partitions) is trusted with its estimate of the backlog.
     ///
     /// A rebuild in place makes this `false` in the transaction that clears the tables. To never see a partial model,
     /// call it and read the tables in one `REPEATABLE READ` transaction.
@@ -194,8 +209,27 @@ impl Projection {
     /// # Errors
     ///
     /// Returns an error if the query fails.
-    pub async fn is_caught_up(db: &impl ConnectionTrait, name: &str) -> Result<bool, StoreError> {
-        Ok(registry::find_in(db, name).await?.is_some_and(|entry| entry.progress() == ConsumerProgress::CaughtUp))
+    pub async fn is_caught_up(db: &impl ConnectionTrait, name: &str, max_lag: Duration) -> Result<bool, StoreError> {
+        let progress = registry::find_in(db, name).await?.map(|entry| entry.progress());
+        Ok(matches!(progress, Some(ConsumerProgress::Live { lag: Some(lag) }) if lag <= max_lag))
+    }
+
+    /// Waits until the projection has applied every event that was committed before this call. Returns `false` if that
+    /// has not happened within `timeout`. Cancel safe.
+    ///
+    /// This polls the same record as [`is_caught_up`](Self::is_caught_up), so it takes up to a few seconds even without
+    /// a backlog. To wait for a single event, [`wait_for_consumer`](crate::admin::wait_for_consumer) is faster.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a query fails.
+    pub async fn wait_until_caught_up(
+        db: &DatabaseConnection,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<bool, StoreError> {
+        let waited = tokio::time::timeout(timeout, Box::pin(progress::wait_until_now(db, name))).await;
+        waited.map_or(Ok(false), |result| result.map(|()| true))
     }
 }
 
@@ -234,6 +268,54 @@ impl From<ProjectionBuilder> for ConsumerBuilder {
 }
 
 impl ConsumerBuilder<Projection> {
+    /// Declares a table that only this projection writes, as `name` or `schema.name` without quotes. Call this for each
+    /// one.
+    ///
+    /// The projection [waits](ConsumerStatus::waiting) while another one owns the table, or if the table has rows at
+    /// the projection's first start. It fails to start if it cannot read a new table. A [rebuild](Self::rebuild)
+    /// empties the declared tables and releases all others. Removing the projection with `outbox consumers remove`
+    /// releases them all.
+    ///
+    /// If a later release adds an empty table but no event type, the projection reports that it needs a rebuild.
+    pub fn table(mut self, name: &str) -> Self {
+        self.config.tables.push(Table::parse(name));
+        self
+    }
+
+    /// Declares the table of a SeaORM entity, like [`table`](Self::table).
+    pub fn entity(mut self, entity: impl EntityName) -> Self {
+        let schema = entity.schema_name().map(str::to_owned);
+        self.config.tables.push(Table { schema, name: entity.table_name().to_owned() });
+        self
+    }
+
+    /// Declares that the projection writes to a target that is seeded, shared with other writers, or not a table.
+    ///
+    /// Nothing then detects that the target already contains the result of the events, as after a rename without
+    /// [`renamed_from`](Self::renamed_from). A rebuild needs [`rebuild_with`](Self::rebuild_with). Any
+    /// [declared tables](Self::table) are still checked.
+    pub fn unmanaged_tables(mut self) -> Self {
+        self.config.has_unmanaged_tables = true;
+        self
+    }
+
+    /// Keeps only the order within each aggregate, so that a failure delays one aggregate instead of stopping the
+    /// projection. **The handlers must give the same result for any order between aggregates.**
+    ///
+    /// Without this, startup refuses a broker, a [`concurrency`](Self::concurrency) above 1, a second [log](Self::log),
+    /// and an inbox outside the database of the transport. After you remove the call, the projection needs a rebuild.
+    pub fn order_by_aggregate(mut self) -> Self {
+        self.config.orders_by_aggregate = true;
+        self
+    }
+
+    /// Makes a [rebuild](Self::rebuild) apply the events that were skipped or replaced for this projection in their
+    /// original form. Those repairs and all dismissals then no longer apply to later rebuilds either.
+    pub fn forget_repairs(mut self) -> Self {
+        self.config.forgets_repairs = true;
+        self
+    }
+
     /// Sets whether to catch up or rebuild although the logs lack events, for example after retention or a failover.
     /// Defaults to `false`. The projection then counts as caught up without them.
     pub fn accept_partial_history(mut self, accept: bool) -> Self {
@@ -244,25 +326,20 @@ impl ConsumerBuilder<Projection> {
     /// Clears the projection and applies its logs again, with this builder's handlers. Its tables are incomplete
     /// meanwhile, so prefer a new name and new tables if reads must continue.
     ///
-    /// One transaction waits for running deliveries, clears the inbox and calls `reset`, which must delete what the
-    /// handlers wrote. On PostgreSQL it sets `row_security = off`, so that a policy causes an error instead of hiding
-    /// rows. Events that an operator has skipped or replaced for this projection are applied in their original form.
+    /// One transaction waits for running deliveries, and clears the inbox and the [declared tables](Self::table). It
+    /// refuses if a foreign key would change another table. On PostgreSQL it sets `row_security = off`, so that a
+    /// policy causes an error instead of hiding rows. Events that an operator has skipped or replaced for this
+    /// projection are skipped or replaced again, unless you call [`forget_repairs`](Self::forget_repairs).
     ///
-    /// Running instances stand by and stay ready. The call returns once the logs are read. The instances then retry any
-    /// parked events, apply the live ones and report that the projection has [caught up](Projection::is_caught_up).
-    /// The result lists the events of erased aggregates that a handler has rejected, except those that are still parked.
+    /// Running instances stand by and stay ready. The call returns once the logs are read. The instances then apply the
+    /// live events and report that the projection has [caught up](Projection::is_caught_up).
     ///
     /// ```
     /// use outbox_runtime::{consumer::RebuildError, prelude::*};
-    /// use sea_orm::ConnectionTrait as _;
     ///
     /// async fn rebuild(totals: ProjectionBuilder) -> Result<(), RebuildError> {
-    ///     let reset = async |tx: &Tx| {
-    ///         tx.execute_unprepared("DELETE FROM totals").await?;
-    ///         Ok(())
-    ///     };
-    ///     let omitted = totals.rebuild(reset).await?;
-    ///     println!("omitted {} events of erased aggregates", omitted.len());
+    ///     let report = totals.rebuild().await?;
+    ///     println!("skipped {:?} and replaced {:?} again", report.skipped, report.replaced);
     ///     Ok(())
     /// }
     /// ```
@@ -273,8 +350,36 @@ impl ConsumerBuilder<Projection> {
     ///
     /// # Errors
     ///
-    /// Fails before it clears anything if the logs lack events that the projection needs. See [`RebuildError`].
-    pub async fn rebuild<R>(self, reset: R) -> Result<Vec<Omission>, RebuildError>
+    /// Fails before it clears anything if the logs lack events that the projection needs. Returns
+    /// [`RebuildError::Stopped`] if an event cannot be applied.
+    pub async fn rebuild(self) -> Result<RebuildReport, RebuildError> {
+        let tables = self.tables_to_reset()?;
+        self.rebuild_with(async move |tx: &Tx| rebuild::clear_tables(tx, &tables).await).await
+    }
+
+    pub(crate) fn tables_to_reset(&self) -> Result<Vec<Table>, RebuildError> {
+        if self.config.has_unmanaged_tables { Err(RebuildError::NoReset) } else { Ok(self.config.tables.clone()) }
+    }
+
+    /// Like [`rebuild`](Self::rebuild), but calls `reset` to undo everything that the handlers have written.
+    ///
+    /// ```
+    /// use outbox_runtime::{consumer::{RebuildError, RebuildReport}, prelude::*};
+    /// use sea_orm::ConnectionTrait as _;
+    ///
+    /// async fn rebuild(stock: ProjectionBuilder) -> Result<RebuildReport, RebuildError> {
+    ///     let reset = async |tx: &Tx| {
+    ///         tx.execute_unprepared("UPDATE products SET sold = 0").await?;
+    ///         Ok(())
+    ///     };
+    ///     stock.rebuild_with(reset).await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails like `rebuild`, and with [`RebuildError::Reset`] if `reset` fails or leaves rows in a declared table.
+    pub async fn rebuild_with<R>(self, reset: R) -> Result<RebuildReport, RebuildError>
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
     {
@@ -433,7 +538,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Adds the database of an outbox from which to read earlier events. Call this for each shard or service whose
     /// events the source delivers. The database transport adds its own.
     ///
-    /// Logs are only read, and are merged by time. `db` must be the primary, because a replica may lack published
+    /// These logs are only read, and are merged by time. `db` must be the primary, because a replica may lack published
     /// events. A projection without a log reads what its broker retains, never counts as caught up and cannot be rebuilt.
     #[doc(alias("backfill", "catch up"))]
     pub fn log(mut self, db: DatabaseConnection) -> Self {
@@ -493,6 +598,9 @@ impl<K: 'static> ConsumerBuilder<K> {
 
     /// Sets how a failed event is retried before it is quarantined. Defaults to 8 attempts, with delays from 1 second
     /// to 5 minutes.
+    ///
+    /// A [`Projection`] that stops at a failure has no limit on attempts. It waits at most 30 seconds between them, or
+    /// the minimum delay if that is longer.
     pub fn retries(mut self, retries: RetryPolicy) -> Self {
         self.config.retries = retries;
         self
@@ -532,8 +640,8 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Sets the maximum number of deliveries or batches processed concurrently. Events of one aggregate run
     /// sequentially. Defaults to 16 and must not exceed 65,536; 0 is treated as 1.
     ///
-    /// A [`Projection`] defaults to 1. With more, all of its instances are active, and it gives up the order between
-    /// aggregates, also in a catch-up.
+    /// A [`Projection`] defaults to 1. More requires [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate), and
+    /// makes all of its instances active.
     ///
     /// Each transaction uses one pooled connection. The consumers that share a pool leave one connection free, and each
     /// has one for itself if the pool is large enough. They also leave up to three for consumers that start later. A
@@ -870,6 +978,15 @@ impl<K: 'static> ConsumerBuilder<K> {
             let problem = "a projection cannot have `effects`, `saga`, `order`, `start_from` or `join_mid_stream`";
             return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
         }
+        if config.is_projection && config.tables.is_empty() && !config.has_unmanaged_tables {
+            let problem = "the projection declares no tables; call `entity` or `table` for each table that it writes";
+            return Err(ConsumerError::InvalidConfig(format!(
+                "{problem}, or `unmanaged_tables` if they are seeded or shared"
+            )));
+        }
+        if config.keeps_feed_order() && !config.is_serial() {
+            return Err(ConsumerError::lacks_feed_order("a `concurrency` above 1"));
+        }
         if config.handler_timeout.is_zero() {
             return Err(ConsumerError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
         }
@@ -897,6 +1014,7 @@ impl<K: 'static> ConsumerBuilder<K> {
             return Err(ConsumerError::InvalidConfig(format!("`{name}` has a handler; remove `drop_event_type`")));
         }
         config.event_types.extend(types);
+        config.has_unlisted_types = handlers.has_unlisted_types;
         config.aggregates = config.resolve_aggregates();
         steps.iter().try_for_each(|step| step.upcaster().map(drop))?;
         let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));
@@ -916,6 +1034,7 @@ impl<K: 'static> ConsumerBuilder<K> {
             schemas,
             store,
             turn,
+            last_failed: Mutex::default(),
             suspects,
             is_withdrawn,
             sagas,

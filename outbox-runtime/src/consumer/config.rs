@@ -11,7 +11,7 @@ use crate::{
     backoff::RetryPolicy,
     event::{ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, FOREIGN_PRODUCER, emitters},
     saga::Saga,
-    store::inbox::record::Record,
+    store::inbox::{record::Record, tables::Table},
     transport::StartFrom,
 };
 
@@ -26,6 +26,10 @@ pub(super) type BatchKeyFn = Arc<dyn Fn(&EventContext) -> Option<String> + Send 
 #[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub(super) struct Config {
     pub(super) is_projection: bool,
+    pub(super) orders_by_aggregate: bool,
+    pub(super) tables: Vec<Table>,
+    pub(super) has_unmanaged_tables: bool,
+    pub(super) forgets_repairs: bool,
     /// Whether the consumer uses the database and transport of a service.
     pub(super) is_in_service: bool,
     /// The current name of a renamed consumer.
@@ -34,6 +38,8 @@ pub(super) struct Config {
     pub(super) lease: Duration,
     /// The types of all handlers, effects and sagas. Set at startup.
     pub(super) event_types: BTreeSet<&'static str>,
+    /// Whether a manual `EventSet` lists no types, so that it may accept any event. Set at startup.
+    pub(super) has_unlisted_types: bool,
     pub(super) dropped_types: BTreeSet<String>,
     /// The sequence names that this release reads, or `None` for all. Completed at startup.
     pub(super) aggregates: Option<BTreeSet<String>>,
@@ -72,6 +78,11 @@ impl Config {
     /// Returns whether one instance applies all events, in the order in which it receives them.
     pub(super) fn is_serial(&self) -> bool {
         self.is_projection && self.max_concurrency() == 1
+    }
+
+    /// Returns whether a failure stops all later events, so that the tables reflect a prefix of the feed.
+    pub(super) fn keeps_feed_order(&self) -> bool {
+        self.is_projection && !self.orders_by_aggregate
     }
 
     pub(super) fn joins_mid_stream(&self, record: &Record) -> bool {
@@ -135,11 +146,16 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             is_projection: false,
+            orders_by_aggregate: false,
+            tables: Vec::new(),
+            has_unmanaged_tables: false,
+            forgets_repairs: false,
             is_in_service: false,
             alias: None,
             logs: Vec::new(),
             lease: Duration::from_secs(10),
             event_types: BTreeSet::new(),
+            has_unlisted_types: false,
             dropped_types: BTreeSet::new(),
             aggregates: None,
             peers_connected: None,

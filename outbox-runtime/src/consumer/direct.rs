@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use super::{
+    error::ConsumerError,
     processor::Processor,
-    retry::{ProcessError, Retry},
+    retry::{ProcessError, Retry, with_retry},
     startup,
     types::{FailedAttempt, Failure, Halt, PriorAttempt, WorkItem},
 };
@@ -24,7 +25,11 @@ impl DirectConsumer {
     pub(crate) async fn initialize(&self) -> Result<(), Halt> {
         let instance = self.processor.instance();
         startup::check(instance).await?;
-        instance.begin_turn(&startup::register(instance).await?.record, false);
+        let record = startup::register(instance).await?.record;
+        if let Some(problem) = with_retry(instance, || startup::claim_tables(instance, &record)).await? {
+            return Err(Halt::Fatal(ConsumerError::InvalidConfig(problem)));
+        }
+        instance.begin_turn(&record, false);
         Ok(())
     }
 

@@ -41,6 +41,13 @@ pub enum ConsumerError {
 }
 
 impl ConsumerError {
+    pub(super) fn lacks_feed_order(cause: &str) -> Self {
+        Self::InvalidConfig(format!(
+            "a projection cannot keep the order between aggregates with {cause}; if its handlers do not need that \
+             order, call `order_by_aggregate`"
+        ))
+    }
+
     /// Consumers with one name share an inbox, so each event would reach the handlers of only one of them.
     pub(crate) fn repeated_name(name: &str) -> Self {
         Self::InvalidConfig(format!("consumer `{name}` was added twice; rename one, or combine their handlers"))

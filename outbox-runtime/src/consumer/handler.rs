@@ -232,6 +232,7 @@ pub(super) struct Handlers {
     external_steps: Vec<ExternalStep>,
     handler_types: Vec<&'static str>,
     effect_types: Vec<&'static str>,
+    pub(super) has_unlisted_types: bool,
     /// Copied from the configuration at startup.
     pub(super) skips_older_versions: bool,
 }
@@ -240,6 +241,7 @@ impl Handlers {
     pub(super) fn add<E: EventSet + Send + 'static>(&mut self, handler: impl Handler<E>) {
         E::required_upcasters(&mut self.external_steps);
         self.handler_types.extend(types_of::<E>());
+        self.has_unlisted_types |= types_of::<E>().is_empty();
         let handler = Arc::new(handler);
         self.on_event.push(prepare(move |event: E| -> HandlerCall {
             let handler = Arc::clone(&handler);
@@ -250,6 +252,7 @@ impl Handlers {
     pub(super) fn add_batch<E: EventSet + Send + 'static, H: BatchHandler<E>>(&mut self, handler: H) {
         E::required_upcasters(&mut self.external_steps);
         self.handler_types.extend(types_of::<E>());
+        self.has_unlisted_types |= types_of::<E>().is_empty();
         let handler = Arc::new(handler);
         let shared = Arc::clone(&handler);
         self.on_batch =
@@ -269,6 +272,7 @@ impl Handlers {
     {
         E::required_upcasters(&mut self.external_steps);
         self.effect_types.extend(types_of::<E>());
+        self.has_unlisted_types |= types_of::<E>().is_empty();
         let closure = Arc::new(closure);
         let prepare = prepare(move |event: E| -> EffectsCall {
             let closure = Arc::clone(&closure);

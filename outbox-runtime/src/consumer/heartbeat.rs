@@ -108,7 +108,7 @@ impl<'a> Heartbeat<'a> {
             ConsumerState::NotReady
         } else if status.paused {
             ConsumerState::Paused
-        } else if status.waiting {
+        } else if status.waiting || status.stopped_at.is_some() {
             ConsumerState::Waiting
         } else if status.standby {
             ConsumerState::Standby

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     db::{StoreError, Tx, default_options},
-    event::{Envelope, SKIPPED_EVENT, is_erasure},
+    event::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
     fault::{Mutation, is_mutated},
     store::inbox::{FastPath, Inbox, ParkReason, ParkState, ParkedEntry, batch::EventRange},
     telemetry::chain,
@@ -121,7 +121,7 @@ impl<'a> InboxTx<'a> {
     ) -> BoxFuture<'a, Result<Plan, AttemptError>> {
         self.turn = self.instance.turn_for(item.sequence_name());
         Box::pin(async move {
-            self.check_generation().await?;
+            self.check_generation(matches!(item, WorkItem::Parked(_))).await?;
             let plan = match item {
                 WorkItem::Delivery(event) => Box::pin(self.plan_delivery(event, prior.failed(), false)).await?,
                 WorkItem::Postponed(event) => Box::pin(self.plan_delivery(event, prior.failed(), true)).await?,
@@ -164,6 +164,9 @@ impl<'a> InboxTx<'a> {
                 }
                 store.parked.remove(tx, event_id).await?;
             }
+            if is_marker && is_new && instance.config.is_projection {
+                Box::pin(self.report_repeated_skip(&ready.event)).await?;
+            }
             // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
             // must not set one, because that would prevent rebuilds.
             let advances = sequence > ready.position
@@ -187,6 +190,23 @@ impl<'a> InboxTx<'a> {
         })
     }
 
+    /// Lets verifications report a skip that a rebuild has repeated, unless an operator has dismissed it.
+    async fn report_repeated_skip(self, marker: &Envelope) -> Result<(), DbErr> {
+        let event_id = marker.context.event_id;
+        if let Some(event_type) = marker.payload.get("event_type").and_then(|name| name.as_str())
+            && event_type != UNREADABLE_EVENT
+            && self.has_repair(event_id, "skip").await?
+            && !self.has_repair(event_id, "dismiss").await?
+        {
+            self.store.processed.mark_unhandled(self.tx, event_type, &[event_id]).await?;
+        }
+        Ok(())
+    }
+
+    async fn has_repair(self, event_id: Uuid, kind: &str) -> Result<bool, DbErr> {
+        self.store.repeats.contains(self.tx, event_id, kind, self.turn.repairs_since).await
+    }
+
     /// Records that an event of an erased aggregate is omitted. Without a `rejection`, only its effects are.
     pub(super) fn omit(
         self,
@@ -198,7 +218,9 @@ impl<'a> InboxTx<'a> {
                 self.record_attempt(ready, failure).await?;
             }
             let (consumer, event_id) = (&*self.instance.name, ready.event.context.event_id);
-            if rejection.and_then(classify) == Some(Rejection::IfRepeated) {
+            if rejection.and_then(classify) == Some(Rejection::IfRepeated)
+                && !self.has_repair(event_id, "dismiss").await?
+            {
                 // The error may have been transient, so an operator must run or dismiss the event.
                 self.store.processed.mark_unhandled(self.tx, &ready.event.event_type, &[event_id]).await?;
             }
@@ -233,13 +255,15 @@ impl<'a> InboxTx<'a> {
     }
 
     /// Keeps a projection from being reset or taken over until the transaction ends, and fails if it has been.
-    async fn check_generation(self) -> Result<(), AttemptError> {
+    /// Only a retry may proceed while the projection has stopped.
+    async fn check_generation(self, is_retry: bool) -> Result<(), AttemptError> {
         if !self.instance.config.is_projection {
             return Ok(());
         }
         self.tx.refuse_appends();
+        let may_overtake = is_retry || !self.instance.config.keeps_feed_order();
         match Box::pin(self.store.registry.share_generation(self.tx)).await? {
-            Some(generation) if generation == self.turn.generation => Ok(()),
+            Some(fence) if fence.generation == self.turn.generation && (may_overtake || !fence.has_failure) => Ok(()),
             Some(_) => Err(AttemptError::Halt(Halt::Superseded)),
             None => Err(AttemptError::Contended(CONTENDED_LOCK_DELAY)),
         }
@@ -274,7 +298,7 @@ impl<'a> InboxTx<'a> {
         }
         let (indexes, ranges): (Vec<usize>, Vec<EventRange>) = ranges.into_values().unzip();
         Box::pin(async move {
-            self.check_generation().await?;
+            self.check_generation(false).await?;
             if !self.store.positions.has_fast_path() {
                 self.check_server().await?;
             }
@@ -426,6 +450,7 @@ impl<'a> InboxTx<'a> {
 
     /// Adds a failure to the event's history.
     async fn record_attempt(self, ready: &ReadyEvent, failure: &Failure) -> Result<(), DbErr> {
+        *self.instance.last_failed() = Some((ready.event.context.event_id, failure.needs_upgrade()));
         if failure.needs_upgrade() {
             return Ok(());
         }

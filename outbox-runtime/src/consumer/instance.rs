@@ -8,6 +8,7 @@ use std::{
 use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use super::{
     config::Config, memory::MemoryBudget, saga::SagaRunner, status::StatusReporter, suspects::Suspects, types::Halt,
@@ -29,6 +30,8 @@ pub(super) struct Turn {
     pub(super) start: Option<DateTime<Utc>>,
     pub(super) joins_mid_stream: bool,
     pub(super) is_catch_up: bool,
+    /// See [`Record::repairs_since`].
+    pub(super) repairs_since: DateTime<Utc>,
     /// Whether the consumer has omitted earlier events of the aggregate. Set by [`Instance::turn_for`].
     pub(super) was_omitted: bool,
     /// The only server on which deliveries may commit, if they come from a database.
@@ -63,6 +66,8 @@ pub(super) struct Instance {
     pub(super) schemas: OnceLock<Option<Arc<Schemas>>>,
     pub(super) store: Inbox,
     pub(super) turn: Mutex<(Turn, Record)>,
+    /// The latest event that this instance could not apply, and whether it needs a newer release for that.
+    pub(super) last_failed: Mutex<Option<(Uuid, bool)>>,
     pub(super) suspects: Mutex<Suspects>,
     /// Whether the loop has given up its share of the events, so that the lease must not be renewed.
     pub(super) is_withdrawn: AtomicBool,
@@ -75,6 +80,10 @@ pub(super) struct Instance {
 impl Instance {
     pub(super) fn suspects(&self) -> MutexGuard<'_, Suspects> {
         self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn last_failed(&self) -> MutexGuard<'_, Option<(Uuid, bool)>> {
+        self.last_failed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn turn(&self) -> Turn {
@@ -105,6 +114,7 @@ impl Instance {
             start: record.start.filter(|start| *start > BEGINNING),
             joins_mid_stream: self.config.joins_mid_stream(record),
             is_catch_up: record.stage == Stage::Reading,
+            repairs_since: record.repairs_since(),
             overlap_until: record.catch_up.finished_at,
         };
         *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = (turn, record.clone());

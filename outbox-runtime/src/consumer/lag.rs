@@ -5,8 +5,11 @@
 use std::{collections::BTreeMap, future::ready, ops::Range, time::Duration};
 
 use chrono::{DateTime, Utc};
-use futures_util::{FutureExt as _, future::BoxFuture};
-use tokio::time::{sleep, timeout};
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, OptionFuture},
+};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{reader::Reader, status::StatusReporter};
 use crate::{
@@ -15,7 +18,20 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(10);
+/// The interval of a projection that derives its progress from the measurements.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a message that has left the broker's queue gets to reach the consumer.
+const TRANSIT_TIME: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A measurement without partitions. It counts as passed when the instance has processed that many events and is idle.
+#[derive(Clone, Copy)]
+struct Estimate {
+    started_at: DateTime<Utc>,
+    /// The count of received events that includes the lag.
+    target: u64,
+    arrived_at: Instant,
+}
 
 pub(super) struct LagMonitor {
     status: StatusReporter,
@@ -24,73 +40,107 @@ pub(super) struct LagMonitor {
     drain: Drain,
     is_measuring: bool,
     interval: Duration,
+    /// Whether the source has ever offered a measurement.
+    can_measure: bool,
+    estimate: Option<Estimate>,
     /// Reading waits for one measurement, because it destroys the evidence of dropped messages.
     has_measured: bool,
 }
 
 impl LagMonitor {
-    /// A projection measures more often at first, to notice when it has caught up.
-    pub(super) fn new(status: StatusReporter, is_projection: bool) -> Self {
-        status.set_measured_lag(None);
-        let interval = if is_projection { INTERVAL / 64 } else { INTERVAL };
-        let drain = Drain::default();
-        Self { status, interval, drain, step: Box::pin(ready(None)), is_measuring: false, has_measured: false }
+    pub(super) fn new(status: StatusReporter, tracks_progress: bool) -> Self {
+        let interval = if tracks_progress { PROGRESS_INTERVAL } else { INTERVAL };
+        Self {
+            status,
+            interval,
+            drain: Drain::default(),
+            step: Box::pin(ready(None)),
+            is_measuring: false,
+            can_measure: false,
+            estimate: None,
+            has_measured: false,
+        }
     }
 
     /// Measures again before the next read.
     pub(super) fn restart(&mut self) {
-        *self = Self::new(self.status.clone(), false);
+        *self =
+            Self { interval: self.interval, can_measure: self.can_measure, ..Self::new(self.status.clone(), false) };
+    }
+
+    fn received(&self) -> u64 {
+        let status = self.status.current();
+        status.processed() + status.parked
+    }
+
+    /// Keeps the estimate that will be passed first.
+    fn update_estimate(&mut self, measured: &Measurement) {
+        let target = self.received().saturating_add(measured.events);
+        if measured.partitions.is_empty() && self.estimate.is_none_or(|earlier| target < earlier.target) {
+            self.estimate =
+                Some(Estimate { started_at: measured.started_at, target, arrived_at: Instant::now() + TRANSIT_TIME });
+        }
     }
 
     /// Connects, measures the lag, and returns the result of [`Reader::next`] if `can_read` is set. Cancel safe.
+    ///
+    /// `is_idle` tells whether every delivery so far has been processed.
     pub(super) async fn receive<S: Source>(
         &mut self,
         reader: &mut Reader<S>,
         can_read: bool,
+        is_idle: bool,
     ) -> Result<Option<Incoming>, SourceError> {
         reader.connect().await?;
         loop {
             let is_reading = can_read && self.has_measured;
+            let reached = self.estimate.filter(|estimate| is_idle && is_reading && estimate.target <= self.received());
             tokio::select! {
                 biased;
                 measured = &mut self.step => if let Some(measured) = measured {
+                    self.update_estimate(&measured);
                     self.status.set_drained_at(self.drain.update(measured));
                 },
                 received = reader.next(), if is_reading => return received,
+                Some(()) = OptionFuture::from(reached.map(|estimate| sleep_until(estimate.arrived_at))) => {
+                    self.status.set_idle_at(self.estimate.take().map(|estimate| estimate.started_at));
+                    continue;
+                }
             }
             self.has_measured |= self.is_measuring;
             self.is_measuring = !self.is_measuring;
             if self.is_measuring {
                 let started_at = self.status.clock();
-                self.step = Box::pin(measure(reader.lag(), started_at, self.status.clone()));
+                self.step = if let Some(request) = reader.lag() {
+                    self.can_measure = true;
+                    Box::pin(measure(request, started_at, self.status.clone()))
+                } else {
+                    self.status.set_lag(None);
+                    // For a source that never measures, an idle consumer is the only evidence.
+                    Box::pin(ready((!self.can_measure).then(|| Measurement { started_at, ..Measurement::default() })))
+                };
             } else {
                 self.step = Box::pin(sleep(self.interval).map(|()| None));
-                self.interval = INTERVAL.min(self.interval * 3 / 2);
             }
         }
     }
 }
 
-async fn measure(request: Option<LagFuture>, started_at: DateTime<Utc>, status: StatusReporter) -> Option<Measurement> {
-    let Some(request) = request else {
-        status.set_measured_lag(Some(0));
-        status.set_lag(None);
-        return None;
-    };
+async fn measure(request: LagFuture, started_at: DateTime<Utc>, status: StatusReporter) -> Option<Measurement> {
     let result = timeout(TIMEOUT, request).await.unwrap_or_else(|elapsed| Err(SourceError::unavailable(elapsed)));
     if let Err(error) = &result {
         // Reading reports an outage.
         tracing::debug!(consumer = status.consumer(), error = chain(error), "failed to measure the lag");
     }
-    status.set_measured_lag(result.as_ref().ok().map(|lag| lag.events));
     status.set_lag(result.as_ref().ok());
-    Some(Measurement { started_at, partitions: result.ok()?.partitions })
+    result.ok().map(|lag| Measurement { started_at, events: lag.events, partitions: lag.partitions })
 }
 
 #[derive(Default)]
 struct Measurement {
     /// The partitions' ends cover every message that was stored before this time on the database clock.
     started_at: DateTime<Utc>,
+    events: u64,
     partitions: BTreeMap<String, Range<u128>>,
 }
 
@@ -131,7 +181,7 @@ mod tests {
     fn update(drain: &mut Drain, second: i64, ranges: &[Range<u128>]) -> Option<i64> {
         let partitions = ranges.iter().enumerate().map(|(index, range)| (index.to_string(), range.clone())).collect();
         let started_at = DateTime::from_timestamp(second, 0)?;
-        drain.update(Measurement { started_at, partitions }).map(|time| time.timestamp())
+        drain.update(Measurement { events: 0, started_at, partitions }).map(|time| time.timestamp())
     }
 
     #[test]

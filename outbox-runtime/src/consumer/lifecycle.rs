@@ -7,8 +7,8 @@
 //! lost group resumes at the recorded time. A position would be exact, but would skip events in a recreated stream.
 
 use std::{
-    collections::BTreeSet,
     future::pending,
+    mem,
     pin::pin,
     sync::{
         Arc,
@@ -17,8 +17,9 @@ use std::{
     time::Duration,
 };
 
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::TimeDelta;
 use futures_util::future::{BoxFuture, OptionFuture, join, join_all, join3};
+use sea_orm::DatabaseConnection;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -31,10 +32,12 @@ use super::{
     instance::Instance,
     logs::Logs,
     processor::Processor,
+    progress::{self, Progress},
     reader::Reader,
     retry::{UNRESPONSIVE_AFTER, outage_backoff, try_with_retry},
-    runner::{warn_if_pool_is_small, work},
+    runner::{retry_parked, warn_if_pool_is_small, work},
     startup,
+    stop::{self, Upkeep},
     types::Halt,
 };
 use crate::{
@@ -45,8 +48,9 @@ use crate::{
             instances::ConsumerState,
             record::{BEGINNING, Record, Stage},
             registry::Entry,
+            stops::{self, Stop},
         },
-        outbox::history,
+        outbox::{history, subscriptions},
     },
     telemetry::{chain, quiet},
     transport::{ConsumerInfo, Source, StartFrom},
@@ -55,6 +59,10 @@ use crate::{
 /// How much of a broker's history a new projection reads besides its logs. This covers the difference between their
 /// clocks, and reveals an active producer whose log was not given.
 const OVERLAP: TimeDelta = TimeDelta::minutes(10);
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often a projection records its progress while it is processing events.
+const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 
 const NEEDS_START: &str = "older events exist and it has no start; set `start_from` or run \
     `outbox consumers start NAME --from START --reason TEXT`, or set `renamed_from` if it had another name";
@@ -70,11 +78,25 @@ pub(super) enum TurnError {
     Fatal(#[from] ConsumerError),
 }
 
+/// What an instance does in a turn.
+enum Role {
+    /// It waits for the record to change, or at most this long.
+    Wait(Duration),
+    /// It attempts the event at which the projection has stopped.
+    Retry(Record, Stop),
+    CatchUp(Record, Logs),
+    Live(Record),
+}
+
+impl Role {
+    const IDLE: Self = Self::Wait(Duration::MAX);
+}
+
 /// What follows a turn.
 enum Next {
     Turn,
-    /// The instance has nothing to do until the record changes.
-    Wait,
+    /// See [`Role::Wait`].
+    Wait(Duration),
     End,
 }
 
@@ -89,8 +111,9 @@ pub(super) async fn run<S: Source>(
 ) -> Result<(), ConsumerError> {
     let processor = Arc::new(processor);
     let instance = processor.instance();
+    let feed = source.database();
     let reader = Reader::new(source, instance.status.clone());
-    let mut running = pin!(with_deadlines(Box::pin(run_until_shutdown(&processor, reader))));
+    let mut running = pin!(with_deadlines(Box::pin(run_until_shutdown(&processor, reader, feed))));
     tokio::select! {
         result = &mut running => return result,
         _ = shutdown => instance.shutdown.cancel(),
@@ -98,12 +121,16 @@ pub(super) async fn run<S: Source>(
     running.await
 }
 
-async fn run_until_shutdown<S: Source>(processor: &Arc<Processor>, mut reader: Reader<S>) -> Result<(), ConsumerError> {
+async fn run_until_shutdown<S: Source>(
+    processor: &Arc<Processor>,
+    mut reader: Reader<S>,
+    feed: Option<DatabaseConnection>,
+) -> Result<(), ConsumerError> {
     let instance = processor.instance();
     let Instance { name, db, config, quota, sagas, status, .. } = instance;
     let limit = UNRESPONSIVE_AFTER.min(config.shutdown_timeout);
     let mut lifecycle = Lifecycle::new(processor);
-    let entry = match instance.finish_within(limit, lifecycle.start(S::IS_DATABASE)).await {
+    let entry = match instance.finish_within(limit, lifecycle.start(feed)).await {
         Some(Ok(entry)) if !instance.shutdown.is_cancelled() => entry,
         Some(Err(Halt::Fatal(error))) => return Err(error),
         _ => return Ok(()),
@@ -135,10 +162,19 @@ async fn run_until_shutdown<S: Source>(processor: &Arc<Processor>, mut reader: R
     result
 }
 
+/// The state that one turn leaves for the next.
+#[derive(Default)]
+struct TurnState {
+    owns_tables: bool,
+    upkeep: Upkeep,
+}
+
 pub(super) struct Lifecycle<'a> {
     processor: &'a Arc<Processor>,
     instance: &'a Instance,
     inbox_id: String,
+    /// The database of the source, if that is the database transport.
+    feed: Option<DatabaseConnection>,
     /// Whether the outbox of the consumer's service has published events that predate the consumer.
     has_older_events: bool,
     /// Whether the lease must be renewed.
@@ -148,16 +184,20 @@ pub(super) struct Lifecycle<'a> {
 impl<'a> Lifecycle<'a> {
     pub(super) fn new(processor: &'a Arc<Processor>) -> Self {
         let (instance, is_reader) = (processor.instance(), AtomicBool::new(false));
-        Self { processor, instance, inbox_id: String::new(), has_older_events: false, is_reader }
+        Self { processor, instance, inbox_id: String::new(), feed: None, has_older_events: false, is_reader }
     }
 
-    fn start(&mut self, reads_database: bool) -> BoxFuture<'_, Result<Entry, Halt>> {
+    fn start(&mut self, feed: Option<DatabaseConnection>) -> BoxFuture<'_, Result<Entry, Halt>> {
         Box::pin(async move {
             let (instance, has_effects) = (self.instance, self.processor.has_effects());
             self.inbox_id = startup::check(instance).await?;
-            if !reads_database && let Err(error) = copy::check_transport(true) {
+            if feed.is_none()
+                && let Err(error) = copy::check_transport(true)
+            {
                 return Err(Halt::Fatal(ConsumerError::InvalidConfig(error.to_string())));
             }
+            startup::check_order(instance, feed.as_ref()).await?;
+            self.feed = feed;
             let entry = startup::register(instance).await?;
             crashes::detect(instance).await?;
             heartbeat::register(instance).await?;
@@ -204,28 +244,38 @@ impl<'a> Lifecycle<'a> {
         Ok(is_reader)
     }
 
+    async fn release(&self, entry: &Entry) -> Result<(), StoreError> {
+        let Instance { db, store, .. } = self.instance;
+        if store.registry.is_reader(entry) {
+            store.registry.release(db).await?;
+        }
+        self.is_reader.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
     /// Returns the delays between two reads of the record.
     fn poll_delays(&self) -> Backoff {
-        Backoff::new(Duration::from_millis(20), Duration::from_secs(1).min(self.instance.config.lease / 3))
+        Backoff::new(MIN_POLL_INTERVAL, Duration::from_secs(1).min(self.instance.config.lease / 3))
     }
 
     async fn take_turns<S: Source>(&self, reader: &mut Reader<S>) -> Result<(), ConsumerError> {
         let Instance { db, config, status, .. } = self.instance;
         let (mut polls, mut retries, mut outage) = (self.poll_delays(), outage_backoff(), None);
+        let mut kept = TurnState::default();
         loop {
             let limit = UNRESPONSIVE_AFTER.min(config.shutdown_timeout);
-            let prepared = self.instance.finish_within(limit, Box::pin(quiet(self.prepare(reader)))).await;
-            let result = match prepared.transpose().map(Option::flatten) {
-                Ok(turn) => {
+            let prepared = self.instance.finish_within(limit, Box::pin(quiet(self.prepare(reader, &mut kept)))).await;
+            let result = match prepared.unwrap_or(Ok(Role::IDLE)) {
+                Ok(role) => {
                     drop(outage.take());
-                    Box::pin(self.take_turn(reader, turn)).await
+                    Box::pin(self.take_turn(reader, role)).await
                 }
                 Err(error) => Err(error),
             };
             let delay = match result {
                 Ok(Next::End) => return Ok(()),
                 Ok(Next::Turn) => Duration::ZERO,
-                Ok(Next::Wait) => polls.next(),
+                Ok(Next::Wait(limit)) => polls.next().min(limit),
                 Err(TurnError::Fatal(error)) => return Err(error),
                 Err(TurnError::Store(error)) if error.is_closed() => return Err(ConsumerError::Closed(error)),
                 Err(TurnError::Store(error)) => {
@@ -250,17 +300,29 @@ impl<'a> Lifecycle<'a> {
         self.instance.status.record_error(&error);
     }
 
-    /// Subscribes, and returns the record to act on, with the logs if it is a catch-up. Returns `None` if this instance
-    /// has nothing to do.
-    async fn prepare<S: Source>(&self, reader: &mut Reader<S>) -> Result<Option<(Record, Logs)>, TurnError> {
+    /// Subscribes, and decides what this instance does next.
+    async fn prepare<S: Source>(&self, reader: &mut Reader<S>, kept: &mut TurnState) -> Result<Role, TurnError> {
         let Instance { db, config, store, status, .. } = self.instance;
         let mut entry = store.registry.load(db).await?;
-        if config.is_serial() && !self.claim(&mut entry).await? {
-            status.set_state(ConsumerState::Standby, &entry);
-            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
-            return Ok(None);
+        kept.owns_tables = kept.owns_tables || Box::pin(self.claim_tables(reader, &mut entry)).await?;
+        if !kept.owns_tables {
+            return Ok(Role::IDLE);
         }
-        let Some(mut entry) = Box::pin(self.subscribe(reader, entry)).await? else { return Ok(None) };
+        let stop = if config.keeps_feed_order() { stops::first_failure(db, &entry.name).await? } else { None };
+        status.set_stopped_at(stop.as_ref().map(|stop| stop.event_id));
+        if let Some(stop) = stop {
+            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
+            return Ok(Box::pin(self.prepare_retry(entry, stop, &mut kept.upkeep)).await?);
+        }
+        let was_active = store.registry.is_reader(&entry) && !status.current().standby;
+        if config.is_serial() && !self.claim(&mut entry).await? {
+            Box::pin(self.stand_by(reader, &entry)).await;
+            return Ok(Role::IDLE);
+        }
+        if config.is_projection && !was_active {
+            entry = startup::activate(self.instance, entry).await?;
+        }
+        let Some(mut entry) = Box::pin(self.subscribe(reader, entry)).await? else { return Ok(Role::IDLE) };
         let is_reader = entry.record.stage == Stage::Reading && self.claim(&mut entry).await?;
         let mut logs = Logs::default();
         let state = match entry.record.stage {
@@ -270,10 +332,14 @@ impl<'a> Lifecycle<'a> {
                 logs = Box::pin(Logs::open(&config.logs, reader.log().as_ref())).await?;
                 if self.plan(&logs, &mut entry).await? { ConsumerState::CatchingUp } else { ConsumerState::Waiting }
             }
-            Stage::Finishing | Stage::Live => {
-                if !config.is_serial() && store.registry.is_reader(&entry) {
-                    store.registry.release(db).await?;
-                    self.is_reader.store(false, Ordering::Relaxed);
+            Stage::Live => {
+                if !config.is_serial() {
+                    self.release(&entry).await?;
+                }
+                if let Some(log) = reader.log() {
+                    // A later protection belongs to a rebuild that is about to reset the projection.
+                    let until = entry.record.catch_up.finished_at.filter(|_| config.is_projection);
+                    subscriptions::unprotect_log(&log, &entry.name, until).await?;
                 }
                 ConsumerState::Running
             }
@@ -284,7 +350,77 @@ impl<'a> Lifecycle<'a> {
             store.parked.reschedule_on_startup(db, config.joins_mid_stream(&entry.record)).await?;
         }
         status.set_state(state, &entry);
-        Ok(has_work.then_some((entry.record, logs)))
+        Ok(match state {
+            ConsumerState::Running => Role::Live(entry.record),
+            ConsumerState::CatchingUp => Role::CatchUp(entry.record, logs),
+            _ => Role::IDLE,
+        })
+    }
+
+    /// Returns whether the declared tables are the projection's own. Otherwise it subscribes, but takes no events.
+    async fn claim_tables<S: Source>(&self, reader: &mut Reader<S>, entry: &mut Entry) -> Result<bool, TurnError> {
+        let Instance { db, store, status, shutdown, .. } = self.instance;
+        let conflict = startup::claim_tables(self.instance, &entry.record).await?;
+        if conflict != entry.record.table_conflict {
+            *entry = store.registry.update(db, &|entry| entry.record.table_conflict.clone_from(&conflict)).await?;
+        }
+        if conflict.is_some() {
+            if !status.current().source_connected {
+                reader.prepare(self.describe(&entry.record), false).await;
+                shutdown.run_until_cancelled(reader.connect()).await.transpose().map_err(ConsumerError::Source)?;
+            }
+            let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
+            status.set_state(ConsumerState::Waiting, entry);
+        }
+        Ok(conflict.is_none())
+    }
+
+    async fn stand_by<S: Source>(&self, reader: &mut Reader<S>, entry: &Entry) {
+        let record = &entry.record;
+        // A service takes standing by as proof of a subscription, and begins its cleanup.
+        if self.feed.is_none() || record.subscription.is_some() {
+            self.instance.status.set_state(ConsumerState::Standby, entry);
+        }
+        let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
+        // The active instance may be an older release that cannot do this.
+        if record.stage == Stage::Live
+            && record.orders_by_aggregate
+            && !progress::unsearched_types(self.instance, record).is_empty()
+        {
+            let search = async {
+                progress::find_missed(
+                    self.instance,
+                    &Logs::open(&self.instance.config.logs, self.feed.as_ref()).await?,
+                    record,
+                )
+                .await
+            };
+            let _ = search.await.inspect_err(|error| self.report(error));
+        }
+    }
+
+    /// Claims the lease of a stopped projection if this instance may attempt the event now, and releases it otherwise.
+    async fn prepare_retry(&self, mut entry: Entry, stop: Stop, upkeep: &mut Upkeep) -> Result<Role, StoreError> {
+        let Instance { db, store, status, .. } = self.instance;
+        status.set_state(ConsumerState::Standby, &entry);
+        if let Some(log) = &self.feed
+            && let Err(error) = upkeep.run(self.instance, log, &stop).await
+        {
+            self.report(&error);
+        }
+        let delay = stop::next_attempt(self.instance, &stop).filter(|_| !entry.is_paused).unwrap_or(Duration::MAX);
+        if !delay.is_zero() || store.registry.is_reader(&entry) {
+            // Without a backoff, other instances would never find the lease free.
+            self.release(&entry).await?;
+            return Ok(Role::Wait(delay.max(MIN_POLL_INTERVAL)));
+        }
+        if !self.claim(&mut entry).await? {
+            return Ok(Role::IDLE);
+        }
+        if stop.due_in != Some(Duration::ZERO) {
+            store.parked.reschedule_failed(db).await?;
+        }
+        Ok(Role::Retry(entry.record, stop))
     }
 
     /// Describes the consumer to its source.
@@ -356,7 +492,7 @@ impl<'a> Lifecycle<'a> {
                     record.join_mid_stream();
                 }
             } else {
-                let since = missed_since.filter(|_| matches!(record.stage, Stage::Finishing | Stage::Live));
+                let since = missed_since.filter(|_| record.stage == Stage::Live);
                 record.begin_catch_up(logs.ids());
                 record.catch_up.since = since;
                 record.catch_up.is_repeated = !is_first;
@@ -373,9 +509,12 @@ impl<'a> Lifecycle<'a> {
         Box::pin(async move {
             let (registry, before) = (&self.instance.store.registry, entry.record.clone());
             let mut planned = before.clone();
+            if let Some(log) = logs.feed() {
+                subscriptions::protect_log(log, &entry.name, false).await?;
+            }
             logs.check(&mut planned).await?;
             if planned.waiting.is_none() {
-                logs.measure(&mut planned).await?;
+                logs.measure(&mut planned, entry.now).await?;
             }
             if planned != before {
                 let store = |entry: &mut Entry| {
@@ -389,15 +528,17 @@ impl<'a> Lifecycle<'a> {
         })
     }
 
-    async fn take_turn<S: Source>(
-        &self,
-        reader: &mut Reader<S>,
-        turn: Option<(Record, Logs)>,
-    ) -> Result<Next, TurnError> {
-        let Some((record, logs)) = turn else { return Ok(Next::Wait) };
-        if record.stage == Stage::Reading {
-            return self.catch_up(&logs, &record).await.map(|()| Next::Turn);
-        }
+    async fn take_turn<S: Source>(&self, reader: &mut Reader<S>, role: Role) -> Result<Next, TurnError> {
+        let record = match role {
+            Role::Wait(limit) => return Ok(Next::Wait(limit)),
+            Role::Retry(record, stop) => {
+                self.instance.begin_turn(&record, true);
+                retry_parked(self.processor, stop.ordering_key).await?;
+                return Ok(Next::Turn);
+            }
+            Role::CatchUp(record, logs) => return self.catch_up(&logs, &record).await.map(|()| Next::Turn),
+            Role::Live(record) => record,
+        };
         if reader.follow_server(record.server) {
             let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
             return Ok(Next::Turn);
@@ -444,29 +585,30 @@ impl<'a> Lifecycle<'a> {
         working.await.map(|()| Some(output))
     }
 
-    /// Keeps the progress of a live projection up to date, until a rebuild or a takeover ends the turn.
-    async fn watch(&self, turn: &Record, log: Option<&sea_orm::DatabaseConnection>) {
+    /// Keeps the progress of a live projection up to date, until a new generation ends the turn.
+    async fn watch(&self, turn: &Record, log: Option<&DatabaseConnection>) {
         let Instance { db, config, store, status, .. } = self.instance;
-        let (mut delays, mut logs, mut checked) = (self.poll_delays(), None, BTreeSet::new());
-        let mut drained_at = None;
+        let mut delays = self.poll_delays();
+        let mut progress = None;
+        let mut processed = status.current().processed();
         loop {
-            let processed = status.current().processed();
-            sleep(delays.next()).await;
-            // A busy projection always lags, so allow what it processes within a few seconds.
-            let max_lag = config.read_ahead() as u64 + 5 * (status.current().processed() - processed);
+            let is_busy = mem::replace(&mut processed, status.current().processed()) != processed;
+            sleep(if is_busy { delays.next().min(BUSY_INTERVAL) } else { delays.next() }).await;
             let step = async {
-                let entry = store.registry.load(db).await?;
+                let mut entry = store.registry.load(db).await?;
                 if !entry.record.is_same_turn(turn) {
                     return Ok(false);
                 }
                 status.set_state(ConsumerState::Running, &entry);
-                let logs = match &mut logs {
-                    Some(logs) => logs,
-                    unopened => unopened.insert(Logs::open(&config.logs, log).await?),
+                let progress = match &mut progress {
+                    Some(progress) => progress,
+                    unopened => {
+                        unopened.insert(Progress::new(self.instance, Logs::open(&config.logs, log).await?, turn))
+                    }
                 };
-                let is_current = status.measured_lag().is_some_and(|lag| lag <= max_lag);
-                drained_at = drained_at.or(Some(entry.now)).filter(|_| is_current);
-                self.assess(logs, &entry, drained_at, &mut checked).await.map(|()| true)
+                progress.update(&mut entry).await?;
+                status.set_state(ConsumerState::Running, &entry);
+                Ok(true)
             };
             match Box::pin(step).await {
                 Ok(true) => {}
@@ -474,54 +616,5 @@ impl<'a> Lifecycle<'a> {
                 Err(error) => self.report(&error),
             }
         }
-    }
-
-    /// Records whether a projection has caught up, or lacks events. `drained_at` is when its lag became small, and
-    /// `checked` has the producers known to have a log.
-    async fn assess(
-        &self,
-        logs: &Logs,
-        entry: &Entry,
-        drained_at: Option<DateTime<Utc>>,
-        checked: &mut BTreeSet<String>,
-    ) -> Result<(), StoreError> {
-        let Instance { db, store, status, .. } = self.instance;
-        let mut record = entry.record.clone();
-        if logs.is_empty() {
-            return Ok(());
-        }
-        // An older release may lack the log of a type that it does not handle.
-        let (added, others): (BTreeSet<_>, _) =
-            record.added_types.iter().cloned().partition(|name| self.instance.config.knows_event_type(name));
-        if !added.is_empty() || logs.ids().any(|id| !record.catch_up.logs.contains_key(&id)) {
-            logs.find_missed(&added, &mut record).await?;
-            record.added_types = others;
-            record.catch_up.logs.extend(logs.ids().map(|id| (id, None)));
-        }
-        for id in status.producers() {
-            if record.unknown.is_some() || record.accepts_partial_history || checked.contains(&id) {
-                continue;
-            }
-            if record.catch_up.logs.contains_key(&id) || logs.has_producer(&id, entry.now).await? {
-                checked.insert(id);
-            } else {
-                record.unknown = Some(format!("it has no log of producer `{id}`; pass that to `log` and rebuild it"));
-            }
-        }
-        if record.stage == Stage::Finishing
-            && let Some(drained_at) = drained_at
-            && !store.parked.has_any_before(db, drained_at).await?
-        {
-            record.stage = Stage::Live;
-        }
-        if record != entry.record {
-            let change = |stored: &mut Entry| {
-                if stored.record == entry.record {
-                    stored.record = record.clone();
-                }
-            };
-            status.set_state(ConsumerState::Running, &store.registry.update(db, &change).await?);
-        }
-        Ok(())
     }
 }

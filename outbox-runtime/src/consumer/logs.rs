@@ -14,6 +14,7 @@ use crate::{
         outbox::{
             history::{self, Range},
             producer,
+            segments::{self, Segment},
         },
         stats::database,
     },
@@ -22,9 +23,13 @@ use crate::{
 /// How far a producer's clock, by which a start selects events, may be ahead of its log's.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(1);
 
-/// Logs by their producer ID.
 #[derive(Debug, Default)]
-pub(super) struct Logs(BTreeMap<String, DatabaseConnection>);
+pub(super) struct Logs {
+    /// By producer ID.
+    all: BTreeMap<String, DatabaseConnection>,
+    /// The log of the database transport.
+    feed: Option<DatabaseConnection>,
+}
 
 impl Logs {
     /// Identifies the logs in `given`, and adds that of the database transport unless it is among them.
@@ -47,41 +52,48 @@ impl Logs {
         if let Some(db) = transport {
             logs.insert(producer::id(db).await?, db.clone());
         }
-        Ok(Self(logs))
+        Ok(Self { all: logs, feed: transport.cloned() })
+    }
+
+    pub(super) fn feed(&self) -> Option<&DatabaseConnection> {
+        self.feed.as_ref()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.all.is_empty()
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = String> {
-        self.0.keys().cloned()
+        self.all.keys().cloned()
     }
 
     pub(super) fn by_id(&self) -> &BTreeMap<String, DatabaseConnection> {
-        &self.0
+        &self.all
     }
 
     /// Sets `record.waiting` if the rest of the catch-up would lack events that it needs, and clears it otherwise.
     pub(super) async fn check(&self, record: &mut Record) -> Result<(), StoreError> {
-        let missing = record.catch_up.logs.keys().find(|id| !self.0.contains_key(*id));
+        let missing = record.catch_up.logs.keys().find(|id| !self.all.contains_key(*id));
         record.waiting = missing.map(|id| format!("the log of producer `{id}` is missing; pass it to `log`"));
         if record.waiting.is_some() || record.catch_up.is_covered {
             return Ok(());
         }
         let start = record.start.max(record.catch_up.since).unwrap_or(BEGINNING);
-        for (id, db) in &self.0 {
-            let range = record.catch_up.logs.get(id).copied().flatten();
-            if range.is_some_and(|range| range.after.timestamp > range.until.max(start)) {
-                continue;
-            }
-            let expired = history::expired(db, range.map_or(start, |range| range.after.timestamp.max(start))).await?;
+        for (id, db) in &self.all {
+            let unread = record.catch_up.logs.get(id).and_then(Option::as_deref);
+            let has_begun = unread.is_some();
+            let since = match unread {
+                Some([]) => continue,
+                Some([Segment::Time(range)]) => range.after.timestamp.max(start),
+                _ => start,
+            };
+            let expired = history::expired(db, since).await?;
             // A manual `EventSet` may list no types.
             let is_needed = |name: &str| record.handles(name) || record.event_types.is_empty();
             if let Some(name) = expired.keys().find(|name| is_needed(name) && !record.accepts_partial_history) {
                 let remedy = if record.is_projection {
                     "set `accept_partial_history` to continue without them"
-                } else if record.catch_up.is_repeated || range.is_some() {
+                } else if record.catch_up.is_repeated || has_begun {
                     "set `join_mid_stream` to continue without them"
                 } else {
                     "choose a later start, or set `join_mid_stream` to continue without them"
@@ -96,11 +108,17 @@ impl Logs {
 
     /// Fixes the end of each log that the catch-up has not begun to read. The subscription must exist, so that it
     /// receives every event that commits later.
-    pub(super) async fn measure(&self, record: &mut Record) -> Result<(), StoreError> {
+    pub(super) async fn measure(&self, record: &mut Record, now: DateTime<Utc>) -> Result<(), StoreError> {
         let from = (record.start.max(record.catch_up.since).unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
-        for (id, db) in &self.0 {
+        for (id, db) in &self.all {
             if let unread @ None = record.catch_up.logs.entry(id.clone()).or_default() {
-                record.catch_up.total += unread.insert(Range::since(db, from).await?).count(db).await?;
+                if self.feed.is_some() && self.all.len() == 1 {
+                    let segments = unread.insert(segments::since(db, from).await?);
+                    record.catch_up.total = segments.iter().map(Segment::size).sum::<Option<u64>>().unwrap_or(0);
+                } else {
+                    *unread = Some(vec![Segment::Time(Range::since(db, from).await?)]);
+                    record.catch_up.measured_at.get_or_insert(now);
+                }
             }
         }
         Ok(())
@@ -108,7 +126,7 @@ impl Logs {
 
     /// Records the earlier events of a type or log that a projection has gained since its catch-up began.
     pub(super) async fn find_missed(&self, added: &BTreeSet<String>, record: &mut Record) -> Result<(), StoreError> {
-        for (id, db) in &self.0 {
+        for (id, db) in &self.all {
             let read_at = record.catch_up.finished_at.unwrap_or(record.created_at);
             if !record.catch_up.logs.contains_key(id) && history::exists(db, "producer_id", id, read_at).await? {
                 record.needs_rebuild.insert(id.clone(), format!("it has not read the earlier events of `{id}`"));
@@ -130,8 +148,8 @@ impl Logs {
 
     /// Returns whether a log has this producer ID, or events of a sequence that has kept it after a move.
     pub(super) async fn has_producer(&self, id: &str, now: DateTime<Utc>) -> Result<bool, StoreError> {
-        let mut is_found = self.0.contains_key(id);
-        for db in self.0.values() {
+        let mut is_found = self.all.contains_key(id);
+        for db in self.all.values() {
             is_found = is_found || history::exists(db, "producer_id", id, now + MAX_CLOCK_SKEW).await?;
         }
         Ok(is_found)

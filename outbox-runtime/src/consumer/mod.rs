@@ -24,7 +24,9 @@
 // | `scheduler`, `permits`, `throttle`, `poller`, `reader`, `share` | Which work runs next |
 // | `lag`, `heartbeat` | What an instance reports about itself |
 // | `runner` | The loop that processes one source |
-// | `startup`, `logs`, `catch_up`, `lifecycle` | Registering, and whether to wait, read the logs or run live |
+// | `startup`, `logs`, `history`, `catch_up` | Registering, and reading earlier events |
+// | `stop`, `progress` | Retrying the event at which a projection has stopped, and recording how far it has come |
+// | `lifecycle` | Whether to wait, read the logs or run live |
 // | `rebuild`, `direct`, `control`, `builder` | Entry points |
 
 mod batching;
@@ -43,6 +45,7 @@ mod expiry;
 mod gate;
 mod handler;
 mod heartbeat;
+mod history;
 mod inbox;
 mod instance;
 mod key;
@@ -54,6 +57,7 @@ mod ordering;
 mod permits;
 mod poller;
 mod processor;
+mod progress;
 mod reader;
 mod rebuild;
 mod retention;
@@ -65,6 +69,7 @@ mod settings;
 mod share;
 mod startup;
 mod status;
+mod stop;
 mod suspects;
 mod throttle;
 mod timeout;
@@ -79,7 +84,7 @@ pub use delivery::Delivery;
 pub use error::{ConsumerError, HandlerError, permanent, safe, unavailable, unavailable_for};
 pub use handler::{BatchHandler, Handled, Handler, Next};
 pub use key::{FromAggregateId, KeyError};
-pub use rebuild::{Omission, RebuildError};
+pub use rebuild::{Omission, RebuildError, RebuildReport};
 pub use settings::ConsumerSettings;
 pub use status::ConsumerStatus;
 #[cfg(feature = "testing")]

@@ -160,13 +160,11 @@ impl<'a> Retry<'a> {
         prior: &mut PriorAttempt,
         connection: Option<ConnectionPermit<'a>>,
     ) -> Result<(), ProcessError> {
-        let is_serial = self.instance.config.is_serial();
         // A fast retry after a timeout would multiply the limit.
         let is_timeout = matches!(&error, AttemptError::Failed(failed) if failed.failure.is_timeout());
         if is_transient
             && !is_timeout
-            // Parking would let later events overtake this one.
-            && let Some(delay) = self.next_conflict_delay().or_else(|| is_serial.then(|| self.outage_delays.next()))
+            && let Some(delay) = self.next_conflict_delay()
         {
             drop(connection);
             return Ok(self.instance.sleep(delay).await?);
@@ -277,7 +275,13 @@ pub(super) fn park_state_after(failure: &Failure, attempt: u32, age: Duration, c
         let (reason, attempts) = (ParkReason::Unavailable, attempt.saturating_sub(1));
         return ParkState { reason, attempts, retry_after, error: Some(failure.describe()) };
     }
-    let (reason, attempts, retry_after) = match config.retries.delay_after(attempt) {
+    let delay = if config.keeps_feed_order() {
+        // A quarantine would free no other event, and would need an operator even after the cause has ended.
+        Some(config.retries.bounded(config.retries.delay_forever(attempt).min(MAX_OUTAGE_DELAY)))
+    } else {
+        config.retries.delay_after(attempt)
+    };
+    let (reason, attempts, retry_after) = match delay {
         // The event is not at fault, so the attempt does not count.
         _ if failure.needs_upgrade() => {
             (ParkReason::NewerVersion, attempt.saturating_sub(1), Some(config.upgrade_retry_interval))

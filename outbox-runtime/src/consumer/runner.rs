@@ -62,6 +62,13 @@ struct JobContext {
     needs_poll: AtomicBool,
 }
 
+impl JobContext {
+    fn new(processor: &Arc<Processor>, slots: usize) -> Arc<Self> {
+        let throttle = Throttle::new(&processor.instance().config, slots);
+        Arc::new(Self { processor: Arc::clone(processor), throttle, needs_poll: false.into() })
+    }
+}
+
 /// The deliveries that have not started, and the state of their source.
 struct Intake<'a> {
     instance: &'a Instance,
@@ -158,12 +165,12 @@ pub(super) async fn work<S: Source>(
     let permits = Arc::new(Permits::new(config.max_concurrency()));
     // External calls use no connection.
     let slots = if processor.has_effects() { config.max_concurrency() } else { parallelism(instance) };
-    let (throttle, poll_wakeup) = (Throttle::new(config, slots), Notify::new());
-    let context = Arc::new(JobContext { processor: Arc::clone(processor), throttle, needs_poll: false.into() });
+    let context = JobContext::new(processor, slots);
+    let poll_wakeup = Notify::new();
     let poller = Poller::new(instance, &poll_wakeup, draining.clone());
-    let mut monitor = LagMonitor::new(status.clone(), config.is_projection);
     let scheduler = Scheduler::new(config.batch_key.clone(), config.is_serial());
     let is_feed = reader.subscription().is_some();
+    let mut monitor = LagMonitor::new(status.clone(), config.is_projection && !is_feed);
     let unhandled = Unhandled::new(processor, record.clone(), is_feed);
     let (expiry, is_expired) = (Expiry::new(Instant::now()), false);
     let mut intake = Intake { instance, unhandled, scheduler, is_open: true, is_feed, expiry, is_expired, fatal: None };
@@ -180,7 +187,7 @@ pub(super) async fn work<S: Source>(
             && !is_paused
             && !stop.is_cancelled()
             && intake.has_capacity(&permits)
-            && let Some(received) = monitor.receive(reader, true).now_or_never()
+            && let Some(received) = monitor.receive(reader, true, false).now_or_never()
         {
             intake.receive(received);
         }
@@ -208,6 +215,7 @@ pub(super) async fn work<S: Source>(
         let is_full = !intake.has_capacity(&permits);
         let can_read = is_reading && !is_paused && !is_full;
         share.set_saturated(!jobs.is_empty() && (is_full || permits.try_acquire().is_none()));
+        let is_idle = jobs.is_empty() && intake.scheduler.queued() == 0;
         let has_share = is_reading && share.is_held();
         tokio::select! {
             Some(result) = jobs.join_next() => match result.map_err(tokio::task::JoinError::try_into_panic) {
@@ -224,7 +232,7 @@ pub(super) async fn work<S: Source>(
                     intake.scheduler.push_due(keys);
                 }
             }
-            received = monitor.receive(reader, can_read), if has_share => intake.receive(received),
+            received = monitor.receive(reader, can_read, is_idle), if has_share => intake.receive(received),
             () = share.expired(), if has_share => {
                 // A measurement that is no longer polled could keep a connection.
                 monitor.restart();
@@ -243,6 +251,20 @@ pub(super) async fn work<S: Source>(
     }
     let _ = timeout(ABORT_TIMEOUT, jobs.shutdown()).await;
     intake.fatal.map_or(Ok(()), Err)
+}
+
+/// Attempts the due parked events of one aggregate, outside the loop. Returns whether any of them was resolved.
+pub(super) async fn retry_parked(processor: &Arc<Processor>, key: AggregateKey) -> Result<bool, ConsumerError> {
+    let instance = processor.instance();
+    let context = JobContext::new(processor, 1);
+    let Some(permit) = Arc::new(Permits::new(1)).try_acquire() else { return Ok(false) };
+    let permit = Arc::new(Mutex::new(permit));
+    let before = instance.status.current().processed();
+    let job = Box::pin(run_task(&context, &permit, key, Task::RetryParked));
+    match instance.finish_within(instance.config.shutdown_timeout, job).await {
+        Some(Err(Halt::Fatal(error))) => Err(error),
+        _ => Ok(instance.status.current().processed() > before),
+    }
 }
 
 /// Starts as many jobs as the limits allow. Returns when the next one can start, if it only waits for that time.
@@ -354,6 +376,11 @@ async fn run_task(
         if reach(FaultPoint::AfterApply).await.is_ok() {
             delivery.acknowledge(&instance.status).await;
         }
+        if instance.config.keeps_feed_order()
+            && matches!(outcome, Outcome::Parked { reason, .. } if reason.is_own_problem())
+        {
+            return Err(Halt::Superseded);
+        }
         if !outcome.has_more_due() {
             return Ok(is_postponed.then_some(key));
         }
@@ -361,9 +388,10 @@ async fn run_task(
     }
     let (item, started_at) = (WorkItem::Parked(key.clone()), Instant::now());
     // The aggregate's queued deliveries would fill the buffer if they waited for all parked events. A catch-up has no
-    // time slice, because its end would drop the deferred retry.
+    // time slice, because its end would drop the deferred retry. In the feed's order, later deliveries must wait.
+    let has_time_slice = !instance.turn().is_catch_up && !instance.config.keeps_feed_order();
     for _ in 0..2 * instance.config.read_ahead() {
-        let must_yield = started_at.elapsed() >= TIME_SLICE && !instance.turn().is_catch_up;
+        let must_yield = has_time_slice && started_at.elapsed() >= TIME_SLICE;
         if !mem::take(&mut is_admitted) && (must_yield || !context.throttle.try_start(Instant::now())) {
             break;
         }

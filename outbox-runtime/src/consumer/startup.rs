@@ -1,6 +1,9 @@
 //! Checks the database and registers the consumer.
 
+use std::collections::BTreeSet;
+
 use futures_util::future::BoxFuture;
+use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use super::{
@@ -10,13 +13,19 @@ use super::{
     retry::{try_with_retry, with_retry},
     types::Halt,
 };
-use crate::store::{
-    inbox::{
-        record::BEGINNING,
-        registry::{self, Entry},
+use crate::{
+    db::{ConnectionRef, StoreError},
+    store::{
+        inbox::{
+            record::{BEGINNING, Record, Stage},
+            registry::{self, Entry, Registry},
+            tables::{Conflict, Contents},
+        },
+        migrations::{Schema, check_inbox, check_outbox, pin_schemas},
+        outbox::producer,
+        stats::{database, doctor},
     },
-    migrations::{Schema, check_inbox, check_outbox, pin_schemas},
-    stats::{database, doctor},
+    telemetry::chain,
 };
 
 /// Checks the schema, settings and privileges. Returns the inbox ID.
@@ -30,6 +39,15 @@ pub(super) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Halt>> 
         with_retry(instance, || doctor::check_consumer_privileges(db)).await?;
         let journal = store.effects(Uuid::nil());
         with_retry(instance, || journal.get(db, "")).await?;
+        if !instance.config.tables.is_empty() {
+            let pool = ConnectionRef::pool(db);
+            try_with_retry(instance, || store.tables.check(&pool, &instance.config.tables)).await?.map_err(
+                |error| {
+                    let problem = format!("cannot read the projection's tables: {}; create them first", chain(&error));
+                    Halt::Fatal(ConsumerError::InvalidConfig(problem))
+                },
+            )?;
+        }
         for saga in &instance.sagas {
             let outbox = try_with_retry(instance, || check_outbox(db)).await?;
             outbox.map_err(|error| Halt::Fatal(ConsumerError::SagaOutbox(error)))?;
@@ -37,6 +55,74 @@ pub(super) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Halt>> 
         }
         Ok(inbox_id)
     })
+}
+
+/// Refuses a setup in which a default projection cannot keep the feed's order. `feed` is the database of its source.
+pub(super) async fn check_order(instance: &Instance, feed: Option<&DatabaseConnection>) -> Result<(), Halt> {
+    if !instance.config.keeps_feed_order() {
+        return Ok(());
+    }
+    let refuse = |cause| Err(Halt::Fatal(ConsumerError::lacks_feed_order(cause)));
+    let Some(feed) = feed else { return refuse("a source other than the database transport") };
+    // Such an inbox could keep the results of events whose order the feed has lost in a crash.
+    if !with_retry(instance, || database::is_same(&instance.db, feed)).await? {
+        return refuse("an inbox outside the database of its transport");
+    }
+    for log in &instance.config.logs {
+        if with_retry(instance, || producer::id(log)).await? != with_retry(instance, || producer::id(feed)).await? {
+            return refuse("a second log");
+        }
+    }
+    Ok(())
+}
+
+/// Claims the declared tables. Returns why that is impossible, with the remedy.
+pub(super) async fn claim_tables(instance: &Instance, record: &Record) -> Result<Option<String>, StoreError> {
+    let Instance { name, db, config, store, .. } = instance;
+    if config.tables.is_empty() {
+        return Ok(None);
+    }
+    let is_first = record.stage == Stage::New;
+    let conflict = Box::pin(store.tables.claim(db, &config.tables, is_first)).await?;
+    if conflict.is_none() {
+        Box::pin(notify_former_owners(instance)).await?;
+    }
+    Ok(conflict.map(|conflict| match conflict {
+        Conflict::Owned { table, owner } if is_first => format!(
+            "table `{table}` belongs to projection `{owner}`; if this is a rename, deploy `renamed_from(\"{owner}\")` \
+             and then run `outbox consumers remove {name} --reason TEXT` to remove this waiting entry. Otherwise \
+             use another table, or release this one by removing `{owner}` or rebuilding it without the table"
+        ),
+        Conflict::Owned { table, owner } => {
+            format!(
+                "table `{table}` belongs to projection `{owner}`; use another table, or release this one by removing \
+             `{owner}` or rebuilding it without the table"
+            )
+        }
+        Conflict::NotEmpty { table } => format!(
+            "table `{table}` has rows, to which a new projection would add every event again; use a new table, or \
+             truncate this one if the log can restore it. For a seeded or shared table, use `unmanaged_tables`"
+        ),
+    }))
+}
+
+/// Makes a removed projection need a rebuild if it returns to a table that this one now writes.
+async fn notify_former_owners(instance: &Instance) -> Result<(), StoreError> {
+    let Instance { name, db, config, .. } = instance;
+    for other in registry::list(db).await? {
+        for table in config.tables.iter().map(ToString::to_string) {
+            if other.name != **name
+                && other.record.stage != Stage::New
+                && other.record.tables.get(&table) == Some(&false)
+            {
+                let change = |entry: &mut Entry| {
+                    entry.record.tables.insert(table.clone(), true);
+                };
+                Registry::of(db, &other.name)?.update(db, &change).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Adds this release's settings to the consumer's record, and reschedules the parked events that it may be able to
@@ -52,20 +138,69 @@ pub(super) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>
             Some(_) => {}
             None => with_retry(instance, || store.registry.create(db)).await?,
         }
-        let change = |entry: &mut Entry| merge(config, entry);
-        let entry = with_retry(instance, || store.registry.update(db, &change)).await?;
+        let before = with_retry(instance, || store.registry.load(db)).await?;
+        let unfilled = with_retry(instance, || unfilled_tables(instance, &before.record)).await?;
+        let change = |entry: &mut Entry| merge(config, &unfilled, entry);
+        // A running instance defers the events that its copy of the record does not list, so later ones would overtake
+        // them.
+        let entry = if config.is_projection && reads_more(config, before) {
+            with_retry(instance, || store.registry.supersede(db, &change)).await?
+        } else {
+            with_retry(instance, || store.registry.update(db, &change)).await?
+        };
         if entry.record.is_projection != config.is_projection {
             let kind = if config.is_projection { "consumer" } else { "projection" };
             return Err(refuse(format!("`{name}` has run as a {kind}, which cannot change; use another name")));
         }
         status.set_paused(entry.is_paused);
+        status.set_clock(entry.now);
         let joins = config.joins_mid_stream(&entry.record);
         with_retry(instance, || store.parked.reschedule_on_startup(db, joins)).await?;
         Ok(entry)
     })
 }
 
-fn merge(config: &Config, entry: &mut Entry) {
+/// Records the order and tables of the release that takes over a projection. Another release may have started since
+/// this one, during a rollout or a rollback.
+pub(super) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry, StoreError> {
+    let change = |entry: &mut Entry| declare(&instance.config, &BTreeSet::new(), &mut entry.record);
+    let mut changed = entry.clone();
+    change(&mut changed);
+    if changed.record == entry.record { Ok(entry) } else { instance.store.registry.update(&instance.db, &change).await }
+}
+
+fn declare(config: &Config, unfilled: &BTreeSet<String>, record: &mut Record) {
+    record.set_order(config.orders_by_aggregate);
+    record.set_tables(&config.tables.iter().map(ToString::to_string).collect(), unfilled);
+}
+
+/// Returns whether this release adds an event type or an aggregate to the record.
+fn reads_more(config: &Config, mut entry: Entry) -> bool {
+    let before = entry.record.clone();
+    merge(config, &BTreeSet::new(), &mut entry);
+    entry.record.event_types.keys().any(|name| !before.handles(name))
+        || entry.record.added_aggregates != before.added_aggregates
+}
+
+/// Returns the empty tables that this release adds after the projection has applied events.
+///
+/// If the release also adds an event type, the tables may be for that type, whose earlier events are searched anyway.
+async fn unfilled_tables(instance: &Instance, record: &Record) -> Result<BTreeSet<String>, StoreError> {
+    let Instance { db, config, store, .. } = instance;
+    let mut unfilled = BTreeSet::new();
+    if record.stage != Stage::New && config.event_types.iter().all(|name| record.handles(name)) {
+        for table in config.tables.iter().filter(|table| !record.tables.contains_key(&table.to_string())) {
+            if table.contents(&ConnectionRef::pool(db)).await? == Contents::Empty
+                && !store.positions.list(db, "").await?.is_empty()
+            {
+                unfilled.insert(table.to_string());
+            }
+        }
+    }
+    Ok(unfilled)
+}
+
+fn merge(config: &Config, unfilled: &BTreeSet<String>, entry: &mut Entry) {
     let (record, now) = (&mut entry.record, entry.now);
     if record.created_at == BEGINNING {
         (record.created_at, record.is_projection) = (now, config.is_projection);
@@ -73,6 +208,7 @@ fn merge(config: &Config, entry: &mut Entry) {
         return;
     }
     entry.alias = config.alias.clone().or(entry.alias.take());
+    declare(config, unfilled, record);
     for event_type in &config.event_types {
         record.add_event_type(event_type, now);
     }

@@ -11,6 +11,7 @@ use std::{
 
 use chrono::{DateTime, TimeDelta, Utc};
 use tokio::{sync::watch, time::Instant};
+use uuid::Uuid;
 
 use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
@@ -57,10 +58,14 @@ pub struct ConsumerStatus {
     pub catching_up: bool,
     /// Another instance, or a rebuild, holds the [lease](crate::consumer::ConsumerBuilder::lease). This one stays ready.
     pub standby: bool,
-    /// The consumer needs a start, or events that its logs lack. It stays ready, and logs the reason.
+    /// The consumer needs a start, a table, or events that its logs lack. It stays ready, and logs the reason.
     pub waiting: bool,
-    /// The result of [`Projection::is_caught_up`](crate::Projection::is_caught_up), delayed by up to about a second.
+    /// A consumer has finished its catch-up. A projection has applied every event that was committed before this
+    /// instance started, and has not stopped. For its current lag, call
+    /// [`Projection::is_caught_up`](crate::Projection::is_caught_up).
     pub caught_up: bool,
+    /// The parked event at which the projection has stopped. The instance stands by between retries, and stays ready.
+    pub stopped_at: Option<Uuid>,
     /// The latest measurement of [`Lag::events`], which covers all instances. `None` if the source does not know it.
     pub lag: Option<u64>,
     /// Events that were handled and committed.
@@ -136,8 +141,13 @@ pub(super) struct Incidents {
 /// The progress and problems that this instance has recorded.
 #[derive(Debug, Default)]
 struct Observed {
-    /// The lag in this turn: `None` until it is measured, and 0 if the source cannot measure it.
-    lag: Option<u64>,
+    /// The first reading of the database clock.
+    started_at: Option<DateTime<Utc>>,
+    /// Like `drained_at`, but inferred from an estimated lag. This instance has processed that many events, and was
+    /// then idle.
+    idle_at: Option<DateTime<Utc>>,
+    /// The value of [`Incidents::loss`] that the projection's record reflects.
+    stored_loss: Option<Instant>,
     /// A reading of the database clock, and an instant after its reply.
     clock: Option<(DateTime<Utc>, Instant)>,
     drained_at: Option<DateTime<Utc>>,
@@ -280,12 +290,38 @@ impl StatusReporter {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn measured_lag(&self) -> Option<u64> {
-        self.observed().lag
+    pub(super) fn unstored_loss(&self) -> Option<Instant> {
+        let observed = self.observed();
+        observed.incidents.loss.filter(|loss| Some(*loss) != observed.stored_loss)
     }
 
-    pub(super) fn set_measured_lag(&self, lag: Option<u64>) {
-        self.observed().lag = lag;
+    pub(super) fn set_stored_loss(&self, loss: Instant) {
+        self.observed().stored_loss = Some(loss);
+    }
+
+    pub(super) fn idle_at(&self) -> Option<DateTime<Utc>> {
+        self.observed().idle_at
+    }
+
+    pub(super) fn set_idle_at(&self, time: Option<DateTime<Utc>>) {
+        if !self.current().source_unavailable {
+            self.observed().idle_at = time;
+        }
+    }
+
+    pub(super) fn set_stopped_at(&self, event_id: Option<Uuid>) {
+        let is_changed = self.status.send_if_modified(|status| {
+            status.caught_up &= event_id.is_none();
+            mem::replace(&mut status.stopped_at, event_id) != event_id
+        });
+        let consumer = &*self.consumer;
+        match event_id {
+            Some(event_id) if is_changed => {
+                tracing::warn!(consumer, %event_id, "projection has stopped until this event succeeds or is repaired");
+            }
+            None if is_changed => tracing::info!(consumer, "projection continues"),
+            _ => {}
+        }
     }
 
     /// Returns a lower bound of the database clock, without a query.
@@ -294,6 +330,7 @@ impl StatusReporter {
     }
 
     pub(super) fn set_clock(&self, time: DateTime<Utc>) {
+        self.observed().started_at.get_or_insert(time);
         // SQLite rounds its clock down, and an estimate must not exceed a later reading.
         self.observed().clock = Some((time - TimeDelta::milliseconds(1), Instant::now()));
     }
@@ -315,6 +352,13 @@ impl StatusReporter {
     pub(super) fn set_state(&self, state: ConsumerState, entry: &Entry) {
         let (consumer, progress, record) = (&*self.consumer, entry.progress(), &entry.record);
         self.set_clock(entry.now);
+        let caught_up = if record.is_projection {
+            self.observed().started_at.is_some_and(|time| entry.has_applied_until(time))
+        } else {
+            matches!(progress, ConsumerProgress::Live { .. })
+        };
+        let waiting =
+            record.table_conflict.as_ref().filter(|_| state == ConsumerState::Waiting).or(record.waiting.as_ref());
         // While deliveries run, the poller must be the one to notice a pause, because it wakes their loop.
         if matches!(state, ConsumerState::Standby | ConsumerState::Waiting) {
             self.set_paused(entry.is_paused);
@@ -323,14 +367,15 @@ impl StatusReporter {
             let before = *status;
             (status.catching_up, status.standby) =
                 (state == ConsumerState::CatchingUp, state == ConsumerState::Standby);
-            (status.waiting, status.caught_up) = (record.waiting.is_some(), progress == ConsumerProgress::CaughtUp);
+            status.waiting = waiting.is_some();
+            status.caught_up = caught_up && status.stopped_at.is_none();
             status.lag = status.lag.filter(|_| state == ConsumerState::Running);
             *status != before
         });
-        let problem = record.waiting.as_ref().or(record.needs_rebuild.values().next()).or(record.unknown.as_ref());
+        let problem = waiting.or(record.needs_rebuild.values().next()).or(record.unknown.as_ref());
         if mem::replace(&mut self.observed().problem, problem.cloned()).as_ref() != problem && problem.is_some() {
             tracing::warn!(consumer, "{progress}");
-        } else if is_changed {
+        } else if is_changed && self.current().stopped_at.is_none() {
             tracing::info!(consumer, %state, "{progress}");
         }
     }

@@ -324,7 +324,7 @@ impl<E: Into<StoreError>> From<E> for AttemptError {
 #[derive(Debug)]
 pub(crate) enum Halt {
     Shutdown,
-    /// A rebuild, a takeover or a failover has ended the turn, but not the instance.
+    /// A new generation, a failover or a stop has ended the turn, but not the instance.
     Superseded,
     Fatal(ConsumerError),
 }

@@ -85,7 +85,7 @@ impl<'a> Unhandled<'a> {
             if self.omitted.is_empty() {
                 self.check_at = Instant::now() + OMIT_DELAY;
             }
-            self.has_handled |= self.processor.instance().config.event_types.contains(event.event_type.as_str());
+            self.has_handled |= self.record.handles(&event.event_type) || self.processor.has_handler(&event);
             return self.omitted.push(delivery);
         }
         delivery.is_ignored = !self.record.handles(&event.event_type) && self.processor.ignores(&event);
@@ -155,7 +155,14 @@ impl<'a> Unhandled<'a> {
 async fn check(processor: &Processor, events: Vec<std::sync::Arc<Envelope>>) -> Step {
     let instance @ Instance { name, db, store, status, .. } = processor.instance();
     let query = async {
-        let record = store.registry.load(db).await?.record;
+        // A release dates its new types before it commits them. A projection that omitted an event in between would not
+        // notice that it needs a rebuild.
+        let entry = if instance.config.is_projection {
+            store.registry.load_settled(db).await
+        } else {
+            store.registry.load(db).await
+        };
+        let record = entry?.record;
         let handled = events.iter().filter(|event| record.handles(&event.event_type) || processor.has_handler(event));
         let names: BTreeSet<_> = handled.map(|event| event.context.ordering_key().name).collect();
         if names.iter().all(|name| record.reads(name)) {

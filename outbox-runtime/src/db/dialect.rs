@@ -248,6 +248,11 @@ impl Dialect {
         self.list(ids.iter().copied())
     }
 
+    pub(crate) fn quote(self, identifier: &str) -> String {
+        let mark = if self == Self::MySql { "`" } else { "\"" };
+        format!("{mark}{}{mark}", identifier.replace(mark, &mark.repeat(2)))
+    }
+
     pub(crate) fn uuid(self, id: Uuid) -> Value {
         if self == Self::Postgres { id.into() } else { id.to_string().into() }
     }

@@ -444,7 +444,8 @@ impl<P: Publisher> RelayBuilder<P> {
         let driver = Box::pin(Driver::register(state, Arc::clone(&executor), sender.clone(), gate.is_some())).await?;
 
         let shutdown = CancellationToken::new();
-        let cleanup = cleanup.map(|runner| spawn_cleanup(runner, in_use.clone(), sender, shutdown.clone()));
+        let cleanup =
+            cleanup.map(|runner| spawn_cleanup(runner, in_use.clone(), sender, gate.clone(), shutdown.clone()));
         let signals = Signals::new(shutdown.clone(), notifications);
         let stop_timers =
             timers::spawn(db, shutdown.child_token(), move || Box::pin(Arc::clone(&executor).next_timer()));
@@ -463,12 +464,19 @@ fn spawn_cleanup(
     runner: CleanupRunner,
     in_use: watch::Receiver<()>,
     status: watch::Sender<RelayStatus>,
+    gate: Option<CancellationToken>,
     shutdown: CancellationToken,
 ) -> JoinHandle<()> {
-    let run = runner
-        .run(shutdown, move |cleanup: &CleanupStatus| status.send_modify(|status| status.cleanup.clone_from(cleanup)));
+    let run = runner.run(shutdown.clone(), move |cleanup: &CleanupStatus| {
+        status.send_modify(|status| status.cleanup.clone_from(cleanup));
+    });
     tokio::spawn(async move {
         let _in_use = in_use;
+        if let Some(gate) = gate
+            && shutdown.run_until_cancelled(gate.cancelled()).await.is_none()
+        {
+            return;
+        }
         with_deadlines(Box::pin(run)).await;
     })
 }

@@ -54,12 +54,14 @@ impl LogRetention {
     }
 
     /// Spawns a task that advertises `policy` and runs cleanup. Returns once the policy applies to other processes.
+    /// Cleanup waits until `subscribed` is cancelled.
     ///
     /// The returned future stops the task, waiting briefly for a pass to release its lease. Dropping it aborts.
     pub(crate) async fn start(
         self,
         db: DatabaseConnection,
         policy: Retention,
+        subscribed: CancellationToken,
     ) -> Result<impl Future<Output = ()>, StoreError> {
         let runner = self.runner(&db, CleanupTask::log(&db)?).await?;
         advertise(&db, policy).await?;
@@ -74,7 +76,9 @@ impl LogRetention {
                 }
             };
             let clean = async {
-                if let Some(runner) = runner {
+                if let Some(runner) = runner
+                    && token.run_until_cancelled(subscribed.cancelled()).await.is_some()
+                {
                     with_deadlines(Box::pin(runner.run(token.clone(), |_| {}))).await;
                 }
             };

@@ -7,7 +7,8 @@
 //! Every metric has the label `database`, so that shards and tenants have separate series. Its value is the
 //! address, followed on PostgreSQL by the tables' schema unless that is `public`.
 //!
-//! Names follow Prometheus conventions. Labels never contain aggregate or event IDs, so cardinality is bounded.
+//! Names follow Prometheus conventions. Labels never contain aggregate IDs, and only
+//! [`PROJECTION_STOPPED_SECONDS`] has an event ID.
 
 use std::{sync::Arc, time::Duration};
 
@@ -183,7 +184,7 @@ define_metrics! {
         "1 if an operator has paused the consumer, otherwise 0.";
 
     CONSUMER_NEEDS_ATTENTION: Gauge("outbox_consumer_needs_attention", ["database", "consumer"]),
-        "1 if the consumer waits for a start or for expired events, or needs a rebuild, otherwise 0.";
+        "1 if the consumer waits for a start, its tables or expired events, or needs a rebuild, otherwise 0.";
 
     CONSUMER_STALLED: Gauge("outbox_consumer_stalled", ["database", "consumer"]),
         "1 if the consumer has had unread events for five minutes without progress, otherwise 0.";
@@ -194,6 +195,15 @@ define_metrics! {
 
     CONSUMER_LOST_MESSAGES: Gauge("outbox_consumer_lost_messages", ["database", "consumer"]),
         "1 for an hour after the broker is found to have dropped unread messages, otherwise 0.";
+
+    /// Each stop that a sample finds adds a series, which is 0 once the projection has continued.
+    PROJECTION_STOPPED_SECONDS: Gauge("outbox_projection_stopped_seconds", ["database", "consumer", "event_id"]),
+        "Time since the event at which a projection is stopped was parked.";
+
+    /// Typically a few seconds, even without events. NaN unless the projection is
+    /// [live](crate::admin::ConsumerProgress::Live).
+    PROJECTION_LAG_SECONDS: Gauge("outbox_projection_lag_seconds", ["database", "consumer"]),
+        "Age of the time until which a projection has applied every committed event.";
 
     /// Capped at 20,000 across all consumers. Events with the reason `behind_parked` have their own cap of that size.
     PARKED: Gauge("outbox_consumer_parked_events", ["database", "consumer", "reason"]),

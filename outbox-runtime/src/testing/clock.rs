@@ -14,9 +14,10 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 12] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 13] = [
     ("outbox_events", &["recorded_at"]),
     ("outbox_feed", &["oldest_at"]),
+    ("outbox_feed_starts", &["published_since", "published_until"]),
     ("outbox_expired", &["expired_until"]),
     ("outbox_timers", &["due_at", "fire_at"]),
     ("outbox_holds", &["retry_at", "since"]),

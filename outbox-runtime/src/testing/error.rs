@@ -29,7 +29,7 @@ pub enum TestError {
     /// A rebuild has changed a table. Rows are formatted as `column = value, …`.
     #[error(
         "the rebuild has changed `{table}` from {only_live:?} to {only_rebuilt:?}; make the handlers deterministic, \
-         and clear their rows in `reset`"
+         and let the reset clear all their rows"
     )]
     #[non_exhaustive]
     Mismatch {
@@ -39,13 +39,6 @@ pub enum TestError {
         only_live: Vec<String>,
         /// The rows that existed only after it, including additional copies of a row.
         only_rebuilt: Vec<String>,
-    },
-    /// A rebuild did not apply every event.
-    #[error("events remain parked after the rebuild: {}", .reasons.join("; "))]
-    #[non_exhaustive]
-    Parked {
-        /// The last error of each event, or else why it is parked.
-        reasons: Vec<String>,
     },
     /// A consumer could not start.
     #[error(transparent)]

@@ -33,7 +33,7 @@ pub use error::TestError;
 pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use mock::MockOutbox;
 pub use pending::deliver_pending;
-pub use rebuild::check_rebuild;
+pub use rebuild::{check_rebuild, check_rebuild_with};
 pub use recording::RecordingPublisher;
 pub use roots::{loaded, preview};
 pub use saga::SagaTest;

@@ -50,9 +50,12 @@ pub type LagFuture = Pin<Box<dyn Future<Output = Result<Lag, SourceError>> + Sen
 )]
 #[doc(alias("subscription", "receiver", "transport"))]
 pub trait Source: Send {
-    /// Identifies the database transport before it connects. An offline copy refuses every other source.
-    #[doc(hidden)]
-    const IS_DATABASE: bool = false;
+    /// Returns the outbox's database if this source reads the database transport. A default projection and an offline
+    /// copy refuse every other source. The default returns `None`, so a wrapper must forward the call.
+    #[cfg(feature = "_database")]
+    fn database(&self) -> Option<sea_orm::DatabaseConnection> {
+        None
+    }
 
     /// Connects and subscribes for `consumer`, so that the source receives every event published afterwards. Must be
     /// cancel safe: a consumer cancels and repeats a call that takes 45 seconds.

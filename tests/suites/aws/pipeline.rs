@@ -1,9 +1,9 @@
 //! Sends many events from a relay to consumers.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use outbox_brokers::{AwsTransport, SqsSource};
-use outbox_runtime::{Projection, Service, Tx};
+use outbox_runtime::{Projection, Service};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use crate::{
@@ -56,7 +56,13 @@ async fn late_projection_catches_up_hands_over_and_rebuilds() {
     let relay = db.start_relay(&account).await;
     until("the outbox is empty", async || db.count("outbox_pending").await == 0).await;
     account.subscribe(GROUP).await;
-    let projection = || Projection::builder(db.conn.clone(), GROUP).log(db.conn.clone()).on(record);
+    let projection = || {
+        Projection::builder(db.conn.clone(), GROUP)
+            .table("applied")
+            .order_by_aggregate()
+            .log(db.conn.clone())
+            .on(record)
+    };
     let round = backlog(10, 1);
     let append_and_expect = async |events: i64| {
         db.append(&round).await;
@@ -73,10 +79,7 @@ async fn late_projection_catches_up_hands_over_and_rebuilds() {
     append_and_expect(40).await;
 
     db.conn.execute_unprepared("UPDATE applied SET sequence = 0").await.unwrap();
-    let rebuilding = projection().rebuild(async |tx: &Tx| {
-        tx.execute_unprepared("DELETE FROM applied").await?;
-        Ok(())
-    });
+    let rebuilding = projection().rebuild();
     let traffic = async {
         for _ in 0..5 {
             db.append(&round).await;
@@ -85,7 +88,7 @@ async fn late_projection_catches_up_hands_over_and_rebuilds() {
     let (rebuilt, ()) = tokio::join!(rebuilding, traffic);
     rebuilt.unwrap();
     append_and_expect(100).await;
-    until("the rebuild has caught up", async || Projection::is_caught_up(&db.conn, GROUP).await.unwrap()).await;
+    assert!(Projection::wait_until_caught_up(&db.conn, GROUP, Duration::from_mins(1)).await.unwrap());
     second.stop().await.unwrap();
     relay.stop().await.unwrap();
 }

@@ -53,7 +53,9 @@ pub async fn run() -> Result<(), BoxError> {
     service::create_table(&db, sales::Entity).await?;
     let service = Service::builder(db.clone(), nats)
         .consumer("ordering", |consumer| consumer.start_from(StartFrom::Beginning).on(update_order))
-        .projection("sales", |projection| projection.log(db.clone()).on(sales::add));
+        .projection("sales", |projection| {
+            projection.entity(sales::Entity).order_by_aggregate().log(db.clone()).on(sales::add)
+        });
     let app = http::routes(db);
     let address = env::var("ORDERS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;

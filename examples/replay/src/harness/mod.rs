@@ -1,141 +1,172 @@
-//! Deploys both releases, kills the second at random, and checks every read against the input file.
+//! Runs two replicas through kills, handler failures and a rollout, while concurrent writers save the purchases.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
-pub mod child;
+mod check;
+pub mod replica;
+mod writers;
 
-use std::{
-    process::Child,
-    time::{Duration, Instant},
-};
+use std::{ops::Range, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::admin;
+use outbox_runtime::{Projection, admin};
 use sea_orm::{
     ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, Schema,
     sqlx::sqlite::{SqliteJournalMode, SqliteSynchronous},
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use self::replica::{Release, Replica};
 use crate::{
-    customer, input,
-    revenue::{self, NEW, OLD, Report},
+    customer,
+    input::{self, Purchase},
+    leaderboard,
+    revenue::{self, NEW, OLD},
 };
 
-/// The number of purchases that are made before the fix is deployed.
-const EARLIER_PURCHASES: i64 = 5_000;
-const TIMEOUT: Duration = Duration::from_mins(3);
+/// The number of the purchase at which the leaderboard stops until the rollout.
+const REJECTED_PURCHASE: usize = 3_601;
+/// The number of purchases that are made before the rollout.
+const EARLIER_PURCHASES: usize = 3_800;
+const PURCHASES_PER_KILL: usize = 1_200;
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const TIMEOUT: Duration = Duration::from_mins(4);
 
 pub async fn run(url: &str) -> Result<()> {
-    let (earlier, all) = (expected(EARLIER_PURCHASES)?, expected(i64::MAX)?);
+    timeout(TIMEOUT, Box::pin(run_steps(url))).await.with_context(|| format!("timed out after {TIMEOUT:?}"))?
+}
+
+async fn run_steps(url: &str) -> Result<()> {
+    let all = input::purchases()?;
+    let (earlier, later) = all.split_at(EARLIER_PURCHASES);
+    let (accepted, blocked) = earlier.split_at(REJECTED_PURCHASE - 1);
     let db = connect(url).await?;
-    let customers = Schema::new(db.get_database_backend()).create_table_from_entity(customer::Entity);
-    db.execute(&customers).await.context("failed to create the `customers` table; use an empty database")?;
-    outbox_runtime::migrate(&db).await?;
+    Box::pin(create_tables(&db)).await?;
 
-    println!("1. Run the faulty release for {EARLIER_PURCHASES} purchases");
-    revenue::create_table(&db, OLD).await?;
-    let (mut service, started) = (child::spawn(url, false)?, Instant::now());
-    while count(&revenue::read(&db, OLD).await?) < EARLIER_PURCHASES {
-        pause(&mut service, started).await.with_context(|| format!("{OLD} lacks purchases"))?;
-    }
-    child::kill(&mut service)?;
-    print_total(OLD, &revenue::read(&db, OLD).await?);
-    print_total("input file", &earlier);
+    println!("1. Run two replicas of the faulty release, with kills and failing handlers");
+    let mut deployment = Box::pin(Deployment::start(url, &db)).await?;
+    Box::pin(deployment.save_with_kills(accepted, Release::Faulty)).await?;
+    catch_up(&db, leaderboard::NAME).await?;
 
-    println!("\n2. Deploy the fix, while purchases and reads continue");
+    println!("\n2. Save a purchase that this release cannot add to the leaderboard");
+    Box::pin(deployment.stop_leaderboard(blocked)).await?;
+
+    println!("\n3. Roll out the fixed release, while purchases and reads continue");
     revenue::create_table(&db, NEW).await?;
-    Box::pin(replace(&db, url, &earlier, count(&all))).await?;
+    tokio::try_join!(Box::pin(deployment.roll_out(later)), Box::pin(check::watch_reads(&db, earlier, &all)))?;
+    Box::pin(deployment.finish()).await?;
 
-    println!("\n3. Compare each month with the input file");
-    let (old, new) = (revenue::read(&db, OLD).await?, revenue::read(&db, NEW).await?);
-    for (name, report) in [(OLD, &old), (NEW, &new), ("input file", &all)] {
-        print_total(name, report);
-    }
-    ensure!(new == all, "{NEW} differs from the input file: {new:?}, expected {all:?}");
-    ensure!(count(&old) == count(&all) && old != all, "{OLD} must have every purchase, with wrong amounts");
-    Ok(())
+    println!("\n4. Compare the tables with the input file");
+    Box::pin(check::compare_revenue(&db, &all)).await?;
+    Box::pin(check::compare_leaderboard(&db, &all)).await?;
+
+    println!("\n5. Rebuild the leaderboard");
+    Box::pin(check::compare_rebuild(&db)).await
 }
 
-/// Reads the report continuously, until it comes from the new table and all `total` purchases have been applied.
-async fn replace(db: &DatabaseConnection, url: &str, earlier: &Report, total: i64) -> Result<()> {
-    // Kill the service when the new table has this many purchases: three times in the catch-up, and once after it.
-    let ranges = [1..1_500, 1_500..3_000, 3_000..EARLIER_PURCHASES, 6_000..total];
-    let mut kills = ranges.into_iter().map(rand::random_range::<i64, _>).peekable();
-    let (mut service, started) = (child::spawn(url, true)?, Instant::now());
-    let (mut previous, mut reads, mut reads_in_catch_up) = (OLD, 0, 0);
-    loop {
-        let table = revenue::current_table(db).await?;
-        check_complete(table, &revenue::read(db, table).await?, earlier)?;
-        let applied = count(&revenue::read(db, NEW).await?);
-        reads += 1;
-        reads_in_catch_up += u32::from((1..EARLIER_PURCHASES).contains(&applied));
-        if table != previous {
-            ensure!(table == NEW, "reads switched back to {OLD}");
-            println!("reads switched to {NEW} at {applied} purchases");
-            previous = table;
+struct Deployment<'a> {
+    db: &'a DatabaseConnection,
+    /// A separate pool, so that reads do not queue behind a writer that waits for SQLite's lock.
+    writer_db: DatabaseConnection,
+    /// The replica that has run longest comes first.
+    replicas: [Replica<'a>; 2],
+}
+
+impl<'a> Deployment<'a> {
+    /// Starts the faulty release, and waits until the leaderboard would receive every purchase live.
+    async fn start(url: &'a str, db: &'a DatabaseConnection) -> Result<Self> {
+        let replicas = [Replica::start(url, Release::Faulty)?, Replica::start(url, Release::Faulty)?];
+        while !Projection::is_caught_up(db, leaderboard::NAME, TIMEOUT).await? {
+            sleep(POLL_INTERVAL).await;
         }
-        if kills.next_if(|threshold| applied >= *threshold).is_some() {
-            child::kill(&mut service)?;
-            println!("killed the service with {applied} purchases in {NEW}");
-            service = child::spawn(url, true)?;
-        } else if table == NEW && applied >= total && is_drained(db).await? {
-            break;
+        Ok(Self { db, writer_db: connect(url).await?, replicas })
+    }
+
+    /// Saves the purchases. Meanwhile, kills the replicas in turn at random times, and restarts them with `release`.
+    async fn save_with_kills(&mut self, purchases: &[Purchase], release: Release) -> Result<()> {
+        for chunk in purchases.chunks(PURCHASES_PER_KILL) {
+            let [oldest, _] = &mut self.replicas;
+            let kill = async {
+                sleep_randomly(200..2_000).await;
+                oldest.restart(release)?;
+                println!("killed a replica with {} purchases in {OLD}", check::count_applied(self.db, OLD).await?);
+                anyhow::Ok(())
+            };
+            tokio::try_join!(writers::save(&self.writer_db, chunk), kill)?;
+            self.replicas.reverse();
         }
-        pause(&mut service, started).await.with_context(|| format!("{NEW} has {applied} purchases, {table} serves"))?;
+        Ok(())
     }
-    child::kill(&mut service)?;
-    ensure!(reads_in_catch_up > 0, "no read overlapped the catch-up");
-    println!("none of {reads} reads saw a partial model; {reads_in_catch_up} ran during the catch-up");
+
+    /// Saves the rejected purchase and then the others. Checks that none overtakes it, and that the revenue continues.
+    async fn stop_leaderboard(&self, purchases: &[Purchase]) -> Result<()> {
+        let before = check::read_leaderboard(self.db).await?;
+        let (rejected, others) = purchases.split_at(1);
+        writers::save(&self.writer_db, rejected).await?;
+        writers::save(&self.writer_db, others).await?;
+        catch_up(self.db, OLD).await?;
+        let waiting = Projection::wait_until_caught_up(self.db, leaderboard::NAME, Duration::from_secs(1));
+        ensure!(!Box::pin(waiting).await?, "the leaderboard counts as caught up without purchase {REJECTED_PURCHASE}");
+        let after = check::read_leaderboard(self.db).await?;
+        ensure!(after == before, "the leaderboard continued past purchase {REJECTED_PURCHASE}");
+        println!("the leaderboard has stopped at purchase {REJECTED_PURCHASE}, while {OLD} has continued");
+        Ok(())
+    }
+
+    /// Upgrades one replica, kills it during the catch-up of the new projection, and then upgrades the other.
+    async fn roll_out(&mut self, purchases: &[Purchase]) -> Result<()> {
+        let (first, remaining) = purchases.split_at(PURCHASES_PER_KILL);
+        let [oldest, _] = &mut self.replicas;
+        oldest.restart(Release::Fixed)?;
+        let kill = async {
+            let threshold: i64 = rand::random_range(1_000..3_000);
+            while check::count_applied(self.db, NEW).await? < threshold {
+                sleep(POLL_INTERVAL).await;
+            }
+            oldest.restart(Release::Fixed)?;
+            println!(
+                "killed the upgraded replica with {} purchases in {NEW}",
+                check::count_applied(self.db, NEW).await?
+            );
+            anyhow::Ok(())
+        };
+        tokio::try_join!(writers::save(&self.writer_db, first), kill)?;
+        self.replicas.reverse();
+        // The leaderboard must continue although the faulty release is still running.
+        catch_up(self.db, leaderboard::NAME).await?;
+        Box::pin(self.save_with_kills(remaining, Release::Fixed)).await
+    }
+
+    /// Ends the replicas once they have applied every purchase, and no queued duplicate can change a table.
+    async fn finish(mut self) -> Result<()> {
+        tokio::try_join!(catch_up(self.db, leaderboard::NAME), catch_up(self.db, OLD), catch_up(self.db, NEW))?;
+        while admin::subscriptions(self.db).await?.iter().any(|queue| queue.backlog > 0) {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.replicas.iter_mut().try_for_each(Replica::kill)
+    }
+}
+
+/// Waits until the projection has applied every purchase that is committed by now.
+async fn catch_up(db: &DatabaseConnection, name: &str) -> Result<()> {
+    let is_caught_up = Box::pin(Projection::wait_until_caught_up(db, name, TIMEOUT / 2)).await?;
+    ensure!(is_caught_up, "projection `{name}` did not catch up");
     Ok(())
 }
 
-/// Fails if a month lacks purchases from before the deployment. Later ones may lag, as in any read model.
-fn check_complete(table: &str, report: &Report, earlier: &Report) -> Result<()> {
-    for (month, minimum) in earlier {
-        let total = report.get(month).copied().unwrap_or_default();
-        ensure!(
-            total.purchases >= minimum.purchases && (table == OLD || total.cents >= minimum.cents),
-            "a read of {table} saw a partial model: {month} has {total:?}, expected at least {minimum:?}"
-        );
-    }
-    Ok(())
+async fn sleep_randomly(millis: Range<u64>) {
+    sleep(Duration::from_millis(rand::random_range(millis))).await;
 }
 
-/// Returns whether the old table is as current as the new one, and no queued duplicate can change either.
-async fn is_drained(db: &DatabaseConnection) -> Result<bool> {
-    let (old, new) = (revenue::read(db, OLD).await?, revenue::read(db, NEW).await?);
-    Ok(count(&old) >= count(&new) && admin::subscriptions(db).await?.iter().all(|queue| queue.backlog == 0))
+async fn create_tables(db: &DatabaseConnection) -> Result<()> {
+    let schema = Schema::new(db.get_database_backend());
+    let customers = schema.create_table_from_entity(customer::Entity);
+    db.execute(&customers).await.context("failed to create the `customers` table; use an empty database")?;
+    db.execute(&schema.create_table_from_entity(leaderboard::Entity)).await?;
+    outbox_runtime::migrate(db).await?;
+    revenue::create_table(db, OLD).await
 }
 
-/// Waits between two reads. Fails if the service has exited or the step has timed out.
-async fn pause(service: &mut Child, started: Instant) -> Result<()> {
-    ensure!(service.try_wait()?.is_none(), "the service exited unexpectedly");
-    ensure!(started.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?}");
-    sleep(Duration::from_millis(10)).await;
-    Ok(())
-}
-
-/// Computes the report of the first `purchases` purchases from the input file.
-fn expected(purchases: i64) -> Result<Report> {
-    let mut report = Report::new();
-    for purchase in input::purchases()?.iter().filter(|purchase| i64::from(purchase.number) <= purchases) {
-        let total = report.entry(purchase.date.format("%Y-%m").to_string()).or_default();
-        total.purchases += 1;
-        total.cents += purchase.cents;
-    }
-    Ok(report)
-}
-
-fn count(report: &Report) -> i64 {
-    report.values().map(|total| total.purchases).sum()
-}
-
-fn print_total(name: &str, report: &Report) {
-    let cents: i64 = report.values().map(|total| total.cents).sum();
-    println!("{name}: {} purchases, ${}.{:02}", count(report), cents / 100, cents % 100);
-}
-
-/// Connects with the quickstart's settings. In WAL mode, the parent can read while the child writes.
+/// Connects with the quickstart's settings. In WAL mode, one process can read while another writes.
 async fn connect(url: &str) -> Result<DatabaseConnection> {
     let mut options = ConnectOptions::new(url);
     options.max_connections(if url.starts_with("sqlite:") { 1 } else { 16 }).sqlx_logging(false);

@@ -8,7 +8,10 @@ use crate::{
     admin::error::AdminError,
     event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, is_erasure, reset_compatible_version},
     store::{
-        inbox::repair::{ParkedRepair, ParkedRow},
+        inbox::{
+            registry,
+            repair::{ParkedRepair, ParkedRow},
+        },
         outbox::repair::SKIP_MARKER_VERSION,
         quarantined::Reason,
     },
@@ -65,6 +68,8 @@ pub(super) async fn begin(
     change: &Change,
 ) -> Result<ParkedRepair, AdminError> {
     let event_id = request.event_id;
+    let must_skip = matches!(change, Change::Discard)
+        && registry::find(db, consumer).await?.is_some_and(|entry| entry.record.keeps_feed_order());
     let tx = ParkedRepair::begin(db, consumer, event_id).await?;
     let tx = tx.ok_or_else(|| AdminError::NotParked { consumer: consumer.to_owned(), event_id })?;
     let result = match change {
@@ -73,6 +78,9 @@ pub(super) async fn begin(
             .and_then(|()| replacement.check_type(event_id, &stored_envelope(tx.row())?.event_type)),
         Change::Skip => check_skippable(&tx).await,
         Change::AcceptGap => check_gap(&tx, consumer).await,
+        Change::Discard if must_skip && tx.row().aggregate_sequence == tx.position().saturating_add(1) => {
+            Err(AdminError::SkipRequired(event_id))
+        }
         Change::Discard => check_discardable(&tx).await,
     };
     if let Err(error) = request.check_revision(tx.row().revision).and(result) {

@@ -83,7 +83,8 @@ pub enum Change {
     /// The event counts as processed. Later events still wait for one with its sequence.
     ///
     /// Fails with [`AdminError::NotDiscardable`] for the outbox, and with [`AdminError::BlockedByGap`] for an erasure
-    /// that follows an event which is not applied yet.
+    /// that follows an event which is not applied yet. Fails with [`AdminError::SkipRequired`] for the event at which a
+    /// projection has stopped.
     Discard,
 }
 

@@ -154,7 +154,8 @@ impl Verify {
         audit.validate()?;
         let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
         let found = &report.candidates;
-        if action == Action::RunMissed && subject.record.is_projection {
+        let would_reorder = action == Action::Repair && subject.record.keeps_feed_order() && !found.missing.is_empty();
+        if would_reorder || (action == Action::RunMissed && subject.record.is_projection) {
             Err(AdminError::RebuildRequired)
         } else if action == Action::RunMissed && self.since.is_none() {
             Err(AdminError::StartRequired)
@@ -164,7 +165,7 @@ impl Verify {
             Err(AdminError::NoOutbox)
         } else if report.affected(action) == 0 {
             Ok(0)
-        } else if found.owner == (subject.name.clone(), subject.record.generation) {
+        } else if found.owner == (subject.name.clone(), subject.record.catch_up.finished_at) {
             Ok(Box::pin(resolve::apply(&subject, &self.outboxes, report, action, audit)).await?)
         } else {
             Err(AdminError::OutdatedReport)

@@ -93,8 +93,8 @@ pub enum Action {
 /// The findings that an [`Action`] can resolve.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Candidates {
-    /// The consumer's first name and generation.
-    pub(super) owner: (String, i64),
+    /// The consumer's first name, and the end of its last catch-up, which a rebuild changes.
+    pub(super) owner: (String, Option<DateTime<Utc>>),
     pub(super) missing: Vec<Located>,
     /// The unhandled and skipped events that are in a log.
     pub(super) missed: Vec<Located>,
@@ -117,6 +117,9 @@ pub struct Report {
     pub as_of: DateTime<Utc>,
     /// Whether the consumer is a projection, which needs a rebuild to apply missed events.
     pub is_projection: bool,
+    /// Whether the projection applies events in the order of the feed, so that missing ones need a rebuild too.
+    #[doc(hidden)]
+    pub keeps_feed_order: bool,
     /// The number of sequences that were compared.
     pub sequences: u64,
     /// The number of events in each state that occurred. Applied events and those before the start are not counted.
@@ -133,8 +136,8 @@ pub struct Report {
     /// The producers whose events the consumer has received, but whose outboxes were not added. Empty if aggregate
     /// types were added, because they define what to verify.
     pub other_producers: BTreeSet<String>,
-    /// The consumer's progress, if nothing was verified because it is waiting, needs a rebuild, or was catching up
-    /// during the verification, or because a database has failed over.
+    /// The consumer's progress, if nothing was verified because it is waiting, has stopped, needs a rebuild or was
+    /// catching up during the verification, or because a database has failed over.
     #[doc(hidden)]
     pub progress: Option<ConsumerProgress>,
     pub(super) candidates: Box<Candidates>,

@@ -46,7 +46,7 @@ pub(super) async fn apply(
     match action {
         Action::Repair => enqueue(subject, outboxes, &found.missing, false).await,
         Action::RunMissed => enqueue(subject, outboxes, &found.missed, true).await,
-        Action::Dismiss => dismiss(subject, found).await,
+        Action::Dismiss => dismiss(subject, found, fields).await,
         Action::Acknowledge => acknowledge(subject, found).await,
     }
 }
@@ -74,11 +74,11 @@ async fn enqueue(
     Ok(queued)
 }
 
-async fn dismiss(subject: &Subject, found: &Candidates) -> Result<u64, StoreError> {
+async fn dismiss(subject: &Subject, found: &Candidates, audit: [&str; 3]) -> Result<u64, StoreError> {
     let mut events = found.unlogged.clone();
     events.extend(found.missed.iter().map(|event| (event.event_id, event.recorded_at)));
     let ids: Vec<Uuid> = events.into_iter().filter(|(_, time)| subject.selects(*time)).map(|(id, _)| id).collect();
-    Box::pin(missed::dismiss(&subject.db, &subject.name, &ids)).await
+    Box::pin(missed::dismiss(&subject.db, &subject.name, &ids, subject.record.is_projection.then_some(audit))).await
 }
 
 async fn acknowledge(subject: &Subject, found: &Candidates) -> Result<u64, StoreError> {

@@ -13,6 +13,7 @@ use crate::{
         inbox::{
             record::{ConsumerProgress, Record, Stage},
             registry::{self, Entry, Registry},
+            stops,
         },
         migrations::Schema,
         outbox::{names, producer},
@@ -52,17 +53,22 @@ impl Subject {
 
     pub(super) fn empty_report(&self) -> Report {
         let mut report = Report { as_of: self.as_of, is_projection: self.record.is_projection, ..Report::default() };
-        report.candidates.owner = (self.name.clone(), self.record.generation);
+        report.keeps_feed_order = self.record.keeps_feed_order();
+        report.candidates.owner = (self.name.clone(), self.record.catch_up.finished_at);
         report
     }
 
     /// Returns the consumer's progress if that prevents a verification, or if earlier reads may no longer be true.
     pub(super) async fn obstacle(&self, origins: &[Origin]) -> Result<Option<ConsumerProgress>, StoreError> {
         let entry = Registry::of(&self.db, &self.name)?.load(&self.db).await?;
+        if let Some(stop) = stops::find(&self.db, &entry).await? {
+            return Ok(Some(stop.progress()));
+        }
         let record = &entry.record;
         // A consumer that only runs in `deliver_pending` never subscribes.
         let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.subscription.is_some())
-            || record.waiting.is_some()
+            || matches!(entry.progress(), ConsumerProgress::Waiting { .. })
+            || (!record.added_types.is_empty() && record.unknown.is_none())
             || !record.needs_rebuild.is_empty()
             || record.catch_up.finished_at != self.record.catch_up.finished_at;
         if is_blocked {

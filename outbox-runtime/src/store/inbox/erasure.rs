@@ -46,7 +46,7 @@ pub struct Omission {
 pub enum ErasureState {
     /// The [`Erased`] event has not arrived.
     NotReceived,
-    /// The [`Erased`] event is parked, so its handler has not succeeded.
+    /// The [`Erased`] event is parked, or a stopped or rebuilt projection has yet to reach it.
     Parked,
     /// An operator has skipped, discarded or dismissed the [`Erased`] event.
     Skipped,
@@ -60,6 +60,8 @@ pub enum ErasureState {
 
 #[derive(FromRow)]
 struct ProgressRow {
+    #[row(with = envelope::from_row)]
+    marker: Result<Envelope, String>,
     aggregate_key: String,
     aggregate_sequence: i64,
     is_scrubbing: bool,
@@ -83,8 +85,8 @@ pub(crate) async fn progress(
     let event = "WHERE consumer_name = $1 AND event_id = $2";
     let sql = format!(
         "SELECT aggregate_key, aggregate_sequence, scrub_at IS NOT NULL AS is_scrubbing, repaired_at AS received_at,
-           (SELECT processed_at FROM consumer_processed {event}) AS processed_at,
-           EXISTS (SELECT 1 FROM consumer_parked {event}) AS is_parked,
+           (SELECT processed_at FROM consumer_processed {event}) AS processed_at, original AS envelope,
+                EXISTS (SELECT 1 FROM consumer_parked {event}) AS is_parked,
            COALESCE((SELECT skipped FROM consumer_processed {event}),
              EXISTS (SELECT 1 FROM consumer_repairs {event} AND kind IN ('skip', 'discard'))) AS is_skipped
          FROM consumer_repairs {event} AND kind = 'erase'"
@@ -93,7 +95,11 @@ pub(crate) async fn progress(
     let Some(row) = autocommit::fetch_optional::<ProgressRow>(db, &statement).await? else {
         return Ok((ErasureState::NotReceived, Vec::new()));
     };
-    let state = if row.is_parked {
+    let is_ahead = match &row.marker {
+        Ok(marker) if row.processed_at.is_none() && !row.is_skipped => !erasures.has_reached(db, marker).await?,
+        _ => false,
+    };
+    let state = if row.is_parked || is_ahead {
         ErasureState::Parked
     } else if row.is_skipped {
         ErasureState::Skipped
@@ -107,6 +113,15 @@ pub(crate) async fn progress(
     let sql = format!("{OMISSIONS} AND {} AND aggregate_sequence < $3 ORDER BY repair_id", erasures.of_aggregate());
     let statement = erasures.scope.key_statement(sql, &row.aggregate_key, [row.aggregate_sequence.into()]);
     Ok((state, Erasures::fetch_omissions(db, &statement).await?))
+}
+
+/// Returns an event that was omitted for an error that may have been temporary, and has not been dismissed.
+pub(crate) async fn doubtful_omission(db: &DatabaseConnection, consumer: &str) -> Result<Option<Uuid>, StoreError> {
+    let sql = format!(
+        "{OMISSIONS} AND consumer_name = $1 AND (SELECT p.missed_type FROM consumer_processed p
+             WHERE p.consumer_name = $1 AND p.event_id = consumer_repairs.event_id) IS NOT NULL LIMIT 1"
+    );
+    autocommit::fetch_optional(db, &ConsumerScope::new(db, consumer)?.statement(sql, [])).await
 }
 
 /// The erasures that one consumer has received.
@@ -124,6 +139,18 @@ impl Erasures {
     /// position lock. Can be repeated.
     pub(crate) async fn apply(&self, tx: &Tx, marker: &Envelope) -> Result<(), DbErr> {
         Box::pin(self.scrub(tx, marker)).await.map(drop)
+    }
+
+    pub(crate) async fn is_recorded(&self, tx: &Tx, marker: &Envelope) -> Result<bool, DbErr> {
+        Ok(self.find(tx, marker, "erase").await?.is_some())
+    }
+
+    async fn has_reached(&self, db: &DatabaseConnection, marker: &Envelope) -> Result<bool, StoreError> {
+        let sql =
+            "SELECT 1 FROM consumer_positions WHERE consumer_name = $1 AND ordering_key = $2 AND last_sequence >= $3";
+        let key = marker.context.ordering_key().to_string();
+        let statement = self.scope.key_statement(sql, &key, [marker.context.aggregate_sequence.into()]);
+        Ok(autocommit::query_one(db, &statement).await?.is_some())
     }
 
     /// Like [`apply`](Self::apply), but schedules no further scrub unless an earlier event is parked or making a call.

@@ -46,7 +46,8 @@ pub enum ConsumerState {
     CatchingUp,
     /// Its broker has reported unread events for five minutes, during which it has made no progress.
     Stalled,
-    /// It needs a start, or events that its logs lack. See [`ConsumerProgress`](crate::admin::ConsumerProgress).
+    /// It needs a start, a table or events that its logs lack, or its projection has stopped at an event. See
+    /// [`ConsumerProgress`](crate::admin::ConsumerProgress).
     Waiting,
     /// It is starting, or cannot use its database or source. See
     /// [`ConsumerStatus::health`](crate::consumer::ConsumerStatus::health).

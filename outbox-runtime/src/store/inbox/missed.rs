@@ -16,10 +16,11 @@ use super::{
     processed::ProcessedEvents,
     record::Record,
     registry::Registry,
+    repair::audit_statement,
     scope::ConsumerScope,
 };
 use crate::{
-    db::{FromRow, Row as _, StoreError, Tx, TxError, autocommit, begin, read_committed},
+    db::{Dialect, FromRow, Row as _, StoreError, Tx, TxError, autocommit, begin, read_committed},
     event::{ANY_EVENT_TYPE, Envelope, is_erasure},
 };
 
@@ -76,7 +77,12 @@ pub(crate) async fn enqueue(
 
 async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope, late: bool) -> Result<bool, DbErr> {
     scope.set_timeouts(tx).await?;
-    if record.is_projection && Registry::new(scope.clone()).share_generation(tx).await? != Some(record.generation) {
+    if record.is_projection
+        && Registry::new(scope.clone())
+            .share_generation(tx)
+            .await?
+            .is_none_or(|fence| fence.generation != record.generation)
+    {
         return Ok(false);
     }
     let (context, key) = (&event.context, event.context.ordering_key().to_string());
@@ -109,15 +115,25 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
 }
 
 /// Records events as skipped for good, unless they are applied or parked. Returns the number of changed events.
-pub(crate) async fn dismiss(db: &DatabaseConnection, consumer: &str, ids: &[Uuid]) -> Result<u64, StoreError> {
+///
+/// With `audit`, also adds each dismissal to the history of repairs, where a rebuild finds it.
+pub(crate) async fn dismiss(
+    db: &DatabaseConnection,
+    consumer: &str,
+    ids: &[Uuid],
+    audit: Option<[&str; 3]>,
+) -> Result<u64, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
     let (processed, parked) = (ProcessedEvents::new(scope.clone()), ParkedEvents::new(scope, RetryOrder::Sequence));
     let mut dismissed = 0;
     for chunk in ids.chunks(100) {
         let tx = begin(db, read_committed(db)).await?;
         for &event_id in chunk {
-            if parked.get(&tx, event_id).await?.is_none() {
-                dismissed += u64::from(processed.resolve(&tx, event_id, true).await?);
+            if parked.get(&tx, event_id).await?.is_none() && processed.resolve(&tx, event_id, true).await? {
+                dismissed += 1;
+                if let Some(fields) = audit {
+                    tx.execute_raw(audit_statement(Dialect::of(db)?, consumer, event_id, None, fields)).await?;
+                }
             }
         }
         tx.commit().await.map_err(TxError::from_commit)?;

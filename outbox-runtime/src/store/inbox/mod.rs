@@ -19,8 +19,11 @@ mod processed;
 pub(crate) mod record;
 pub(crate) mod registry;
 pub(crate) mod repair;
+pub(crate) mod repeats;
 pub(crate) mod sagas;
 mod scope;
+pub(crate) mod stops;
+pub(crate) mod tables;
 
 use std::time::Duration;
 
@@ -29,7 +32,8 @@ use uuid::Uuid;
 
 use self::{
     attempts::Attempts, batch::Batches, effects::EffectJournal, erasure::Erasures, instances::InstanceRow,
-    parked::ParkedEvents, positions::Positions, processed::ProcessedEvents, registry::Registry, scope::ConsumerScope,
+    parked::ParkedEvents, positions::Positions, processed::ProcessedEvents, registry::Registry, repeats::Repeats,
+    scope::ConsumerScope, tables::Tables,
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
@@ -48,6 +52,8 @@ pub(crate) struct Inbox {
     pub(crate) attempts: Attempts,
     pub(crate) batches: Batches,
     pub(crate) registry: Registry,
+    pub(crate) repeats: Repeats,
+    pub(crate) tables: Tables,
     pub(crate) heartbeat: InstanceRow,
     scope: ConsumerScope,
 }
@@ -69,6 +75,8 @@ impl Inbox {
             attempts: Attempts::new(scope.clone(), heartbeat.id()),
             batches: Batches::new(scope.clone()),
             registry: Registry::new(scope.clone()),
+            repeats: Repeats::new(scope.clone()),
+            tables: Tables::new(scope.clone()),
             heartbeat,
             scope,
         })

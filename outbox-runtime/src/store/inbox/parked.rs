@@ -39,6 +39,18 @@ pub(crate) enum ParkReason {
     SequenceConflict,
 }
 
+impl ParkReason {
+    /// Returns whether the event itself is the problem. Must agree with [`HAS_OWN_PROBLEM`].
+    pub(crate) fn is_own_problem(self) -> bool {
+        !matches!(self, Self::Gap | Self::BehindParked)
+    }
+}
+
+/// Selects the parked events of the consumer `$1` that do not merely wait for another event. The inequality makes the
+/// partial index applicable.
+pub(super) const HAS_OWN_PROBLEM: &str = "consumer_name = $1 AND reason <> 'behind_parked'
+    AND reason IN ('failing', 'newer_version', 'quarantined', 'sequence_conflict', 'unavailable')";
+
 /// The retry state to store with a parked event.
 #[derive(Clone, Debug)]
 pub(crate) struct ParkState {
@@ -176,14 +188,15 @@ impl ParkedEvents {
         self.first(tx, key, "envelope", "ORDER BY aggregate_sequence").await
     }
 
-    /// Returns whether an event that was first parked no later than `time` is still parked.
-    pub(crate) async fn has_any_before(
+    /// Returns whether any event is parked. With `until`, ignores those that were first parked later.
+    pub(crate) async fn has_any(
         &self,
         db: &DatabaseConnection,
-        time: DateTime<Utc>,
+        until: Option<DateTime<Utc>>,
     ) -> Result<bool, StoreError> {
-        let sql = "SELECT 1 FROM consumer_parked WHERE consumer_name = $1 AND since <= $2 LIMIT 1";
-        let statement = self.scope.statement(sql, [self.scope.dialect().timestamp(time)]);
+        let filter = if until.is_some() { "AND since <= $2" } else { "" };
+        let sql = format!("SELECT 1 FROM consumer_parked WHERE consumer_name = $1 {filter} LIMIT 1");
+        let statement = self.scope.statement(sql, until.map(|time| self.scope.dialect().timestamp(time)));
         Ok(autocommit::query_one(db, &statement).await?.is_some())
     }
 
@@ -319,6 +332,11 @@ impl ParkedEvents {
             self.make_due(db, "reason IN ('gap', 'behind_parked', 'sequence_conflict')", Vec::new()).await?;
         }
         self.make_due(db, "reason = 'newer_version'", Vec::new()).await.map(drop)
+    }
+
+    /// Makes the events due that have failed or need a newer release, except for quarantined ones.
+    pub(crate) async fn reschedule_failed(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        self.make_due(db, "reason IN ('failing', 'newer_version')", Vec::new()).await.map(drop)
     }
 
     /// Makes events due that wait for the start of their sequence.

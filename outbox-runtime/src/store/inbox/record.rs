@@ -14,8 +14,12 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
-use crate::{event::ANY_EVENT_TYPE, store::outbox::history::Range};
+use crate::{
+    event::ANY_EVENT_TYPE,
+    store::{outbox::segments::Segment, quarantined::Reason},
+};
 
 /// The start of a consumer that processes every event.
 pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
@@ -23,7 +27,10 @@ pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
 /// Stands for every sequence name in [`Record::added_aggregates`].
 pub(crate) const ANY_AGGREGATE: &str = "*";
 
-/// How far a consumer or projection has processed the events that precede its subscription.
+/// The key in [`Record::needs_rebuild`] for a lost order. No event type or producer ID contains a space.
+const FEED_ORDER: &str = "feed order";
+
+/// How far a consumer or projection has processed its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConsumerProgress {
@@ -33,20 +40,32 @@ pub enum ConsumerProgress {
         /// The problem and its remedy.
         reason: String,
     },
-    /// It is reading its logs, or is about to. Live events wait.
+    /// It is reading its logs, or is about to. A projection then also applies the events that have arrived meanwhile.
     #[non_exhaustive]
     CatchingUp {
         /// The number of events up to the last checkpoint.
         read: u64,
-        /// The number of events to read, or 0 until they have been counted.
+        /// The number of events to read, or 0 if that is unknown.
         total: u64,
         /// The estimated time to read the rest, while an instance is doing so.
         remaining: Option<Duration>,
     },
-    /// The projection has read its logs. Events from them, or from the backlog since, are still queued or parked.
-    Finishing,
-    /// It processes live events, which can lag or be parked as usual.
-    CaughtUp,
+    /// The projection applies no further event until this one succeeds or is [repaired](crate::admin::repair).
+    #[non_exhaustive]
+    Stopped {
+        /// The event's ID.
+        event_id: Uuid,
+        /// Why the event is parked.
+        reason: Reason,
+        /// The time since the event first failed.
+        age: Duration,
+    },
+    /// It processes live events while an instance is running.
+    #[non_exhaustive]
+    Live {
+        /// A projection has applied every event that was committed longer ago than this. `None` for a consumer.
+        lag: Option<Duration>,
+    },
     /// The projection processes live events, but may lack earlier ones.
     #[non_exhaustive]
     Unknown {
@@ -65,13 +84,20 @@ impl fmt::Display for ConsumerProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Waiting { reason } => write!(f, "waiting: {reason}"),
-            Self::CatchingUp { total: 0, .. } => f.write_str("catching up"),
+            Self::CatchingUp { read: 0, total: 0, .. } => f.write_str("catching up"),
+            Self::CatchingUp { read, total: 0, .. } => write!(f, "catching up: {read} events read"),
             Self::CatchingUp { read, total, remaining } => {
                 write!(f, "catching up: {read} of {total} events")?;
                 remaining.map_or(Ok(()), |time| write!(f, ", about {} left", humantime::format_duration(time)))
             }
-            Self::Finishing => f.write_str("finishing: the log is read, but parked or queued events may remain"),
-            Self::CaughtUp => f.write_str("caught up"),
+            Self::Stopped { event_id, reason, .. } => {
+                write!(f, "stopped at event {event_id}, which is parked as `{}`", reason.as_str())
+            }
+            Self::Live { lag: None } => f.write_str("live"),
+            Self::Live { lag: Some(lag) } => {
+                let lag = Duration::from_secs(lag.as_secs() + u64::from(lag.subsec_nanos() > 0));
+                write!(f, "live: has applied everything committed until {} ago", humantime::format_duration(lag))
+            }
             Self::Unknown { reason } => write!(f, "completeness unknown: {reason}"),
             Self::NeedsRebuild { reason } => write!(f, "needs a rebuild: {reason}"),
         }
@@ -85,8 +111,7 @@ pub(crate) enum Stage {
     #[default]
     New,
     Reading,
-    /// See [`ConsumerProgress::Finishing`].
-    Finishing,
+
     Live,
 }
 
@@ -95,7 +120,9 @@ pub(crate) enum Stage {
 #[serde(default)]
 pub(crate) struct CatchUp {
     /// The unread part of each log, by producer ID. `None` until the reader has looked at the log.
-    pub(crate) logs: BTreeMap<String, Option<Range>>,
+    pub(crate) logs: BTreeMap<String, Option<Vec<Segment>>>,
+    /// If the logs are read by time, a time before which they include every commit.
+    pub(crate) measured_at: Option<DateTime<Utc>>,
     /// Whether the subscription has every event that is needed, so that retention cannot remove one.
     pub(crate) is_covered: bool,
     /// Whether it follows the loss of a subscription, so that the consumer may have processed events already.
@@ -145,10 +172,15 @@ pub struct Verification {
 /// The content of `consumer_registry.record`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(crate) struct Record {
     pub(crate) is_projection: bool,
+    /// Whether the latest release of a projection has given up the feed's order.
+    pub(crate) orders_by_aggregate: bool,
+    /// When a rebuild last forgot the repairs.
+    pub(crate) repairs_forgotten_at: Option<DateTime<Utc>>,
     pub(crate) created_at: DateTime<Utc>,
-    /// Incremented by each reset of a projection, and whenever another instance takes its lease.
+    /// Incremented when a projection is reset, is taken over, or gains an event type or an aggregate.
     pub(crate) generation: i64,
     pub(crate) start: Option<DateTime<Utc>>,
     /// `None` until it has subscribed. The ID is 0 on a broker.
@@ -163,15 +195,21 @@ pub(crate) struct Record {
     pub(crate) aggregates: Option<BTreeSet<String>>,
     /// The names that it has omitted until the given time, and whose sequences it therefore joins mid-stream.
     pub(crate) added_aggregates: BTreeMap<String, DateTime<Utc>>,
+    /// The tables that a projection has declared since its last reset, and whether each needs a rebuild.
+    pub(crate) tables: BTreeMap<String, bool>,
     pub(crate) accepts_partial_history: bool,
     /// Whether the first events of an aggregate may be unavailable or precede the start.
     pub(crate) joins_mid_stream: bool,
     pub(crate) policy: Policy,
     // The reasons of the corresponding variants of `ConsumerProgress`.
     pub(crate) waiting: Option<String>,
+    /// Why an instance waits for a declared table.
+    pub(crate) table_conflict: Option<String>,
     pub(crate) unknown: Option<String>,
-    /// By the event type or producer ID whose earlier events are missing.
+    /// By cause, such as the event type or producer ID whose earlier events are missing.
     pub(crate) needs_rebuild: BTreeMap<String, String>,
+    /// When a projection found that its broker had dropped unread messages, until a verification is complete.
+    pub(crate) lost_messages_at: Option<DateTime<Utc>>,
     pub(crate) verification: Option<Verification>,
     /// When a service last began a periodic verification.
     pub(crate) verify_claimed_at: Option<DateTime<Utc>>,
@@ -187,6 +225,46 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    pub(crate) fn keeps_feed_order(&self) -> bool {
+        self.is_projection && !self.orders_by_aggregate
+    }
+
+    /// Records the order of a release. Only a rebuild restores the feed's order.
+    pub(crate) fn set_order(&mut self, by_aggregate: bool) {
+        if by_aggregate {
+            self.needs_rebuild.remove(FEED_ORDER);
+        } else if self.orders_by_aggregate && self.stage != Stage::New {
+            self.needs_rebuild.insert(FEED_ORDER.to_owned(), "it has run with `order_by_aggregate`".to_owned());
+        }
+        self.orders_by_aggregate = by_aggregate;
+    }
+
+    /// Records the tables of a release. One that is new and `unfilled` needs a rebuild for as long as it is declared.
+    pub(crate) fn set_tables(&mut self, declared: &BTreeSet<String>, unfilled: &BTreeSet<String>) {
+        for name in declared {
+            self.tables.entry(name.clone()).or_insert(unfilled.contains(name));
+        }
+        for (name, is_wrong) in &self.tables {
+            let cause = format!("table `{name}`");
+            if *is_wrong && declared.contains(name) {
+                self.needs_rebuild.insert(cause.clone(), format!("{cause} was added later, or has had another owner"));
+            } else {
+                self.needs_rebuild.remove(&cause);
+            }
+        }
+    }
+
+    /// Returns the time after which repairs apply. Those before its creation belong to a removed projection.
+    pub(crate) fn repairs_since(&self) -> DateTime<Utc> {
+        self.repairs_forgotten_at.unwrap_or(self.created_at)
+    }
+
+    /// Returns the sequence names that it reads, or `None` for all.
+    pub(crate) fn sequence_names(&self) -> Option<BTreeSet<String>> {
+        let names = self.aggregates.as_ref().filter(|_| !self.added_aggregates.contains_key(ANY_AGGREGATE))?;
+        Some(names.iter().chain(self.added_aggregates.keys()).cloned().collect())
+    }
+
     pub(crate) fn handles(&self, event_type: &str) -> bool {
         self.event_types.contains_key(event_type) || self.event_types.contains_key(ANY_EVENT_TYPE)
     }
@@ -225,9 +303,8 @@ impl Record {
 
     /// Makes the added aggregates count as read from the start, for a rebuild.
     pub(crate) fn merge_aggregates(&mut self) {
-        let added = std::mem::take(&mut self.added_aggregates);
-        let names = self.aggregates.take().filter(|_| !added.contains_key(ANY_AGGREGATE));
-        self.aggregates = names.map(|names| names.into_iter().chain(added.into_keys()).collect());
+        self.aggregates = self.sequence_names();
+        self.added_aggregates.clear();
     }
 
     pub(crate) fn add_event_type(&mut self, event_type: &str, now: DateTime<Utc>) {
@@ -284,6 +361,7 @@ impl Record {
 
     /// Stores a result, unless it is older than the stored one or would hide a loss without disproving it.
     pub(crate) fn set_verification(&mut self, new: Verification) {
+        self.lost_messages_at.take_if(|time| new.verdict == Verdict::Complete && *time < new.as_of);
         let is_kept = self.verification.as_ref().is_some_and(|old| {
             old.as_of > new.as_of || (old.verdict, new.verdict) == (Verdict::Lost, Verdict::Unknown)
         });
@@ -299,23 +377,31 @@ impl Record {
         }
     }
 
-    /// `is_leased` tells whether an instance is reading the logs.
-    pub(crate) fn progress(&self, is_leased: bool) -> ConsumerProgress {
+    /// `is_leased` tells whether an instance is reading the logs. `lag` is that of a projection, if it is known.
+    pub(crate) fn progress(&self, is_leased: bool, lag: Option<Duration>) -> ConsumerProgress {
         let CatchUp { read, total, micros_per_event, .. } = self.catch_up;
-        if let Some(reason) = self.waiting.clone() {
+        // The release that waits for a table may have been withdrawn, while another one keeps running.
+        let conflict = self.table_conflict.clone().filter(|_| lag.is_none_or(|lag| lag > Duration::from_secs(15)));
+        if let Some(reason) = conflict.or_else(|| self.waiting.clone()) {
             ConsumerProgress::Waiting { reason }
-        } else if matches!(self.stage, Stage::New | Stage::Reading) {
+        } else if self.stage != Stage::Live {
             let seconds = |micros| total.saturating_sub(read).saturating_mul(micros).div_ceil(1_000_000);
-            let remaining = micros_per_event.filter(|_| is_leased).map(seconds).map(Duration::from_secs);
-            ConsumerProgress::CatchingUp { read, total: total.max(read), remaining }
+            let remaining = micros_per_event.filter(|_| is_leased && total > 0).map(seconds).map(Duration::from_secs);
+            ConsumerProgress::CatchingUp { read, total, remaining }
         } else if let Some(reason) = self.needs_rebuild.values().next().cloned() {
             ConsumerProgress::NeedsRebuild { reason }
         } else if let Some(reason) = self.unknown.clone() {
             ConsumerProgress::Unknown { reason }
-        } else if self.stage == Stage::Finishing {
-            ConsumerProgress::Finishing
+        } else if self.lost_messages_at.is_some() {
+            ConsumerProgress::Unknown {
+                reason: "its broker has dropped unread messages; verify or rebuild it".to_owned(),
+            }
+        } else if let Some(name) = self.added_types.first() {
+            ConsumerProgress::Unknown { reason: format!("it has yet to search its logs for earlier `{name}` events") }
+        } else if self.is_projection && lag.is_none() {
+            ConsumerProgress::CatchingUp { read, total: 0, remaining: None }
         } else {
-            ConsumerProgress::CaughtUp
+            ConsumerProgress::Live { lag }
         }
     }
 }
@@ -344,8 +430,8 @@ mod tests {
         let needs_rebuild = ["a", "b"].map(|name| (name.to_owned(), name.to_owned())).into();
         let mut record = Record { stage: Stage::Live, needs_rebuild, ..Record::default() };
         record.drop_event_type("a");
-        assert_eq!(record.progress(false), ConsumerProgress::NeedsRebuild { reason: "b".into() });
+        assert_eq!(record.progress(false, None), ConsumerProgress::NeedsRebuild { reason: "b".into() });
         record.drop_event_type("b");
-        assert_eq!(record.progress(false), ConsumerProgress::CaughtUp);
+        assert_eq!(record.progress(false, None), ConsumerProgress::Live { lag: None });
     }
 }

@@ -3,8 +3,8 @@
 //! Deliveries never lock the row. Those of a projection share a lock on its generation, which an
 //! [exclusion](Registry::exclude) takes before the row.
 //!
-//! A reset or takeover increments the generation, and every delivery and checkpoint checks it. PostgreSQL uses an
-//! advisory lock, because a shared row lock creates multixacts.
+//! A reset, a takeover and a release that reads more events increment the generation, and every delivery and checkpoint
+//! checks it. PostgreSQL uses an advisory lock, because a shared row lock creates multixacts.
 
 use std::time::Duration;
 
@@ -15,11 +15,12 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
+    parked::HAS_OWN_PROBLEM,
     record::{ConsumerProgress, Record},
     scope::ConsumerScope,
 };
 use crate::db::{
-    Decode as _, Dialect, Row as _, StoreError, TxError, autocommit, begin, dialect::millis, read_committed,
+    Decode as _, Dialect, FromRow, Row as _, StoreError, TxError, autocommit, begin, dialect::millis, read_committed,
 };
 
 const TABLE: &str = "consumer_registry";
@@ -31,6 +32,10 @@ pub(crate) struct Entry {
     /// The latest name of a renamed consumer.
     pub(crate) alias: Option<String>,
     pub(crate) record: Record,
+    /// The text from which `record` was decoded.
+    stored_record: String,
+    /// A projection has applied every event that was committed before this time.
+    pub(crate) applied_until: Option<DateTime<Utc>>,
     pub(crate) is_paused: bool,
     /// The instance that has claimed the lease last, unless it has released it.
     reader: Option<String>,
@@ -41,12 +46,15 @@ pub(crate) struct Entry {
 
 impl Entry {
     fn decode(row: &QueryResult) -> Result<Self, StoreError> {
-        let record = serde_json::from_str(&row.get::<String>("record")?)
+        let stored_record: String = row.get("record")?;
+        let record = serde_json::from_str(&stored_record)
             .map_err(|error| StoreError::Corrupt { table: TABLE, found: format!("record: {error}") })?;
         Ok(Self {
             name: row.get("consumer_name")?,
             alias: row.get("alias")?,
             record: Record { server: row.get("server")?, ..record },
+            stored_record,
+            applied_until: row.get("applied_until")?,
             is_paused: row.get("is_paused")?,
             reader: row.get("reader_id")?,
             is_leased: row.get("is_leased")?,
@@ -54,15 +62,30 @@ impl Entry {
         })
     }
 
+    /// Returns the progress, apart from a [stop](super::stops).
     pub(crate) fn progress(&self) -> ConsumerProgress {
-        self.record.progress(self.is_leased && !self.is_paused)
+        let lag = self.applied_until.map(|time| (self.now - time).to_std().unwrap_or_default());
+        self.record.progress(self.is_leased && !self.is_paused, lag)
     }
+
+    /// Returns whether a projection has applied every event that was committed before `time`.
+    pub(crate) fn has_applied_until(&self, time: DateTime<Utc>) -> bool {
+        matches!(self.progress(), ConsumerProgress::Live { .. }) && self.applied_until > Some(time)
+    }
+}
+
+/// The state that decides whether a projection's delivery may proceed.
+#[derive(Clone, Copy, Debug, Default, FromRow)]
+pub(crate) struct Fence {
+    pub(crate) generation: i64,
+    /// Whether an event is parked for a problem of its own.
+    pub(crate) has_failure: bool,
 }
 
 fn select(dialect: Dialect, filter: &str) -> String {
     let (now, server) = (dialect.now(), dialect.server());
     format!(
-        "SELECT consumer_name, alias, record, paused_at IS NOT NULL AS is_paused, reader_id,
+        "SELECT consumer_name, alias, record, applied_until, paused_at IS NOT NULL AS is_paused, reader_id,
            COALESCE(reader_until > {now}, 1 = 0) AS is_leased, {now} AS clock, {server} AS server
          FROM {TABLE} {filter}"
     )
@@ -78,18 +101,24 @@ pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<Entry>, StoreErr
 /// Returns the consumer with this name, or else with this alias.
 pub(crate) async fn find(db: &DatabaseConnection, name: &str) -> Result<Option<Entry>, StoreError> {
     let dialect = Dialect::of(db)?;
-    autocommit::query_one(db, &select_named(dialect, name)).await?.as_ref().map(Entry::decode).transpose()
+    autocommit::query_one(db, &select_named(dialect, name, "consumer_name <> $1"))
+        .await?
+        .as_ref()
+        .map(Entry::decode)
+        .transpose()
 }
 
-/// Like [`find`], on a connection or transaction of the application.
+/// Returns the consumer that the application knows by this name.
+///
+/// The alias takes precedence. A release that lacked `renamed_from` may have left a waiting consumer with that name.
 pub(crate) async fn find_in(db: &impl ConnectionTrait, name: &str) -> Result<Option<Entry>, StoreError> {
     let dialect = Dialect::of(db)?;
-    db.query_one_raw(select_named(dialect, name)).await?.as_ref().map(Entry::decode).transpose()
+    db.query_one_raw(select_named(dialect, name, "consumer_name = $1")).await?.as_ref().map(Entry::decode).transpose()
 }
 
-fn select_named(dialect: Dialect, name: &str) -> Statement {
-    let filter = "WHERE consumer_name = $1 OR alias = $1 ORDER BY consumer_name <> $1 LIMIT 1";
-    dialect.statement(select(dialect, filter), [name.into()])
+fn select_named(dialect: Dialect, name: &str, order: &str) -> Statement {
+    let filter = format!("WHERE consumer_name = $1 OR alias = $1 ORDER BY {order} LIMIT 1");
+    dialect.statement(select(dialect, &filter), [name.into()])
 }
 
 /// One instance's access to the row of its consumer.
@@ -121,6 +150,15 @@ impl Registry {
 
     pub(crate) async fn load(&self, db: &DatabaseConnection) -> Result<Entry, StoreError> {
         Self::decode(autocommit::query_one(db, &self.select("")).await?)
+    }
+
+    /// Like [`load`](Self::load), but waits for a transaction that is changing the row.
+    pub(crate) async fn load_settled(&self, db: &DatabaseConnection) -> Result<Entry, StoreError> {
+        let dialect = self.scope.dialect();
+        if dialect == Dialect::Sqlite {
+            begin(db, read_committed(db)).await?.rollback().await?;
+        }
+        Self::decode(autocommit::query_one(db, &self.select(dialect.for_update())).await?)
     }
 
     pub(crate) async fn lock(&self, tx: &impl ConnectionTrait) -> Result<Entry, StoreError> {
@@ -159,6 +197,54 @@ impl Registry {
         })
     }
 
+    /// Like [`update`](Self::update), but waits for a projection's deliveries and starts a new generation.
+    pub(crate) async fn supersede(
+        &self,
+        db: &DatabaseConnection,
+        change: &(dyn Fn(&mut Entry) + Sync),
+    ) -> Result<Entry, StoreError> {
+        let tx = begin(db, read_committed(db)).await?;
+        self.exclude(&tx).await?;
+        let mut entry = self.lock(&tx).await?;
+        change(&mut entry);
+        self.next_generation(&tx, &mut entry).await?;
+        self.write(&tx, &entry).await?;
+        tx.commit().await.map_err(TxError::from_commit)?;
+        Ok(entry)
+    }
+
+    async fn next_generation(&self, tx: &impl ConnectionTrait, entry: &mut Entry) -> Result<(), DbErr> {
+        entry.record.generation += 1;
+        let sql = "UPDATE consumer_generations SET generation = $2 WHERE consumer_name = $1";
+        tx.execute_raw(self.scope.statement(sql, [entry.record.generation.into()])).await.map(drop)
+    }
+
+    /// Raises [`Entry::applied_until`], unless the record or the server has changed since `entry` was read.
+    pub(crate) async fn advance(
+        &self,
+        db: &DatabaseConnection,
+        entry: &mut Entry,
+        time: DateTime<Utc>,
+    ) -> Result<(), StoreError> {
+        let dialect = self.scope.dialect();
+        let sql = format!(
+            "UPDATE {TABLE} SET applied_until = $2
+             WHERE consumer_name = $1 AND record = $3 AND {} = $4 AND (applied_until IS NULL OR applied_until < $2)",
+            dialect.server()
+        );
+        let values = [dialect.timestamp(time), entry.stored_record.as_str().into(), entry.record.server.into()];
+        if autocommit::execute(db, &self.scope.statement(sql, values)).await? > 0 {
+            entry.applied_until = Some(time);
+        }
+        Ok(())
+    }
+
+    /// Clears [`Entry::applied_until`] in a [locked](Self::lock) row.
+    pub(crate) async fn clear_applied_until(&self, tx: &impl ConnectionTrait) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_registry SET applied_until = NULL WHERE consumer_name = $1";
+        tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
+    }
+
     /// Returns whether this instance has the lease. An expired lease is valid until another instance claims it.
     pub(crate) fn is_reader(&self, entry: &Entry) -> bool {
         entry.reader.as_ref() == Some(&self.instance_id)
@@ -194,9 +280,7 @@ impl Registry {
         ttl: Duration,
     ) -> Result<(), DbErr> {
         if entry.record.is_projection {
-            entry.record.generation += 1;
-            let sql = "UPDATE consumer_generations SET generation = $2 WHERE consumer_name = $1";
-            tx.execute_raw(self.scope.statement(sql, [entry.record.generation.into()])).await?;
+            self.next_generation(tx, entry).await?;
         }
         entry.reader = Some(self.instance_id.clone());
         tx.execute_raw(self.extend_lease("", ttl)).await?;
@@ -235,7 +319,7 @@ impl Registry {
 
     /// Returns a projection's generation, which cannot change until `tx` ends. During an exclusion, returns `None` on
     /// PostgreSQL and waits on other databases.
-    pub(crate) async fn share_generation(&self, tx: &impl ConnectionTrait) -> Result<Option<i64>, DbErr> {
+    pub(crate) async fn share_generation(&self, tx: &impl ConnectionTrait) -> Result<Option<Fence>, DbErr> {
         let lock = match self.scope.dialect() {
             // A shared row lock would create a MultiXact for each concurrent delivery.
             Dialect::Postgres => {
@@ -252,8 +336,11 @@ impl Registry {
             Dialect::MySql => "LOCK IN SHARE MODE",
             Dialect::Sqlite => "",
         };
-        let sql = format!("SELECT generation FROM consumer_generations WHERE consumer_name = $1 {lock}");
-        Ok(Some(tx.query_one_raw(self.scope.statement(sql, [])).await?.decode::<i64>()?.unwrap_or(0)))
+        let sql = format!(
+            "SELECT generation, EXISTS (SELECT 1 FROM consumer_parked WHERE {HAS_OWN_PROBLEM}) AS has_failure
+             FROM consumer_generations WHERE consumer_name = $1 {lock}"
+        );
+        Ok(Some(tx.query_one_raw(self.scope.statement(sql, [])).await?.decode::<Fence>()?.unwrap_or_default()))
     }
 
     /// Sets the timeouts of `tx`, and returns whether it runs on `server`. `None` accepts any.

@@ -157,9 +157,9 @@ pub(crate) async fn retry_unhandled(db: &DatabaseConnection, consumer: &str) -> 
 /// Returns the statements that remove a stopped consumer.
 pub(crate) fn removal(dialect: Dialect, consumer: &str, deletes_inbox: bool) -> Vec<Statement> {
     let tables: &[&str] = if deletes_inbox {
-        &["generations", "positions", "parked", "processed", "effects", "instances", "registry"]
+        &["generations", "positions", "parked", "processed", "effects", "tables", "instances", "registry"]
     } else {
-        &["instances"]
+        &["tables", "instances"]
     };
     let delete =
         |table| dialect.statement(format!("DELETE FROM consumer_{table} WHERE consumer_name = $1"), [consumer.into()]);

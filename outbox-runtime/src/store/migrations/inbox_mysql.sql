@@ -83,6 +83,8 @@ CREATE TABLE consumer_registry (
   -- JSON text with the kind, start, handled event types and catch-up progress.
   record longtext NOT NULL,
   paused_at datetime(6),
+  -- A projection has applied every event that was committed before this time.
+  applied_until datetime(6),
   -- The lease of the instance that reads the logs, or runs a projection without concurrency.
   reader_id varchar(255),
   reader_until datetime(6),
@@ -100,6 +102,13 @@ CREATE TABLE consumer_registry (
 CREATE TABLE consumer_generations (
   consumer_name varchar(255) PRIMARY KEY NOT NULL,
   generation bigint NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The projection that writes each declared table.
+CREATE TABLE consumer_tables (
+  table_name varchar(255) PRIMARY KEY NOT NULL,
+  consumer_name varchar(255) NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

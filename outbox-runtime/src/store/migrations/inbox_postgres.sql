@@ -79,6 +79,8 @@ CREATE TABLE consumer_registry (
   -- JSON text with the kind, start, handled event types and catch-up progress.
   record text NOT NULL,
   paused_at timestamptz,
+  -- A projection has applied every event that was committed before this time.
+  applied_until timestamptz,
   -- The lease of the instance that reads the logs, or runs a projection without concurrency.
   reader_id text,
   reader_until timestamptz,
@@ -95,6 +97,12 @@ CREATE TABLE consumer_registry (
 CREATE TABLE consumer_generations (
   consumer_name text PRIMARY KEY NOT NULL,
   generation bigint NOT NULL
+);
+
+-- The projection that writes each declared table.
+CREATE TABLE consumer_tables (
+  table_name text PRIMARY KEY NOT NULL,
+  consumer_name text NOT NULL
 );
 
 -- History of repairs to parked events.

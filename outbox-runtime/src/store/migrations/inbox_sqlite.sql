@@ -77,6 +77,8 @@ CREATE TABLE consumer_registry (
   -- JSON text with the kind, start, handled event types and catch-up progress.
   record TEXT NOT NULL,
   paused_at INTEGER,
+  -- A projection has applied every event that was committed before this time.
+  applied_until INTEGER,
   -- The lease of the instance that reads the logs, or runs a projection without concurrency.
   reader_id TEXT,
   reader_until INTEGER,
@@ -93,6 +95,12 @@ CREATE TABLE consumer_registry (
 CREATE TABLE consumer_generations (
   consumer_name TEXT PRIMARY KEY NOT NULL,
   generation INTEGER NOT NULL
+);
+
+-- The projection that writes each declared table.
+CREATE TABLE consumer_tables (
+  table_name TEXT PRIMARY KEY NOT NULL,
+  consumer_name TEXT NOT NULL
 );
 
 -- History of repairs to parked events.

@@ -43,6 +43,7 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_subscriptions",
     "outbox_subscribers",
     "outbox_feed",
+    "outbox_feed_starts",
     "outbox_idempotency_keys",
     "outbox_audit",
 ];
@@ -53,6 +54,7 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_parked",
     "consumer_registry",
     "consumer_generations",
+    "consumer_tables",
     "consumer_repairs",
     "consumer_instances",
     "consumer_effects",

@@ -203,6 +203,8 @@ CREATE TABLE outbox_subscriptions (
   next_position bigint NOT NULL,
   -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
   missed_since datetime(6),
+  -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
+  protected_at datetime(6),
   -- Empty until the consumer has connected.
   inbox_id varchar(255) NOT NULL DEFAULT '',
   created_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
@@ -234,6 +236,15 @@ CREATE TABLE outbox_feed (
   headers text,
   -- 16 bytes per event.
   event_ids blob NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+CREATE TABLE outbox_feed_starts (
+  first_position bigint NOT NULL,
+  published_since datetime(6) NOT NULL,
+  published_until datetime(6) NOT NULL,
+  PRIMARY KEY (first_position, published_until)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

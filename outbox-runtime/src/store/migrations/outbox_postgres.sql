@@ -191,6 +191,8 @@ CREATE TABLE outbox_subscriptions (
   next_position bigint NOT NULL,
   -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
   missed_since timestamptz,
+  -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
+  protected_at timestamptz,
   -- Empty until the consumer has connected.
   inbox_id text NOT NULL DEFAULT '',
   created_at timestamptz NOT NULL DEFAULT clock_timestamp()
@@ -227,6 +229,14 @@ CREATE TABLE outbox_feed (
   event_ids bytea NOT NULL
 );
 ALTER TABLE outbox_feed ALTER event_ids SET STORAGE EXTERNAL;
+
+-- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+CREATE TABLE outbox_feed_starts (
+  first_position bigint NOT NULL,
+  published_since timestamptz NOT NULL,
+  published_until timestamptz NOT NULL,
+  PRIMARY KEY (first_position, published_until)
+);
 
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (

@@ -185,6 +185,8 @@ CREATE TABLE outbox_subscriptions (
   next_position INTEGER NOT NULL,
   -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
   missed_since INTEGER,
+  -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
+  protected_at INTEGER,
   -- Empty until the consumer has connected.
   inbox_id TEXT NOT NULL DEFAULT '',
   created_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
@@ -214,6 +216,14 @@ CREATE TABLE outbox_feed (
   headers TEXT,
   -- 16 bytes per event.
   event_ids BLOB NOT NULL
+);
+
+-- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+CREATE TABLE outbox_feed_starts (
+  first_position INTEGER NOT NULL,
+  published_since INTEGER NOT NULL,
+  published_until INTEGER NOT NULL,
+  PRIMARY KEY (first_position, published_until)
 );
 
 -- Stored responses of transact_once.

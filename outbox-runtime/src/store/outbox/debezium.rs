@@ -101,12 +101,14 @@ pub(crate) async fn disable(db: &DatabaseConnection) -> Result<u64, StoreError> 
         let reset = "DROP TRIGGER IF EXISTS outbox_skip_queue ON outbox_pending;
                      UPDATE outbox_meta SET debezium_slot = NULL";
         tx.execute_unprepared(reset).await?;
-        // The lane must match `lane_of`.
+        // The lane must match `lane_of`. The running maximum keeps a sequence in order if the clock has stepped back.
         let requeue = "INSERT INTO outbox_pending (lane, event_id)
             SELECT (get_byte(digest, 0) * 65536 + get_byte(digest, 1) * 256 + get_byte(digest, 2)) % m.lanes, e.event_id
             FROM outbox_meta m, outbox_events e,
               sha256(convert_to(e.sequence_name, 'UTF8') || decode('00', 'hex') || convert_to(e.sequence_id, 'UTF8')) digest
-            ORDER BY e.aggregate_sequence ON CONFLICT (event_id) DO NOTHING";
+            ORDER BY max(e.recorded_at) OVER (PARTITION BY e.sequence_name, e.sequence_id ORDER BY e.aggregate_sequence),
+                     e.aggregate_sequence, e.event_id
+            ON CONFLICT (event_id) DO NOTHING";
         queued = tx.execute_unprepared(requeue).await?.rows_affected();
     }
     tx.commit().await.map_err(TxError::from_commit)?;

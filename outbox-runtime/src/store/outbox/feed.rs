@@ -2,6 +2,8 @@
 //!
 //! Positions count events. A batch starts where the last one ends, and that position is its primary key. Of two
 //! concurrent appends only one succeeds, so positions are dense and in commit order without a lock.
+//!
+//! A batch stays as long as its events, so that a catch-up reads them in the order of their live delivery.
 
 use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
 use serde_json::json;
@@ -108,8 +110,17 @@ pub(crate) async fn read(db: &DatabaseConnection, start: i64, end: i64) -> Resul
     select(db, &filter, &[start, end]).await
 }
 
+/// Returns the position and ID of each event from `start` until before `end`, without redeliveries.
+pub(crate) async fn originals(db: &DatabaseConnection, start: i64, end: i64) -> Result<Vec<(i64, Uuid)>, StoreError> {
+    let filter =
+        format!("WHERE f.first_position >= COALESCE({}, $1) AND f.first_position < $2 ORDER BY 1", batch_at("$1"));
+    let batches = select(db, &filter, &[start, end]).await?.into_iter().filter(|batch| batch.headers.is_empty());
+    let events = batches.flat_map(|batch| (batch.id.position..).zip(batch.event_ids));
+    Ok(events.filter(|(position, _)| (start..end).contains(position)).collect())
+}
+
 /// Returns SQL for the key of the batch that contains `position`, or else of the last one.
-pub(crate) fn batch_at(position: &str) -> String {
+fn batch_at(position: &str) -> String {
     format!("(SELECT max(b.first_position) FROM outbox_feed b WHERE b.first_position <= {position})")
 }
 
@@ -152,24 +163,42 @@ pub(crate) async fn append(
     Ok(autocommit::insert_new(db, &statement).await?.then_some(Batch { id, end, event_ids, headers }))
 }
 
-/// Deletes some of the batches before `position`, which every subscription has reached. Returns whether more remain.
-///
-/// Recent batches stay, for a subscription or an append that has not committed yet.
+/// Deletes some of the first batches, if every subscription has read them and the log has none of their events.
+/// `position` is the known end of the feed. Returns whether more may remain.
 pub(crate) async fn trim(db: &DatabaseConnection, position: i64) -> Result<bool, StoreError> {
-    const MAX_BATCHES: usize = 2_000;
-    let dialect = Dialect::of(db)?;
-    let minute_ago = dialect.ago("60000");
-    // A reader may still know a batch as the last one, so its successor must be old too.
-    let sql = format!(
-        "SELECT max(first_position), count(*) FROM (
-           SELECT first_position, moved_at FROM outbox_feed WHERE first_position < $1 ORDER BY 1 LIMIT {MAX_BATCHES}) f
-         WHERE moved_at < {minute_ago} AND first_position <= (SELECT min(next_position) FROM outbox_subscriptions)"
-    );
-    let (kept, count): (Option<i64>, i64) =
-        autocommit::fetch_one(db, &dialect.statement(sql, [position.into()])).await?;
-    if count > 1 {
-        let delete = dialect.statement("DELETE FROM outbox_feed WHERE first_position < $1", [kept.into()]);
-        autocommit::execute(db, &delete).await?;
+    const MAX_PAGES: usize = 16;
+    for _ in 0..MAX_PAGES {
+        if !trim_page(db, position).await? {
+            return Ok(false);
+        }
     }
-    Ok(usize::try_from(count) == Ok(MAX_BATCHES))
+    Ok(true)
+}
+
+/// Returns whether it has deleted a batch.
+async fn trim_page(db: &DatabaseConnection, position: i64) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(db)?;
+    // Recent batches stay, for a subscription or an append that has not committed yet. A reader may still know a batch
+    // as the last one, so its successor must be old too.
+    let sql = format!(
+        "SELECT first_position FROM (
+             SELECT first_position, moved_at FROM outbox_feed WHERE first_position < $1 ORDER BY 1 LIMIT {MAX_EVENTS}) f
+         WHERE moved_at < {} AND first_position <= (SELECT min(next_position) FROM outbox_subscriptions) ORDER BY 1",
+        dialect.ago("60000")
+    );
+    let keys: Vec<i64> = autocommit::fetch_all(db, &dialect.statement(sql, [position.into()])).await?;
+    let [first, _, ..] = *keys else { return Ok(false) };
+    let end = first.saturating_add_unsigned(MAX_EVENTS as u64);
+    let events = originals(db, 0, end).await?;
+    let sql = format!(
+        "SELECT j.event_id FROM {} j WHERE (SELECT 1 FROM outbox_events e WHERE e.event_id = j.event_id) IS NOT NULL",
+        dialect.uuid_table("$1")
+    );
+    let ids = dialect.list(events.iter().map(|(_, id)| *id));
+    let logged: Vec<Uuid> = autocommit::fetch_all(db, &dialect.statement(sql, [ids])).await?;
+    let needed = events.iter().find(|(_, id)| logged.contains(id)).map_or(end, |(position, _)| *position);
+    let Some(kept) = keys.into_iter().rfind(|key| first < *key && *key <= needed) else { return Ok(false) };
+    autocommit::execute(db, &dialect.statement("DELETE FROM outbox_feed WHERE first_position < $1", [kept.into()]))
+        .await?;
+    Ok(true)
 }

@@ -1,6 +1,6 @@
 //! Reads the log in the order in which events were recorded, for catch-ups and replays, or by sequence.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
@@ -19,7 +19,7 @@ use crate::{
         autocommit::{self, Plan},
         dialect::mysql,
     },
-    event::Envelope,
+    event::{Envelope, OrderingKey},
     store::cleanup::scan::Cursor,
 };
 
@@ -34,7 +34,12 @@ impl Range {
     /// Returns the range from `from` to the newest committed event, regardless of the clock.
     pub(crate) async fn since(db: &DatabaseConnection, from: DateTime<Utc>) -> Result<Self, StoreError> {
         let until = first_time(db, "ORDER BY e.recorded_at DESC", Vec::new()).await?.unwrap_or_default();
-        Ok(Self { after: Cursor { timestamp: from, ..Cursor::default() }, until })
+        Ok(Self::between(from, until))
+    }
+
+    /// Returns the range that includes both times.
+    pub(crate) fn between(from: DateTime<Utc>, until: DateTime<Utc>) -> Self {
+        Self { after: Cursor { timestamp: from, ..Cursor::default() }, until }
     }
 
     /// Returns the condition on the event `e`, and the values of `$1` to `$3`.
@@ -50,6 +55,16 @@ impl Range {
         let statement = dialect.statement(format!("SELECT count(*) FROM outbox_events e WHERE {condition}"), values);
         autocommit::fetch_one(Plan::Custom(db), &statement).await
     }
+
+    /// Returns the part of the range with about the first `events` events.
+    pub(crate) async fn prefix(self, db: &DatabaseConnection, events: usize) -> Result<Self, StoreError> {
+        let dialect = Dialect::of(db)?;
+        let (condition, values) = self.condition(dialect);
+        let sql =
+            format!("SELECT e.recorded_at FROM outbox_events e WHERE {condition} ORDER BY 1 LIMIT 1 OFFSET {events}");
+        let until = autocommit::fetch_optional(Plan::Custom(db), &dialect.statement(sql, values)).await?;
+        Ok(Self { until: until.unwrap_or(self.until), ..self })
+    }
 }
 
 fn tiebreaker(dialect: Dialect) -> &'static str {
@@ -61,6 +76,26 @@ fn tiebreaker(dialect: Dialect) -> &'static str {
 pub(crate) struct Filter {
     pub(crate) sql: String,
     pub(crate) values: Vec<Value>,
+}
+
+/// The events that have one of these sequence names, or one of these types.
+#[derive(Debug)]
+pub(crate) struct Selection {
+    pub(crate) sequence_names: BTreeSet<String>,
+    pub(crate) event_types: BTreeSet<String>,
+}
+
+impl Selection {
+    pub(crate) fn filter(&self, dialect: Dialect) -> Filter {
+        self.bind(dialect, ["$4", "$5"])
+    }
+
+    fn bind(&self, dialect: Dialect, [names, types]: [&str; 2]) -> Filter {
+        let names = dialect.in_list("e.sequence_name", names);
+        let types = dialect.in_list("e.event_type", types);
+        let values = [&self.sequence_names, &self.event_types].map(|list| dialect.list(list.iter().cloned()));
+        Filter { sql: format!("AND ({names} OR {types})"), values: values.into() }
+    }
 }
 
 /// An event in the log, with any repair applied.
@@ -148,6 +183,16 @@ pub(crate) async fn read_ids(
     ids: &[Uuid],
     max_bytes: usize,
 ) -> Result<Page<LogRow>, StoreError> {
+    read_selected(db, ids, None, max_bytes).await
+}
+
+/// Like [`read_ids`], but returns only the events of `selection`, if there is one.
+pub(crate) async fn read_selected(
+    db: &DatabaseConnection,
+    ids: &[Uuid],
+    selection: Option<&Selection>,
+    max_bytes: usize,
+) -> Result<Page<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
     let join = "outbox_events e ON e.event_id = j.id LEFT JOIN outbox_repairs r ON r.event_id = e.event_id";
     let (index, tables) = match dialect {
@@ -169,11 +214,31 @@ pub(crate) async fn read_ids(
         Dialect::Sqlite => ("j.n", format!("(SELECT key AS n, value AS id FROM json_each($1)) j CROSS JOIN {join}")),
     };
     let columns = LogRow::columns(dialect, PayloadColumns::new(dialect, "r", ids.len().max(512), max_bytes));
-    let sql = format!("SELECT {columns}, {index} FROM {tables}");
+    let filter = selection.map(|selection| selection.bind(dialect, ["$2", "$3"])).unwrap_or_default();
+    let sql = format!("SELECT {columns}, {index} FROM {tables} WHERE 1 = 1 {}", filter.sql);
+    let statement = || dialect.statement(&sql, [dialect.uuids(ids)].into_iter().chain(filter.values.iter().cloned()));
     let decode = |row: &QueryResult| Ok((row.get::<i64>(16)?, LogRow::decode(dialect, row)?));
-    let mut rows = autocommit::query_map(db, || dialect.statement(&sql, [dialect.uuids(ids)]), decode).await?;
+    let mut rows = autocommit::query_map(db, statement, decode).await?;
     rows.sort_by_key(|(index, _)| *index);
     payloads::load(db, rows.into_iter().map(|(_, row)| row).collect(), max_bytes).await
+}
+
+/// Returns the erasure markers that follow the number `after` in a sequence, in order.
+pub(crate) async fn erasures_after(
+    db: &DatabaseConnection,
+    key: OrderingKey<'_>,
+    after: i64,
+) -> Result<Vec<Envelope>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let content = "e.payload, COALESCE(e.headers, '{}')".to_owned();
+    let columns = LogRow::columns(dialect, PayloadColumns { content, omitted: "NULL".to_owned() });
+    let sql = format!(
+        "SELECT {columns} FROM outbox_events e LEFT JOIN outbox_repairs r ON 1 = 0
+         WHERE e.sequence_name = $1 AND e.sequence_id = $2 AND e.aggregate_sequence > $3 AND e.producer_id = $4
+           AND e.event_type = 'outbox.erased' ORDER BY e.aggregate_sequence"
+    );
+    let statement = dialect.statement(sql, [key.name.into(), key.id.into(), after.into(), key.producer_id.into()]);
+    autocommit::query_map(db, || statement.clone(), |row| Ok(envelope(row, row.get("event_id")?)?)).await
 }
 
 /// Events of one sequence, newest first and with repairs applied.
@@ -253,6 +318,18 @@ pub(crate) async fn oldest_published(db: &DatabaseConnection) -> Result<Option<D
     let filter = "AND (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL ORDER BY e.recorded_at";
     let oldest = first_time(db, filter, Vec::new()).await?;
     Ok(if expired(db, DateTime::UNIX_EPOCH).await?.is_empty() { oldest } else { Some(DateTime::UNIX_EPOCH) })
+}
+
+/// Returns the ID of the newest published event, and when it was recorded. Scans past all pending events.
+pub(super) async fn newest_published(db: &DatabaseConnection) -> Result<Option<(Uuid, DateTime<Utc>)>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "SELECT e.event_id, e.recorded_at FROM outbox_events e
+         WHERE e.recorded_at IS NOT NULL AND (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL
+         ORDER BY e.recorded_at DESC, {} DESC LIMIT 1",
+        tiebreaker(dialect)
+    );
+    autocommit::fetch_optional(db, &dialect.statement(sql, [])).await
 }
 
 /// Returns whether an event with `value` in `column` was recorded no later than `until`. May read the whole log.

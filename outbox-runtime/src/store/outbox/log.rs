@@ -9,7 +9,7 @@ use sea_orm::{
 };
 use uuid::Uuid;
 
-use super::names;
+use super::{feed::MAX_EVENTS, names};
 use crate::{
     db::{
         Column, Dialect, FromRow, StoreError,
@@ -274,13 +274,25 @@ pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
 }
 
 /// Returns SQL for the earliest `recorded_at` in the batches that some subscription has not read, or else for now.
+/// While a subscription protects the log, the result precedes every event.
 ///
 /// Use it in the statement that checks the queue, so that an event that is being moved is found in one of them.
 pub(crate) fn oldest_unread(dialect: Dialect) -> String {
+    let now = dialect.now();
+    let epoch = match dialect {
+        Dialect::Postgres => "timestamptz 'epoch'",
+        Dialect::MySql => "TIMESTAMP '1970-01-01 00:00:00'",
+        Dialect::Sqlite => "0",
+    };
+    // The key has two bounds, because PostgreSQL expects one unknown bound to select a third of the feed.
+    let unread = "(SELECT min(s.next_position) FROM outbox_subscriptions s)";
     format!(
-        "(SELECT COALESCE(min(f.oldest_at), {}) FROM outbox_feed f
-          WHERE f.next_position > (SELECT min(s.next_position) FROM outbox_subscriptions s))",
-        dialect.now()
+        "(SELECT CASE WHEN EXISTS (SELECT 1 FROM outbox_subscriptions s WHERE s.protected_at IS NOT NULL) THEN {epoch}
+                 ELSE COALESCE(min(f.oldest_at), {now}) END
+          FROM outbox_feed f {}
+          WHERE f.first_position BETWEEN {unread} - {MAX_EVENTS} AND {} AND f.next_position > {unread})",
+        dialect.force_index("PRIMARY"),
+        i64::MAX
     )
 }
 

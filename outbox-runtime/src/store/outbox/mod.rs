@@ -27,5 +27,6 @@ pub(crate) mod pending;
 pub(crate) mod producer;
 pub(crate) mod repair;
 pub(crate) mod replays;
+pub(crate) mod segments;
 pub(crate) mod subscriptions;
 pub(crate) mod timers;

@@ -3,18 +3,19 @@
 //! Subscriptions exclude relays. An empty row closes the feed, and competes with moves for its key. A relay starts only
 //! then, and publishes once every subscription has reached that row.
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::{DatabaseConnection, Statement};
 use uuid::Uuid;
 
 use super::{
     debezium,
     feed::{self, END, IS_CLOSED},
-    owner,
+    history, owner,
     repair::audit_entry,
+    segments,
 };
 use crate::{
-    db::{Dialect, FromRow, StoreError, autocommit, execute_audited},
+    db::{Dialect, FromRow, Params, StoreError, autocommit, execute_audited},
     event::Headers,
 };
 
@@ -36,14 +37,42 @@ pub(crate) async fn find(db: &DatabaseConnection, consumer: &str) -> Result<Opti
 }
 
 /// Creates the consumer's subscription at the end of the feed, unless it exists.
-pub(crate) async fn create(db: &DatabaseConnection, consumer: &str) -> Result<(), StoreError> {
+pub(crate) async fn create(db: &DatabaseConnection, consumer: &str, protects_log: bool) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     feed::initialize(db).await?;
+    segments::start_if_unused(db).await?;
+    let protected_at = if protects_log { dialect.now() } else { "NULL" };
     let sql = format!(
-        "INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position) VALUES ($1, $2, {END}) {}",
+        "INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position, protected_at)
+         VALUES ($1, $2, {END}, {protected_at}) {}",
         dialect.keep_existing("consumer_name")
     );
     autocommit::execute(db, &dialect.statement(sql, [consumer.into(), feed::random_id().into()])).await.map(drop)
+}
+
+/// Keeps cleanup from deleting any event, until [`unprotect_log`]. With `renews`, an existing protection begins again.
+pub(crate) async fn protect_log(db: &DatabaseConnection, consumer: &str, renews: bool) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "UPDATE outbox_subscriptions SET protected_at = {} WHERE consumer_name = $1 AND (protected_at IS NULL OR $2)",
+        dialect.now()
+    );
+    autocommit::execute(db, &dialect.statement(sql, [consumer.into(), renews.into()])).await.map(drop)
+}
+
+/// Ends a subscription's protection of the log, unless that began after `until`.
+pub(crate) async fn unprotect_log(
+    db: &DatabaseConnection,
+    consumer: &str,
+    until: Option<DateTime<Utc>>,
+) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let mut params = Params(vec![consumer.into()]);
+    let sql = format!(
+        "UPDATE outbox_subscriptions SET protected_at = NULL WHERE consumer_name = $1 AND protected_at IS NOT NULL {}",
+        params.and("protected_at <=", until.map(|time| dialect.timestamp(time)))
+    );
+    autocommit::execute(db, &dialect.statement(sql, params.0)).await.map(drop)
 }
 
 /// Counts the events after a subscription's stored position, including up to 100,000 that will be moved.
@@ -184,10 +213,17 @@ pub(crate) async fn reopen_feed(
     }
     let dialect = Dialect::of(db)?;
     if last.headers.get("claims") != closing_headers(db).await?.get("claims") {
+        let since: DateTime<Utc> = last.headers.get("since").and_then(|time| time.parse().ok()).unwrap_or_default();
+        if let Some((_, until)) = history::newest_published(db).await? {
+            // The margin is for saves that were uncommitted when the feed closed.
+            segments::start_at(db, last.end, since - TimeDelta::hours(1), until).await?;
+        }
         // Consumers catch up when their subscription has another ID.
-        let since = last.headers.get("since").and_then(|time| time.parse().ok()).unwrap_or_default();
-        let sql = "UPDATE outbox_subscriptions
-                   SET subscription_id = subscription_id - 1, missed_since = COALESCE(missed_since, $1)";
+        let sql = format!(
+            "UPDATE outbox_subscriptions
+             SET subscription_id = subscription_id - 1, missed_since = COALESCE(missed_since, $1), protected_at = {}",
+            dialect.now()
+        );
         autocommit::execute(db, &dialect.statement(sql, [dialect.timestamp(since)])).await?;
     }
     let delete = "DELETE FROM outbox_feed WHERE first_position = $1 AND next_position = first_position";

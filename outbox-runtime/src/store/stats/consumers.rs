@@ -12,6 +12,7 @@ use crate::{
         instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION},
         record::{ConsumerProgress, Stage, Verification},
         registry::{self, Entry},
+        stops,
     },
 };
 
@@ -27,7 +28,7 @@ pub struct ConsumerHealth {
     pub alias: Option<String>,
     /// Whether it is a projection.
     pub is_projection: bool,
-    /// How far it has processed the events that precede its subscription.
+    /// How far it has processed its events.
     pub progress: ConsumerProgress,
     /// Whether it has an unfinished catch-up whose lease is free.
     pub(crate) lacks_reader: bool,
@@ -141,6 +142,13 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             }),
         });
         add_instance(consumer, row);
+    }
+    for entry in &entries {
+        if let Some(consumer) = consumers.get_mut(&entry.name)
+            && let Some(stop) = stops::find(db, entry).await?
+        {
+            consumer.progress = stop.progress();
+        }
     }
     Ok(consumers.into_values().collect())
 }

@@ -31,6 +31,21 @@ pub(crate) async fn label(db: &DatabaseConnection) -> Result<Arc<str>, StoreErro
     Ok(with_schema(locate(db).0, &schemas.join(",")).into())
 }
 
+/// Returns whether two pools are connected to the same database, regardless of their addresses, roles and schemas.
+pub(crate) async fn is_same(left: &DatabaseConnection, right: &DatabaseConnection) -> Result<bool, StoreError> {
+    Ok(locate(left).0 == locate(right).0 || identify(left).await? == identify(right).await?)
+}
+
+async fn identify(db: &DatabaseConnection) -> Result<Vec<(i64, String)>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let name = match dialect {
+        Dialect::Postgres => "current_database()::text",
+        Dialect::MySql => "CAST(CONCAT_WS('/', @@hostname, @@port, DATABASE()) AS CHAR)",
+        Dialect::Sqlite => "file FROM pragma_database_list WHERE name = 'main'",
+    };
+    fetch(db, &format!("SELECT {}, {name}", dialect.server()), &[]).await
+}
+
 fn with_schema(address: String, schema: &str) -> String {
     if matches!(schema, "" | "public") { address } else { format!("{address}/{schema}") }
 }

@@ -7,7 +7,7 @@ use sea_orm::{DatabaseConnection, DbErr, QueryResult};
 use super::query::{fetch, millis_since};
 use crate::{
     db::{Dialect, FromRow, Row as _, StoreError},
-    store::outbox::feed::{END, IS_CLOSED, batch_at},
+    store::outbox::feed::{END, IS_CLOSED},
 };
 
 /// A consumer's subscription to the [database transport](crate::transport::DatabaseBus).
@@ -23,26 +23,36 @@ pub struct SubscriptionInfo {
     pub oldest: Option<Duration>,
     /// The number of instances with a current heartbeat.
     pub instances: u64,
+    /// For how long it has kept cleanup from deleting any event, because its consumer is waiting or catching up.
+    pub protects_log_for: Option<Duration>,
 }
 
 impl FromRow for SubscriptionInfo {
     fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
         let backlog = row.get::<Option<u64>>("backlog")?.unwrap_or(0);
         let oldest = (backlog > 0).then_some(row.get::<Option<Duration>>("age_ms")?.unwrap_or_default());
-        Ok(Self { consumer: row.get("consumer_name")?, backlog, oldest, instances: row.get("instances")? })
+        Ok(Self {
+            consumer: row.get("consumer_name")?,
+            backlog,
+            oldest,
+            instances: row.get("instances")?,
+            protects_log_for: row.get("protected_ms")?,
+        })
     }
 }
 
 pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<SubscriptionInfo>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (now, first_unread) = (dialect.now(), batch_at("s.next_position"));
+    let now = dialect.now();
     let batch_age = millis_since(dialect, "CASE WHEN f.headers IS NULL THEN f.oldest_at ELSE f.moved_at END");
+    let protected = millis_since(dialect, "s.protected_at");
     let pending_age = millis_since(dialect, "e.recorded_at");
     let sql = format!(
-        "SELECT s.consumer_name, {END} - s.next_position
+        "SELECT s.consumer_name, {protected} AS protected_ms, {END} - s.next_position
              + CASE WHEN {IS_CLOSED} THEN 0 ELSE (SELECT count(*) FROM outbox_pending) END AS backlog,
            CASE WHEN s.next_position < {END}
-             THEN (SELECT {batch_age} FROM outbox_feed f WHERE f.first_position = {first_unread})
+             THEN (SELECT {batch_age} FROM outbox_feed f WHERE f.first_position <= s.next_position
+                          ORDER BY f.first_position DESC LIMIT 1)
              ELSE (SELECT {pending_age} FROM outbox_events e WHERE e.event_id =
                      (SELECT p.event_id FROM outbox_pending p WHERE p.lane >= 0 ORDER BY p.position LIMIT 1))
            END AS age_ms,

@@ -203,6 +203,8 @@ CREATE TABLE outbox_subscriptions (
   next_position bigint NOT NULL,
   -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
   missed_since datetime(6),
+  -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
+  protected_at datetime(6),
   -- Empty until the consumer has connected.
   inbox_id varchar(255) NOT NULL DEFAULT '',
   created_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
@@ -234,6 +236,15 @@ CREATE TABLE outbox_feed (
   headers text,
   -- 16 bytes per event.
   event_ids blob NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+CREATE TABLE outbox_feed_starts (
+  first_position bigint NOT NULL,
+  published_since datetime(6) NOT NULL,
+  published_until datetime(6) NOT NULL,
+  PRIMARY KEY (first_position, published_until)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -377,6 +388,8 @@ CREATE TABLE consumer_registry (
   -- JSON text with the kind, start, handled event types and catch-up progress.
   record longtext NOT NULL,
   paused_at datetime(6),
+  -- A projection has applied every event that was committed before this time.
+  applied_until datetime(6),
   -- The lease of the instance that reads the logs, or runs a projection without concurrency.
   reader_id varchar(255),
   reader_until datetime(6),
@@ -394,6 +407,13 @@ CREATE TABLE consumer_registry (
 CREATE TABLE consumer_generations (
   consumer_name varchar(255) PRIMARY KEY NOT NULL,
   generation bigint NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The projection that writes each declared table.
+CREATE TABLE consumer_tables (
+  table_name varchar(255) PRIMARY KEY NOT NULL,
+  consumer_name varchar(255) NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

@@ -191,6 +191,8 @@ CREATE TABLE outbox_subscriptions (
   next_position bigint NOT NULL,
   -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
   missed_since timestamptz,
+  -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
+  protected_at timestamptz,
   -- Empty until the consumer has connected.
   inbox_id text NOT NULL DEFAULT '',
   created_at timestamptz NOT NULL DEFAULT clock_timestamp()
@@ -227,6 +229,14 @@ CREATE TABLE outbox_feed (
   event_ids bytea NOT NULL
 );
 ALTER TABLE outbox_feed ALTER event_ids SET STORAGE EXTERNAL;
+
+-- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+CREATE TABLE outbox_feed_starts (
+  first_position bigint NOT NULL,
+  published_since timestamptz NOT NULL,
+  published_until timestamptz NOT NULL,
+  PRIMARY KEY (first_position, published_until)
+);
 
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (
@@ -645,6 +655,8 @@ CREATE TABLE consumer_registry (
   -- JSON text with the kind, start, handled event types and catch-up progress.
   record text NOT NULL,
   paused_at timestamptz,
+  -- A projection has applied every event that was committed before this time.
+  applied_until timestamptz,
   -- The lease of the instance that reads the logs, or runs a projection without concurrency.
   reader_id text,
   reader_until timestamptz,
@@ -661,6 +673,12 @@ CREATE TABLE consumer_registry (
 CREATE TABLE consumer_generations (
   consumer_name text PRIMARY KEY NOT NULL,
   generation bigint NOT NULL
+);
+
+-- The projection that writes each declared table.
+CREATE TABLE consumer_tables (
+  table_name text PRIMARY KEY NOT NULL,
+  consumer_name text NOT NULL
 );
 
 -- History of repairs to parked events.

@@ -185,6 +185,8 @@ CREATE TABLE outbox_subscriptions (
   next_position INTEGER NOT NULL,
   -- Set with a new ID after a return from a broker. The consumer reads the events since then from the log.
   missed_since INTEGER,
+  -- Set while the consumer may need events from before next_position. Cleanup deletes nothing meanwhile.
+  protected_at INTEGER,
   -- Empty until the consumer has connected.
   inbox_id TEXT NOT NULL DEFAULT '',
   created_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
@@ -214,6 +216,14 @@ CREATE TABLE outbox_feed (
   headers TEXT,
   -- 16 bytes per event.
   event_ids BLOB NOT NULL
+);
+
+-- Where the feed began or resumed after events had been published without it, and when those events were recorded.
+CREATE TABLE outbox_feed_starts (
+  first_position INTEGER NOT NULL,
+  published_since INTEGER NOT NULL,
+  published_until INTEGER NOT NULL,
+  PRIMARY KEY (first_position, published_until)
 );
 
 -- Stored responses of transact_once.
@@ -347,6 +357,8 @@ CREATE TABLE consumer_registry (
   -- JSON text with the kind, start, handled event types and catch-up progress.
   record TEXT NOT NULL,
   paused_at INTEGER,
+  -- A projection has applied every event that was committed before this time.
+  applied_until INTEGER,
   -- The lease of the instance that reads the logs, or runs a projection without concurrency.
   reader_id TEXT,
   reader_until INTEGER,
@@ -363,6 +375,12 @@ CREATE TABLE consumer_registry (
 CREATE TABLE consumer_generations (
   consumer_name TEXT PRIMARY KEY NOT NULL,
   generation INTEGER NOT NULL
+);
+
+-- The projection that writes each declared table.
+CREATE TABLE consumer_tables (
+  table_name TEXT PRIMARY KEY NOT NULL,
+  consumer_name TEXT NOT NULL
 );
 
 -- History of repairs to parked events.

@@ -109,7 +109,8 @@ async fn reset_keeps_expired_and_moved_events_and_other_producers(db: TestDb) {
 async fn start_and_positions_of_a_projection_cannot_be_set() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (_, events) = shop(&db, 1, 1).await;
-    run_and_stop(Projection::builder(db.conn.clone(), "totals").on(book).into(), &events).await;
+    let totals = Projection::builder(db.conn.clone(), "totals").table("ledger").order_by_aggregate();
+    run_and_stop(totals.on(book).into(), &events).await;
     let reset = admin::unstable::reset_positions(&db.conn, "totals", slice::from_ref(&db.conn), AUDIT).await;
     assert!(matches!(reset, Err(AdminError::IsProjection(_))), "{reset:?}");
     let start = admin::start_consumer(&db.conn, "totals", StartFrom::Now, AUDIT).await;

@@ -526,12 +526,11 @@ async fn consumer_clears_its_copies_behind_a_quarantined_event_and_the_log_stays
     assert_eq!(leaks(&db).await, NOWHERE);
     assert_eq!(leaks(&clinic.db).await, NOWHERE);
 
-    let projection = Projection::builder(clinic.db.conn.clone(), "contacts").log(db.conn.clone()).on(
-        async |event: Admitted, _: Delivery, tx: &Tx| {
-            tx.execute_unprepared(&format!("INSERT INTO contacts VALUES ('{}')", event.email)).await?;
-            Ok(())
-        },
-    );
+    let projection = Projection::builder(clinic.db.conn.clone(), "contacts").unmanaged_tables().order_by_aggregate();
+    let projection = projection.log(db.conn.clone()).on(async |event: Admitted, _: Delivery, tx: &Tx| {
+        tx.execute_unprepared(&format!("INSERT INTO contacts VALUES ('{}')", event.email)).await?;
+        Ok(())
+    });
     // This delivery is acknowledged after the catch-up.
     Box::pin(clinic.run(projection.into(), &events[..1], &[])).await;
     assert_eq!(clinic.db.texts("SELECT email FROM contacts").await, [""; 4]);
@@ -1395,11 +1394,6 @@ async fn add_contact(event: Admitted, _: Delivery, tx: &Tx) -> Result<(), Handle
     Ok(())
 }
 
-async fn delete_contacts(tx: &Tx) -> Result<(), HandlerError> {
-    tx.execute_unprepared("DELETE FROM contacts").await?;
-    Ok(())
-}
-
 /// Appends an event of patient 1 that has no value to clear.
 async fn examine(db: &TestDb) {
     let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
@@ -1409,10 +1403,20 @@ async fn examine(db: &TestDb) {
     Box::pin(saved).await.unwrap();
 }
 
+async fn delete_contacts(tx: &Tx) -> Result<(), HandlerError> {
+    tx.execute_unprepared("DELETE FROM contacts").await?;
+    Ok(())
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind: Kind) {
     let (db, clinic) = (TestDb::new(kind).await, Box::pin(Clinic::new(kind)).await);
-    let projection = || Projection::builder(clinic.db.conn.clone(), "contacts").log(db.conn.clone());
+    let projection = || {
+        Projection::builder(clinic.db.conn.clone(), "contacts")
+            .table("contacts")
+            .order_by_aggregate()
+            .log(db.conn.clone())
+    };
     admit(&db, 1, &[1]).await;
     let events = publish(&db, 1).await;
     Box::pin(clinic.run(projection().on(add_contact).into(), &events, &[])).await;
@@ -1420,7 +1424,7 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
     admit(&db, 2, &[1]).await;
     publish(&db, 2).await;
 
-    let omitted = within(projection().on(add_contact).rebuild(delete_contacts)).await.unwrap();
+    let omitted = within(projection().on(add_contact).rebuild()).await.unwrap().omitted;
     let omitted: Vec<_> = omitted.iter().map(|one| (one.event_id, one.only_effects)).collect();
     assert_eq!(omitted, [(events[0].context.event_id, false)]);
     assert_eq!((clinic.db.rows("contacts").await, clinic.db.rows("consumer_parked").await), (1, 0));
@@ -1430,7 +1434,7 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
             if delivery.is_erased() { Ok(()) } else { add_contact(event, delivery, tx).await }
         },
     );
-    assert!(within(tolerant.rebuild(delete_contacts)).await.unwrap().is_empty());
+    assert!(within(tolerant.rebuild()).await.unwrap().omitted.is_empty());
     assert_eq!(clinic.db.rows("contacts").await, 1);
 }
 

@@ -160,7 +160,7 @@ async fn skipped_event_is_counted_and_can_run_out_of_order(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn projection_must_rebuild_instead(db: TestDb) {
     let (_, live) = shop(&db, 1, 2).await;
-    let projection = || Projection::builder(db.conn.clone(), "billing");
+    let projection = || Projection::builder(db.conn.clone(), "billing").table("ledger").order_by_aggregate();
     run_and_stop(projection().on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(())).into(), &live).await;
     run_and_stop(projection().on(book).into(), &live[..1]).await;
     let report = verify(&db).await;
@@ -174,7 +174,8 @@ async fn projection_must_rebuild_instead(db: TestDb) {
 async fn rebuild_clears_a_stored_loss(db: TestDb) {
     let (_, live) = shop(&db, 1, 2).await;
     let projection = || {
-        let builder = Projection::builder(db.conn.clone(), "billing").log(db.conn.clone());
+        let builder =
+            Projection::builder(db.conn.clone(), "billing").table("ledger").order_by_aggregate().log(db.conn.clone());
         builder.on(async |_: OrderPlaced, _: Delivery, _: &Tx| Ok(()))
     };
     run_and_stop(projection().into(), &live).await;
@@ -182,7 +183,7 @@ async fn rebuild_clears_a_stored_loss(db: TestDb) {
     assert_eq!(verify(&db).await.verdict(), Verdict::Lost);
     assert!(admin::consumer_health(&db.conn).await.unwrap()[0].verification.is_some());
 
-    let omitted = within(projection().rebuild(async |_: &Tx| Ok(()))).await.unwrap();
+    let omitted = within(projection().rebuild()).await.unwrap().omitted;
     assert!(omitted.is_empty());
     assert_eq!(admin::consumer_health(&db.conn).await.unwrap()[0].verification, None);
 }

@@ -4,7 +4,7 @@ use chrono::Utc;
 use outbox_runtime::{
     aggregate::SaveError,
     prelude::*,
-    testing::{TestError, check_rebuild, deliver_pending},
+    testing::{TestError, check_rebuild_with, deliver_pending},
 };
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
 use uuid::Uuid;
@@ -59,8 +59,8 @@ async fn handler_and_reset_cannot_emit_schedule_or_erase(db: TestDb) {
         Box::pin(try_everything(tx)).await
     }
     place(&db).await;
-    let projection = || Projection::builder(db.conn.clone(), "totals").on(handle);
-    Box::pin(check_rebuild(&db.conn, projection, try_everything, &["orders"])).await.unwrap();
+    let projection = || Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(handle);
+    Box::pin(check_rebuild_with(&db.conn, projection, try_everything, &["orders"])).await.unwrap();
     for (table, rows) in [("consumer_processed", 1), ("orders", 1), ("outbox_events", 1), ("outbox_timers", 0)] {
         assert_eq!(db.rows(table).await, rows, "{table}");
     }
@@ -74,7 +74,8 @@ async fn ignoring_a_refused_append_does_not_commit_its_row(db: TestDb) {
         Ok(())
     }
     place(&db).await;
-    let result = deliver_pending(&db.conn, [Projection::builder(db.conn.clone(), "totals").on(handle)]).await;
+    let projection = Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(handle);
+    let result = deliver_pending(&db.conn, [projection]).await;
     assert!(matches!(result, Err(TestError::Event { .. })), "{result:?}");
     assert_eq!((db.rows("orders").await, db.rows("outbox_events").await), (1, 1));
 }
@@ -87,6 +88,7 @@ async fn roots_without_events_can_be_saved_and_deleted(db: TestDb) {
         Ok(())
     }
     place(&db).await;
-    deliver_pending(&db.conn, [Projection::builder(db.conn.clone(), "totals").on(handle)]).await.unwrap();
+    let projection = Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(handle);
+    deliver_pending(&db.conn, [projection]).await.unwrap();
     assert_eq!((db.rows("orders").await, db.count("SELECT total_cents FROM orders").await), (1, 7));
 }

@@ -6,7 +6,7 @@ use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
     consumer::{
         fixture::{effects, until, within},
-        shop::{book, publish, raise, shop, unbook},
+        shop::{book, publish, raise, shop},
     },
     support::{Kind, TestDb},
 };
@@ -15,7 +15,13 @@ async fn assert_catches_up_hands_over_and_rebuilds(broker: &impl Broker) {
     let (db, publisher) = (TestDb::new(Kind::Postgres).await, broker.publisher().await.unwrap());
     // Only the log has the first two events of each order.
     let (ids, _) = shop(&db, 10, 2).await;
-    let totals = || Projection::builder(db.conn.clone(), "totals").log(db.conn.clone()).on(book);
+    let totals = || {
+        Projection::builder(db.conn.clone(), "totals")
+            .table("ledger")
+            .order_by_aggregate()
+            .log(db.conn.clone())
+            .on(book)
+    };
     let start = async || within(totals().start(broker.source("totals").await.unwrap())).await.unwrap();
     let traffic = async |rounds: usize| {
         for _ in 0..rounds {
@@ -50,7 +56,7 @@ async fn assert_catches_up_hands_over_and_rebuilds(broker: &impl Broker) {
 
     let third = start().await;
     db.run("UPDATE ledger SET seq = 0").await;
-    let (rebuilt, ()) = tokio::join!(within(totals().rebuild(unbook)), Box::pin(traffic(3)));
+    let (rebuilt, ()) = tokio::join!(within(totals().rebuild()), Box::pin(traffic(3)));
     rebuilt.unwrap();
     // These events follow the catch-up, so they must come from the broker.
     traffic(1).await;

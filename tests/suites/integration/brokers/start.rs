@@ -19,7 +19,6 @@ use crate::{
     consumer::{
         fixture::{add, effects, make_ledger, until, within},
         heartbeat::AUDIT,
-        shop::unbook,
     },
     support::{Kind, TestDb},
 };
@@ -63,12 +62,12 @@ async fn projection_without_a_log_is_unknown_and_refuses_a_rebuild(broker: &impl
     // The broker no longer has the first event.
     publish(broker, 2).await;
     publish(broker, 3).await;
-    let totals = || Projection::builder(db.conn.clone(), "totals").on(add::<1>);
+    let totals = || Projection::builder(db.conn.clone(), "totals").table("ledger").order_by_aggregate().on(add::<1>);
     let running = within(totals().start(broker.source("totals").await.unwrap())).await.unwrap();
     assert!(!until(&mut running.status(), |status| status.applied == 2).await.caught_up);
     let progress = admin::consumer_health(&db.conn).await.unwrap().remove(0).progress;
     assert!(matches!(progress, ConsumerProgress::Unknown { .. }), "{progress}");
-    let result = within(totals().rebuild(unbook)).await;
+    let result = within(totals().rebuild()).await;
     assert!(matches!(result, Err(RebuildError::NoLog)), "{result:?}");
     assert_eq!(effects(&db.conn, "a").await, [2, 3]);
 }

@@ -49,7 +49,7 @@ async fn projection_with_two_replicas_applies_saves_in_commit_order(db: TestDb) 
     for is_standby in [false, true] {
         // The consumer makes both replicas move.
         let replica = Service::builder(db.connect().await, bus(&db)).consumer("billing", |c| c.on(record));
-        let replica = replica.projection("arrivals", |p| p.on(record_arrival)).start().await.unwrap();
+        let replica = replica.projection("arrivals", |p| p.table("arrivals").on(record_arrival)).start().await.unwrap();
         let mut status = replica.status().consumer("arrivals").unwrap();
         within(status.wait_for(|s| if is_standby { s.standby } else { s.caught_up })).await.map(drop).unwrap();
         replicas.push(replica);
@@ -365,7 +365,7 @@ async fn feed_works_through_a_pooler_in_transaction_mode(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn trimming_keeps_recent_and_unread_batches_and_the_last_one(db: TestDb) {
+async fn trimming_keeps_batches_that_are_recent_unread_in_the_log_or_last(db: TestDb) {
     let bus = bus(&db).lease(SHORT_LEASE);
     let (mut fast, mut slow) = (connect(&bus, "fast").await, connect(&bus, "slow").await);
     for sequence in 1..=5 {
@@ -373,12 +373,18 @@ async fn trimming_keeps_recent_and_unread_batches_and_the_last_one(db: TestDb) {
         receive(&mut fast, 1).await;
     }
     receive(&mut slow, 2).await;
+    let unacknowledged = [next(&mut slow).await, next(&mut slow).await, next(&mut slow).await];
+    db.run("DELETE FROM outbox_events WHERE aggregate_sequence <> 4").await;
     let first = "SELECT min(first_position) FROM outbox_feed";
     for (old, kept) in [("first_position <= 1", 1), ("first_position > 1", 3)] {
         age(&db, "outbox_feed", "moved_at", 2, old).await;
         db.until(first, kept).await;
     }
-    receive(&mut slow, 3).await;
+    for incoming in unacknowledged {
+        incoming.acknowledge().await.unwrap();
+    }
+    db.until(first, 4).await;
+    db.run("DELETE FROM outbox_events").await;
     db.until(first, 5).await;
     append(&db.conn, &envelope("1", 6)).await.unwrap();
     assert_eq!(receive(&mut slow, 1).await, [6]);

@@ -13,13 +13,13 @@ use outbox_runtime::{
     transport::StartFrom,
 };
 
-use super::fixture::{until_read, within};
+use super::fixture::{move_all, until_read, within};
 use crate::{
     admin::verify::{resolve, run_and_stop, verification, verify},
     consumer::shop::publish,
     projection::fixture::{
-        Activity, Joined, apply, catch_up, caught_up, create_model, join, model, order, reset, start, totals,
-        until_progress, visit,
+        Activity, Joined, apply, catch_up, caught_up, create_model, join, model, order, start, totals, until_progress,
+        visit,
     },
     support::{RETRY, TestDb},
 };
@@ -155,7 +155,7 @@ async fn handled_type_of_an_unlisted_aggregate_is_applied(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_reads_the_omitted_events_of_an_added_aggregate(db: TestDb) {
-    let users = Projection::builder(db.conn.clone(), "totals").on(add_user);
+    let users = Projection::builder(db.conn.clone(), "totals").table("totals").on(add_user);
     start_and_seed(&db, users, 2).await.stop().await.unwrap();
     assert_eq!(inbox(&db).await, [2, 2, 0]);
     let running = start(&db, totals(&db.conn)).await;
@@ -165,7 +165,7 @@ async fn rebuild_reads_the_omitted_events_of_an_added_aggregate(db: TestDb) {
     running.stop().await.unwrap();
     assert_eq!(model(&db).await, (2, 1));
 
-    within(totals(&db.conn).rebuild(reset)).await.unwrap();
+    within(totals(&db.conn).rebuild()).await.unwrap();
     catch_up(&db, totals(&db.conn)).await;
     assert_eq!((model(&db).await, inbox(&db).await), ((2, 3), [5, 4, 0]));
 }
@@ -204,6 +204,7 @@ async fn second_catch_up_does_not_run_an_added_handler_on_earlier_events(db: Tes
     catch_up(&db, new_release(&db)).await;
     admin::unsubscribe(&db.conn, "billing", RETRY).await.unwrap();
     order(&db, 1..=1).await;
+    move_all(&db).await;
     let running = start(&db, new_release(&db).batch_size(8)).await;
     caught_up(&running).await;
     running.stop().await.unwrap();

@@ -43,8 +43,8 @@ async fn list(db: &TestDb) -> Value {
 /// Stores the projection `totals`, renamed to `revenue`, with the progress [`CATCHING_UP`]. Requires SQLite.
 pub async fn store_catch_up(db: &TestDb) {
     let (_broker, source) = Broker::new();
-    let builder = Projection::builder(db.conn.clone(), "revenue").renamed_from("totals").on(ignore);
-    let projection = within(builder.start(source)).await.unwrap();
+    let builder = Projection::builder(db.conn.clone(), "revenue").renamed_from("totals").unmanaged_tables().on(ignore);
+    let projection = within(builder.order_by_aggregate().start(source)).await.unwrap();
     until_health(db, |_| true).await;
     projection.stop().await.unwrap();
     let patch = json!({ "stage": "reading", "catch_up": { "read": 250, "total": 1000, "micros_per_event": 120_000 } });

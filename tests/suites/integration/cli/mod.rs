@@ -8,6 +8,7 @@ pub mod lifecycle;
 pub mod logs;
 pub mod mistakes;
 pub mod outbox;
+pub mod projections;
 pub mod shards;
 pub mod subscriptions;
 pub mod suggestions;

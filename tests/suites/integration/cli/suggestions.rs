@@ -81,7 +81,7 @@ async fn every_suggested_command_has_valid_arguments(db: TestDb) {
     let mut commands: BTreeSet<_> = suggestions(&code).into_iter().collect();
     // A verification suggests flags to add to its own command.
     let flags = Regex::new(r#"--(?:repair|run-missed|dismiss|acknowledge)\b[^,"`]*"#).unwrap();
-    let (_, rest) = code.split_once("fn explain(state: EventState, is_projection").unwrap();
+    let (_, rest) = code.split_once("fn explain(state: EventState,").unwrap();
     let remedies = flags.find_iter(rest.split_once("\nfn ").unwrap().0);
     commands.extend(remedies.map(|found| format!("verify --consumer NAME {}", found.as_str())));
     assert!(commands.len() >= 40, "{commands:#?}");
@@ -107,7 +107,7 @@ async fn every_suggested_command_has_valid_arguments(db: TestDb) {
 }
 
 /// Runs the suggestion in `message` that begins with `start`, confirms it if it is a repair, and returns its output.
-async fn follow(db: &TestDb, message: &str, start: &str) -> String {
+pub(super) async fn follow(db: &TestDb, message: &str, start: &str) -> String {
     let found = suggestions(message).into_iter().find(|command| command.starts_with(start));
     let command = found.unwrap_or_else(|| panic!("`{start}` is not suggested: {message}"));
     let output = run_binary(db, &command.replace("--reason", "-y --reason")).await;

@@ -1,8 +1,9 @@
 //! `check_rebuild` compares a projection's tables before and after a rebuild.
 
 use outbox_runtime::{
+    consumer::RebuildError,
     prelude::*,
-    testing::{TestError, check_rebuild},
+    testing::{TestError, check_rebuild, check_rebuild_with},
 };
 use sea_orm::{ConnectionTrait as _, sea_query::Query};
 
@@ -30,8 +31,8 @@ async fn check(db: &TestDb, reset_sql: &str, table: &str) -> Result<(), TestErro
         tx.execute_unprepared(reset_sql).await?;
         Ok(())
     };
-    let projection = || Projection::builder(db.conn.clone(), "totals").on(record);
-    within(Box::pin(check_rebuild(&db.conn, projection, reset, &[table]))).await
+    let projection = || Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(record);
+    within(Box::pin(check_rebuild_with(&db.conn, projection, reset, &[table]))).await
 }
 
 /// Returns the rows that exist only before the rebuild, and only after it.
@@ -53,13 +54,9 @@ async fn random_handler_is_detected(db: TestDb) {
     async fn record_random(_: OrderPlaced, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
         record(OrderPlaced { total_cents: rand::random() }, delivery, tx).await
     }
-    async fn clear(tx: &Tx) -> Result<(), HandlerError> {
-        tx.execute_unprepared("DELETE FROM totals").await?;
-        Ok(())
-    }
     place_orders(&db, "cents bigint").await;
-    let projection = || Projection::builder(db.conn.clone(), "totals").on(record_random);
-    let (live, rebuilt) = mismatch(within(Box::pin(check_rebuild(&db.conn, projection, clear, &["totals"]))).await);
+    let projection = || Projection::builder(db.conn.clone(), "totals").table("totals").on(record_random);
+    let (live, rebuilt) = mismatch(within(Box::pin(check_rebuild(&db.conn, projection))).await);
     assert_eq!((live.len(), rebuilt.len()), (2, 2));
 }
 
@@ -74,7 +71,8 @@ async fn incomplete_reset_reports_only_the_repeated_row(db: TestDb) {
 async fn parked_event_fails_the_check_although_the_rows_are_equal(db: TestDb) {
     place_orders(&db, "cents bigint PRIMARY KEY").await;
     let error = check(&db, "DELETE FROM totals WHERE cents = 100", "totals").await.unwrap_err();
-    assert!(matches!(&error, TestError::Parked { reasons, .. } if reasons.len() == 1), "{error:?}");
+    assert!(matches!(error, TestError::Rebuild(RebuildError::Stopped { .. })), "{error:?}");
+    assert_eq!(db.rows("consumer_parked").await, 1);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

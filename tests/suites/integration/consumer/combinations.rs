@@ -19,7 +19,7 @@ use tokio::{
 use super::{
     fixture::{Added, add, effects, event, make_ledger, parked},
     procedures::call,
-    shop::{book, shop, unbook},
+    shop::{book, shop},
 };
 use crate::{
     fixtures::tally::Tally,
@@ -81,7 +81,13 @@ async fn rebuild_whose_reset_truncated_and_failed_does_not_apply_events_twice() 
         shop(&db, 3, 4).await;
         db.run("CREATE TABLE scratch (id integer)").await;
         db.run("CREATE PROCEDURE clear() TRUNCATE TABLE scratch").await;
-        let billing = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(book);
+        let billing = || {
+            Projection::builder(db.conn.clone(), "billing")
+                .table("ledger")
+                .order_by_aggregate()
+                .log(db.conn.clone())
+                .on(book)
+        };
         soon(billing().run(backlog(0).await)).await.unwrap();
         assert_eq!(db.rows("ledger").await, 12);
 
@@ -89,11 +95,11 @@ async fn rebuild_whose_reset_truncated_and_failed_does_not_apply_events_twice() 
             tx.execute_unprepared(sql).await?;
             Err(HandlerError::msg("failed to clear the ledger"))
         };
-        let error = soon(billing().rebuild(reset)).await.unwrap_err();
+        let error = soon(billing().rebuild_with(reset)).await.unwrap_err();
         assert!(matches!(&error, RebuildError::Reset(_)), "{error:?}");
         assert_eq!(db.rows("consumer_processed").await, 12, "{sql}");
 
-        soon(billing().rebuild(unbook)).await.unwrap();
+        soon(billing().rebuild()).await.unwrap();
         assert_eq!(db.rows("ledger").await, 12, "{sql}");
     }
 }

@@ -14,7 +14,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::{
     fixture::*,
-    shop::{book, shop, unbook},
+    shop::{book, shop},
 };
 use crate::{
     cli::outbox::{outbox, outbox_ok},
@@ -150,12 +150,19 @@ async fn events_quarantined_before_the_opt_in_can_be_retried(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_is_refused_even_after_inbox_rows_expire(db: TestDb) {
     shop(&db, 1, 1).await;
-    let billing = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add::<1>).on(book);
+    let billing = || {
+        Projection::builder(db.conn.clone(), "billing")
+            .table("ledger")
+            .order_by_aggregate()
+            .log(db.conn.clone())
+            .on(add::<1>)
+            .on(book)
+    };
     let (mut broker, source) = Broker::new();
     tokio::spawn(billing().accept_foreign_events(true).run(source));
     broker.settle(&foreign("1")).await;
     db.run("DELETE FROM consumer_processed").await;
-    let result = within(billing().rebuild(unbook)).await;
+    let result = within(billing().rebuild()).await;
     let Err(RebuildError::IncompleteHistory(problem)) = &result else { panic!("{result:?}") };
     assert!(problem.contains("outbox:foreign"), "{problem}");
 }

@@ -48,7 +48,7 @@ async fn start(db: &TestDb) -> (Broker, Consumer) {
     (broker, within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).start(source)).await.unwrap())
 }
 
-struct Lagging(mpsc::Receiver<Incoming>, Lag);
+pub struct Lagging(pub mpsc::Receiver<Incoming>, pub Lag);
 
 impl Source for Lagging {
     fn lag(&self) -> Option<LagFuture> {

@@ -54,7 +54,13 @@ async fn repeated_disconnect_before_commit_counts_as_failed_attempt() {
 async fn disconnect_during_reset_fails_rebuild() {
     let db = Arc::new(TestDb::new(Kind::MariaDb).await);
     let (ids, live) = shop(&db, 1, 1).await;
-    let billing = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(book);
+    let billing = || {
+        Projection::builder(db.conn.clone(), "billing")
+            .table("ledger")
+            .order_by_aggregate()
+            .log(db.conn.clone())
+            .on(book)
+    };
     let (mut broker, source) = Broker::new();
     tokio::spawn(billing().run(source));
     broker.settle(&live[0]).await;
@@ -63,7 +69,7 @@ async fn disconnect_during_reset_fails_rebuild() {
         unbook(tx).await?;
         idle_until_disconnected(&observer, tx).await
     };
-    let result = within(billing().rebuild(reset)).await;
+    let result = within(billing().rebuild_with(reset)).await;
     assert!(matches!(result, Err(RebuildError::Reset(_))), "{result:?}");
     raise(&db.conn, ids[0], 1).await;
     broker.settle(&publish(&db).await[0]).await;

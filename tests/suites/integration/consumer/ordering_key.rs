@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::{
     fixture::*,
-    shop::{book, booked, publish, raise, shop, unbook},
+    shop::{book, booked, publish, raise, shop},
 };
 use crate::support::{ConsumerBuilderExt as _, TestDb, publisher::Recorder};
 
@@ -148,11 +148,18 @@ async fn restored_consumer_waits_for_the_replay(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_with_several_producers_is_refused(db: TestDb) {
     let (ids, _) = shop(&db, 1, 1).await;
-    let billing = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add::<1>).on(book);
+    let billing = || {
+        Projection::builder(db.conn.clone(), "billing")
+            .table("ledger")
+            .order_by_aggregate()
+            .log(db.conn.clone())
+            .on(add::<1>)
+            .on(book)
+    };
     let (mut broker, source) = Broker::new();
     tokio::spawn(billing().run(source));
     broker.settle(&from_producer("warehouse", event("a", 1))).await;
-    let result = within(billing().rebuild(unbook)).await;
+    let result = within(billing().rebuild()).await;
     let Err(RebuildError::IncompleteHistory(problem)) = &result else { panic!("{result:?}") };
     assert!(problem.contains("warehouse"), "{problem}");
     raise(&db.conn, ids[0], 1).await;

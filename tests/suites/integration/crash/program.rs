@@ -98,12 +98,8 @@ async fn run(role: &str) {
         }
         "replayer" => replay(producer, publisher().await).await,
         "rebuilder" => {
-            let reset = async |tx: &Tx| -> Result<(), HandlerError> {
-                tx.execute_unprepared("DELETE FROM effects").await?;
-                Ok(())
-            };
             let db = connect(setting("CONSUMER").unwrap()).await;
-            Box::pin(projection(db, producer).rebuild(reset)).await.unwrap();
+            Box::pin(projection(db, producer).rebuild()).await.unwrap();
         }
         "consumer" => {
             let db = connect(setting("CONSUMER").unwrap()).await;
@@ -262,8 +258,9 @@ fn configure<K: 'static>(builder: ConsumerBuilder<K>) -> ConsumerBuilder<K> {
     builder.lease(Duration::from_secs(3)).retries(retries).on(record_effect).on(record_booking)
 }
 
+/// The inbox is outside the producer's database, so the projection cannot keep the feed's order on any transport.
 fn projection(db: DatabaseConnection, log: DatabaseConnection) -> ProjectionBuilder {
-    configure(Projection::builder(db, "orders").log(log))
+    configure(Projection::builder(db, "orders").table("effects").order_by_aggregate().log(log))
 }
 
 fn consumer(db: DatabaseConnection) -> ConsumerBuilder {

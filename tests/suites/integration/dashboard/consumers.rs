@@ -2,10 +2,13 @@
 
 use outbox_runtime::admin::verify::Verify;
 
-use super::{Billing, Page, Site, audit_log};
+use super::{Billing, Page, SKIP, Site, audit_log};
 use crate::{
     admin::verify::{self, run_and_stop},
-    cli::lifecycle::{CATCHING_UP, store_catch_up},
+    cli::{
+        lifecycle::{CATCHING_UP, store_catch_up},
+        projections::{stop_totals, until_live},
+    },
     consumer::{heartbeat::until_health, shop::shop},
     relay::age,
     support::{Kind, TestDb},
@@ -63,6 +66,29 @@ async fn renamed_projection_is_shown_with_its_remaining_time() {
             page.assert(200, text);
         }
     }
+}
+
+#[tokio::test]
+async fn stopped_projection_links_to_its_event_and_continues_after_a_skip() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (projection, id) = Box::pin(stop_totals(&db)).await;
+    let site = Site::start(&db.conn).await;
+    let later =
+        db.texts("SELECT event_id FROM outbox_events WHERE event_type = 'user.joined' AND aggregate_id = '2'").await;
+    let link = format!("quarantined-event?consumer=totals&id={}", id.replace('-', "%2D"));
+    for path in ["overview", "consumer?name=totals", &format!("event?id={}", later[0])] {
+        site.get("reader", path).await.assert(200, &link.replace('&', "&amp;"));
+    }
+    site.get("reader", &link).await.assert(200, "later events of all aggregates wait");
+    site.get("reader", &format!("event?id={}", uuid::Uuid::from_u128(7))).await.assert(404, "");
+    let subscriptions = site.get("operator", "subscriptions").await;
+    subscriptions.assert(200, ">waiting<");
+    assert!(!subscriptions.body.contains("<form"), "{subscriptions:?}");
+
+    Page::fetch(site.repair("operator", "totals", &id, &SKIP).await).await.assert(303, "");
+    until_live(&db).await;
+    site.get("reader", "consumer?name=totals").await.assert(200, "has applied everything committed until");
+    projection.stop().await.unwrap();
 }
 
 #[tokio::test]

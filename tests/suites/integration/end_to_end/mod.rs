@@ -4,6 +4,9 @@ mod chain;
 mod failover;
 mod headers;
 mod invariants;
+pub mod journal;
+mod journal_pipeline;
+mod journal_reference;
 mod memory_broker;
 mod pipeline;
 mod pooler;
@@ -28,7 +31,6 @@ pub async fn register(db: &TestDb, name: &str, source: impl Source + 'static) {
 
 /// Returns the consumers and projections that have yet to subscribe or to read their logs.
 pub async fn catching_up(db: &TestDb) -> Vec<String> {
-    let sql = r#"SELECT consumer_name FROM consumer_registry
-        WHERE CAST(record AS text) NOT LIKE '%"live"%' AND CAST(record AS text) NOT LIKE '%"finishing"%'"#;
+    let sql = r#"SELECT consumer_name FROM consumer_registry WHERE CAST(record AS text) NOT LIKE '%"live"%'"#;
     db.texts(sql).await
 }

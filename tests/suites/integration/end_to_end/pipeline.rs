@@ -290,7 +290,7 @@ impl Snapshot {
             // Moves bypass the recorder. `pending` and `queued` show them.
             self.published.clear();
         }
-        // A rebuild may leave parked events to a stopped projection, so tables are only compared while it is active.
+        // A rebuild may leave pending events to a stopped projection, so tables are only compared while it is active.
         for (role, _) in reference.subscribers.iter().filter(|(_, subscriber)| !subscriber.is_active()) {
             self.parked.retain(|line| !line.starts_with(name(*role)));
             self.read_models.retain(|line| !line.starts_with(name(*role)));
@@ -448,7 +448,7 @@ impl Pipeline {
                     tx.execute_unprepared(&sql).await?;
                     Ok(())
                 };
-                Box::pin(self.projection(reference, role).rebuild(reset)).await.unwrap();
+                Box::pin(self.projection(reference, role).rebuild_with(reset)).await.unwrap();
             }
         }
     }
@@ -564,7 +564,8 @@ impl Pipeline {
     }
 
     fn projection(&self, reference: &Reference, role: Role) -> ProjectionBuilder {
-        let mut builder = Projection::builder(self.db.conn.clone(), name(role));
+        // All roles share one table.
+        let mut builder = Projection::builder(self.db.conn.clone(), name(role)).unmanaged_tables().order_by_aggregate();
         if reference.transport == Transport::Broker {
             builder = builder.log(self.db.conn.clone());
         }
@@ -660,6 +661,9 @@ impl Pipeline {
             Bus::Database(_) => self.unread().await,
         };
         queued.extend(catching_up);
+        // A subscription prevents cleanup until shortly after its catch-up.
+        let protecting = "SELECT consumer_name FROM outbox_subscriptions WHERE protected_at IS NOT NULL";
+        queued.extend(self.db.texts(protecting).await);
         let (parked, read_models) = (self.db.texts(parked).await, self.db.texts(rows).await);
         let mut all = Snapshot { queued, parked, read_models, ..Snapshot::default() };
         for event in log {

@@ -1,10 +1,12 @@
 //! The operations of the state machine test, and an in-memory model of their results.
 //!
 //! A consumer causes the effects and emitted events of each event after its start once, however the event arrives. A
-//! projection has one row for each event, whenever it was added or rebuilt.
+//! projection has one row for each event, whenever it was added or rebuilt. These projections are ordered by
+//! aggregate; [`journal_reference`](super::journal_reference) models the default order.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt::Debug,
     mem,
 };
 
@@ -377,13 +379,25 @@ pub struct Reference {
 }
 
 /// Returns every combination of two arguments.
-fn pairs<A: Copy, B: Copy>(first: &[A], second: &[B]) -> Vec<(A, B)> {
+pub fn pairs<A: Copy, B: Copy>(first: &[A], second: &[B]) -> Vec<(A, B)> {
     first.iter().flat_map(|&a| second.iter().map(move |&b| (a, b))).collect()
 }
 
 /// Returns an operation's weight and its step for each of the arguments.
-fn operation<A: Copy>(weight: u32, arguments: &[A], step: impl Fn(A) -> Step) -> (u32, Vec<Step>) {
+pub fn operation<A: Copy, S>(weight: u32, arguments: &[A], step: impl Fn(A) -> S) -> (u32, Vec<S>) {
     (weight, arguments.iter().copied().map(step).collect())
+}
+
+/// Returns a strategy that picks an operation by weight, and then one of its allowed steps.
+pub fn pick<S: Copy + Debug + 'static>(
+    operations: impl IntoIterator<Item = (u32, Vec<S>)>,
+    allows: impl Fn(S) -> bool,
+) -> BoxedStrategy<S> {
+    let allowed = operations.into_iter().filter_map(|(weight, mut steps)| {
+        steps.retain(|step| allows(*step));
+        (!steps.is_empty()).then(|| (weight, select(steps)))
+    });
+    Union::new_weighted(allowed.collect()).boxed()
 }
 
 impl Reference {
@@ -400,7 +414,6 @@ impl Reference {
         }
     }
 
-    /// Returns a strategy that picks an operation by weight, and then one of its allowed steps.
     pub fn next_step(&self) -> BoxedStrategy<Step> {
         let (orders, roles, flags): (Vec<usize>, _, _) = ((0..ORDERS).collect(), Role::ALL, [false, true]);
         let changes = pairs(&orders, &[1, 2, 3]);
@@ -439,11 +452,7 @@ impl Reference {
             operation(4, &with_flag, |(role, skips)| Step::Fix { role, skips }),
             operation(8, &roles, Step::Rebuild),
         ];
-        let allowed = operations.into_iter().filter_map(|(weight, mut steps)| {
-            steps.retain(|step| self.allows(*step));
-            (!steps.is_empty()).then(|| (weight, select(steps)))
-        });
-        Union::new_weighted(allowed.collect()).boxed()
+        pick(operations, |step| self.allows(step))
     }
 
     pub fn allows(&self, step: Step) -> bool {
@@ -544,7 +553,10 @@ impl Reference {
             }
             Step::Rebuild(role) => {
                 let subscriber = self.subscribers.get_mut(&role).unwrap();
-                subscriber.inboxes.clear();
+                // A rebuild repeats the skips.
+                for inbox in subscriber.inboxes.values_mut() {
+                    *inbox = Inbox { skipped: mem::take(&mut inbox.skipped), ..Inbox::default() };
+                }
                 subscriber.catch_up(&self.streams);
                 subscriber.has_lost = false;
             }

@@ -59,11 +59,6 @@ async fn record(_: TallyEvent, delivery: Delivery, tx: &Tx) -> Result<(), Handle
     Ok(())
 }
 
-async fn reset(tx: &Tx) -> Result<(), HandlerError> {
-    tx.execute_unprepared("DELETE FROM seen").await?;
-    Ok(())
-}
-
 /// The database of a consumer that reads all shards.
 struct Inbox(TestDb);
 
@@ -75,7 +70,8 @@ impl Inbox {
     }
 
     fn projection(&self, logs: &[&TestDb]) -> ProjectionBuilder {
-        let projection = Projection::builder(self.0.conn.clone(), "totals").on(record);
+        let projection =
+            Projection::builder(self.0.conn.clone(), "totals").table("seen").order_by_aggregate().on(record);
         logs.iter().fold(projection, |projection, log| projection.log(log.conn.clone()))
     }
 
@@ -275,13 +271,13 @@ async fn other_half_of_a_split_is_not_accepted_as_lost(kind: Kind) {
     raise(&b, &mut second).await;
     inbox.project(&publish(&b).await, 3).await;
 
-    let result = within(inbox.projection(&[&a]).rebuild(reset)).await;
+    let result = within(inbox.projection(&[&a]).rebuild()).await;
     assert!(matches!(result, Err(RebuildError::IncompleteHistory(_))), "{result:?}");
     assert_eq!(inbox.0.rows("seen").await, 3);
     let error = Tally::open(2, 0).save(&a.conn).await.unwrap_err();
     assert!(error.to_string().contains("has moved"), "{error}");
     // `copy_tables` omits the log, so the second tally's first event is in neither half.
-    within(inbox.projection(&[&a, &b]).accept_partial_history(true).rebuild(reset)).await.unwrap();
+    within(inbox.projection(&[&a, &b]).accept_partial_history(true).rebuild()).await.unwrap();
     assert_eq!(inbox.0.texts("SELECT event FROM seen ORDER BY event").await, ["a/tally/1 1", "a/tally/2 2"]);
 }
 
@@ -483,9 +479,9 @@ async fn moved_aggregate_of_a_tenant_is_rebuilt_from_both_logs(kind: Kind) {
     append_as(&b, "zeta").await.unwrap();
     inbox.project(&[publish(&a).await, publish(&b).await].concat(), 3).await;
 
-    let partial = within(inbox.projection(&[&a]).rebuild(reset)).await;
+    let partial = within(inbox.projection(&[&a]).rebuild()).await;
     assert!(matches!(partial, Err(RebuildError::IncompleteHistory(_))), "{partial:?}");
-    within(inbox.projection(&[&b, &a]).rebuild(reset)).await.unwrap();
+    within(inbox.projection(&[&b, &a]).rebuild()).await.unwrap();
     let seen = inbox.0.texts("SELECT event FROM seen ORDER BY event").await;
     assert_eq!(seen, ["a/tally/acme/1 1", "a/tally/acme/1 2", "b/tally/zeta/1 1"]);
 }
@@ -505,7 +501,7 @@ async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
         inbox.consume(&events, applied).await;
         assert_eq!(inbox.reset_positions(&[&a]).await.unwrap(), admin::unstable::ResetPositions::default());
         projected.project(&events, applied).await;
-        let result = within(projected.projection(&[&a]).rebuild(reset)).await;
+        let result = within(projected.projection(&[&a]).rebuild()).await;
         assert!(matches!(result, Err(RebuildError::IncompleteHistory(_))), "{result:?}");
         for Inbox(db) in [&inbox, &projected] {
             assert_eq!((db.rows("seen").await, db.rows("consumer_parked").await), (applied, parked));
@@ -515,7 +511,7 @@ async fn events_of_a_forgotten_shard_are_not_accepted_as_lost(kind: Kind) {
     // The second shard loses its last commit.
     b.run("DELETE FROM outbox_events WHERE aggregate_sequence = 3").await;
     b.run("UPDATE outbox_sequences SET last_sequence = 2").await;
-    within(projected.projection(&[&a, &b]).accept_partial_history(true).rebuild(reset)).await.unwrap();
+    within(projected.projection(&[&a, &b]).accept_partial_history(true).rebuild()).await.unwrap();
     assert_eq!(projected.0.rows("seen").await, 2);
     assert_eq!(inbox.reset_positions(&[&a, &b]).await.unwrap().positions, 1);
     raise(&b, &mut tally).await;

@@ -1,6 +1,9 @@
 //! Runs random sequences of operations on a whole pipeline, and compares each step with the reference model. Every
 //! sequence ends with the documented repairs, after which nothing may be left. Proptest shrinks a failing sequence.
 //!
+//! [`Reference`] models the delivery within each aggregate. [`journal_reference`] has the same structure, and models the
+//! order between aggregates in a default projection.
+//!
 //! To add an operation:
 //!
 //! 1. Add a variant to [`Step`], and a line with its weight to [`Reference::next_step`].
@@ -10,18 +13,24 @@
 
 use std::{
     env,
-    sync::atomic::Ordering,
+    fmt::Debug,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::{Duration, Instant},
 };
 
 use outbox_runtime::__private::test_hooks::{Mutation, enable_mutation};
 use proptest::{
-    strategy::Just,
+    strategy::{Just, Strategy},
     test_runner::{Config, RngSeed, TestError, TestRunner},
 };
 use proptest_state_machine::Sequential;
 
 use super::{
+    journal::{Fault, Release},
+    journal_pipeline, journal_reference,
     pipeline::{MISSING_ROW, Pipeline},
     reference::{Reference, Role, Step, Transport, TxOutcome},
 };
@@ -47,7 +56,6 @@ async fn run_steps(kind: Kind, mut reference: Reference, steps: Vec<Step>, on_st
     assert!(reference.is_drained(), "the repairs have left events: {reference:#?}");
 }
 
-/// Runs the sequence that `seed` determines. Describes a failure, after shrinking it for up to a minute if `shrinks`.
 fn run_seed(kind: Kind, initial: Reference, seed: u64, shrinks: bool) -> Result<(), String> {
     let sequences = Sequential::new(
         (25..50_usize).into(),
@@ -59,6 +67,46 @@ fn run_seed(kind: Kind, initial: Reference, seed: u64, shrinks: bool) -> Result<
             reference
         },
     );
+    run_sequence(&sequences, seed, shrinks, |reference, steps, on_step| {
+        block_on(Box::pin(run_steps(kind, reference, steps, on_step)));
+    })
+}
+
+/// Odd seeds use batches.
+fn run_journal_seed(kind: Kind, seed: u64) -> Result<(), String> {
+    use journal_pipeline::Pipeline;
+    use journal_reference::{Reference, Step};
+
+    let sequences = Sequential::new(
+        (20..30_usize).into(),
+        move || Just(Reference::new(kind != Kind::Sqlite)),
+        |reference: &Reference, step: &Step| reference.allows(*step),
+        Reference::next_step,
+        |mut reference: Reference, step: &Step| {
+            reference.apply(*step);
+            reference
+        },
+    );
+    let batch_size = if seed % 2 == 1 { 16 } else { 1 };
+    run_sequence(&sequences, seed, true, |reference, steps, on_step| {
+        block_on(Box::pin(async {
+            let mut pipeline = Box::pin(Pipeline::new(kind, reference, batch_size)).await;
+            for step in steps {
+                on_step();
+                pipeline.run(step).await;
+            }
+            Box::pin(pipeline.finish()).await;
+        }));
+    })
+}
+
+/// Runs the sequence that `seed` determines. Describes a failure, after shrinking it for up to a minute if `shrinks`.
+fn run_sequence<R: Debug, S: Debug>(
+    sequences: &impl Strategy<Value = (R, Vec<S>, Option<Arc<AtomicUsize>>)>,
+    seed: u64,
+    shrinks: bool,
+    run: impl Fn(R, Vec<S>, &dyn Fn()),
+) -> Result<(), String> {
     let config = Config {
         cases: 1,
         rng_seed: RngSeed::Fixed(seed),
@@ -67,7 +115,7 @@ fn run_seed(kind: Kind, initial: Reference, seed: u64, shrinks: bool) -> Result<
         max_shrink_iters: if shrinks { 1_000 } else { 0 },
         ..Config::default()
     };
-    let result = TestRunner::new(config).run(&sequences, |(reference, steps, started)| {
+    let result = TestRunner::new(config).run(sequences, |(reference, steps, started)| {
         report(&format!("OUTBOX_TEST_SEED={seed}"));
         // Shrinking first removes the steps that were never started.
         let on_step = move || {
@@ -75,7 +123,7 @@ fn run_seed(kind: Kind, initial: Reference, seed: u64, shrinks: bool) -> Result<
                 started.fetch_add(1, Ordering::SeqCst);
             }
         };
-        block_on(Box::pin(run_steps(kind, reference, steps, on_step)));
+        run(reference, steps, &on_step);
         Ok(())
     });
     result.map_err(|error| match error {
@@ -87,16 +135,25 @@ fn run_seed(kind: Kind, initial: Reference, seed: u64, shrinks: bool) -> Result<
     })
 }
 
-/// Runs consecutive seeds until the time is up, and at least one. Odd seeds use batch handlers.
-fn check(kind: Kind, transport: Transport) {
+/// Runs consecutive seeds until the time is up, and at least one.
+fn check_seeds(run: impl Fn(u64) -> Result<(), String>) {
     let first: u64 = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     let deadline = Instant::now() + scale(Duration::from_secs(5), Duration::from_mins(5));
     let mut seed = first;
     while seed == first || Instant::now() < deadline {
-        let initial = Reference::new(transport, seed % 2 == 1);
-        run_seed(kind, initial, seed, true).unwrap_or_else(|failure| panic!("{failure}"));
+        run(seed).unwrap_or_else(|failure| panic!("{failure}"));
         seed = seed.wrapping_add(1);
     }
+}
+
+/// Odd seeds use batch handlers.
+fn check(kind: Kind, transport: Transport) {
+    check_seeds(|seed| run_seed(kind, Reference::new(transport, seed % 2 == 1), seed, true));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+fn default_projection_applies_a_prefix_of_the_feed(kind: Kind) {
+    check_seeds(|seed| run_journal_seed(kind, seed));
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
@@ -122,6 +179,24 @@ fn bill_waits_for_the_row_of_a_lost_order(kind: Kind) {
         ];
         block_on(Box::pin(run_steps(kind, Reference::new(Transport::Broker, false), steps, || ())));
     }
+}
+
+/// The old release also attempts the event, which must not postpone the retries of the new one.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failing_event_of_a_new_type_is_retried_while_the_old_release_runs(kind: Kind) {
+    use journal_reference::{EventType, Reference, Step};
+
+    let mut pipeline = Box::pin(journal_pipeline::Pipeline::new(kind, Reference::new(false), 1)).await;
+    for step in [
+        Step::Start(Release::New),
+        Step::Stop(Release::Old),
+        Step::Save(EventType::Discounted, Some(Fault::UntilFixed)),
+        Step::Start(Release::Old),
+        Step::Wait,
+    ] {
+        pipeline.run(step).await;
+    }
+    Box::pin(pipeline.finish()).await;
 }
 
 /// Checks that a deliberate bug makes one of the first seeds fail with a missing row.

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::{
     consumer::{
         fixture::{Added, Broker, add, event_of, last_errors, make_ledger, parked, within},
-        shop::{shop, unbook},
+        shop::shop,
     },
     schema::{LockDir, single_problem},
     support::{Kind, TestDb},
@@ -156,10 +156,16 @@ async fn missing_or_duplicate_step_fails_at_startup() {
 async fn rebuild_without_an_upcaster_fails_before_the_reset(db: TestDb) {
     shop(&db, 1, 1).await;
     rewrite_log(&db, "meter.read", json!({ "value": 7 })).await;
-    let projection = || Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add_reading);
+    let projection = || {
+        Projection::builder(db.conn.clone(), "billing")
+            .table("ledger")
+            .order_by_aggregate()
+            .log(db.conn.clone())
+            .on(add_reading)
+    };
     let (_, closed) = Broker::new();
     within(projection().run(closed)).await.unwrap();
-    let error = within(projection().on(add_toll).rebuild(unbook)).await.unwrap_err();
+    let error = within(projection().on(add_toll).rebuild()).await.unwrap_err();
     assert!(matches!(error, RebuildError::Consumer(ConsumerError::Upcaster(_))), "{error}");
     assert!(error.to_string().contains("toll.charged"), "{error}");
     assert_eq!(db.count("SELECT amount FROM ledger").await, 7_000);

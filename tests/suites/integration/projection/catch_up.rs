@@ -1,8 +1,11 @@
-//! A new projection reads its logs in the order in which events were recorded.
+//! A new projection reads history in the order of the feed, or otherwise by the time of recording.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
 use outbox_runtime::{
@@ -12,7 +15,7 @@ use outbox_runtime::{
 use sea_orm::ConnectionTrait as _;
 
 use super::fixture::*;
-use crate::{consumer::fixture::fast_retries, relay::age};
+use crate::{bus::fixture::subscribe, consumer::fixture::fast_retries, relay::age};
 
 /// Checks a catch-up, and rebuilds with both kinds of batching.
 async fn assert_counts_every_order(db: &TestDb, count: i64) {
@@ -30,10 +33,10 @@ async fn assert_counts_every_order(db: &TestDb, count: i64) {
         }
         Ok(())
     };
-    let in_bulk = Projection::builder(db.conn.clone(), "totals").on_batch(apply_all);
+    let in_bulk = Projection::builder(db.conn.clone(), "totals").table("totals").on_batch(apply_all);
     for projection in [totals(&db.conn).batch_size(64), in_bulk] {
         db.run("UPDATE totals SET orders = 7").await;
-        within(projection.rebuild(reset)).await.unwrap();
+        within(projection.rebuild()).await.unwrap();
         assert_eq!(model(db).await, (count, count));
     }
     assert!(largest.load(Ordering::SeqCst) > 1, "the rebuild did not batch");
@@ -53,6 +56,7 @@ async fn each_order_directly_follows_its_user_across_pages(db: TestDb) {
         join(&db, user..=user).await;
         order(&db, user..=user).await;
     }
+    move_all(&db).await;
     assert_counts_every_order(&db, 600).await;
 }
 
@@ -65,6 +69,7 @@ async fn batch_does_not_group_events_by_aggregate(db: TestDb) {
         join(&db, user..=user).await;
         order(&db, user..=user).await;
     }
+    move_all(&db).await;
     assert_counts_every_order(&db, 10).await;
 }
 
@@ -80,10 +85,10 @@ async fn two_logs_are_merged_by_time(db: TestDb) {
     join(&other, 0..=0).await;
     order(&db, 6..=10).await;
     order(&other, 1..=5).await;
-    let projection = || totals(&db.conn).log(other.conn.clone());
+    let projection = || totals(&db.conn).order_by_aggregate().log(other.conn.clone());
     catch_up(&db, projection()).await;
     assert_eq!(model(&db).await, (12, 10));
-    within(projection().log(db.conn.clone()).rebuild(reset)).await.unwrap();
+    within(projection().log(db.conn.clone()).rebuild()).await.unwrap();
     assert_eq!(model(&db).await, (12, 10));
 }
 
@@ -94,6 +99,8 @@ async fn clock_step_keeps_the_order_of_an_aggregate(db: TestDb) {
     for user in [300, 0, 0] {
         order(&db, user..=user).await;
     }
+    // Only events that were published before the feed began are read by time.
+    db.run("DELETE FROM outbox_pending").await;
     age(&db, "outbox_events", "recorded_at", 3, "aggregate_id = '0'").await;
     age(&db, "outbox_events", "recorded_at", 3, "aggregate_sequence = 2").await;
     let status = catch_up(&db, totals(&db.conn).batch_size(64)).await;
@@ -104,7 +111,10 @@ async fn clock_step_keeps_the_order_of_an_aggregate(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn overlap_with_live_events_is_applied_once(db: TestDb) {
     seed(&db, 3).await;
+    // These orders follow the subscription and precede the end of the catch-up.
+    subscribe(&db, "totals").await.unwrap();
     order(&db, 1..=3).await;
+    move_all(&db).await;
     let instance = start(&db, totals(&db.conn)).await;
     caught_up(&instance).await;
     assert_eq!(model(&db).await, (3, 6));
@@ -114,35 +124,52 @@ async fn overlap_with_live_events_is_applied_once(db: TestDb) {
     assert_eq!(model(&db).await, (3, 7));
 }
 
-#[databases(extended(sqlite, postgres, mariadb))]
-async fn aborted_catch_up_reports_progress_and_resumes_at_its_checkpoint(db: TestDb) {
-    seed(&db, 600).await;
-    order(&db, 1..=1).await;
-    // The feed would deliver a pending event again.
-    db.run("DELETE FROM outbox_pending").await;
+/// Aborts a catch-up at the last of 1,201 events, and resumes it. Returns the progress before the abort.
+async fn abort_and_resume(db: &TestDb) -> ConsumerProgress {
     let gate = Gate::new(|delivery| delivery.aggregate_sequence() == 2);
     // The lease must outlast a handler that blocks SQLite's renewals.
-    let first = start(&db, gated(&db, &gate)).await;
+    let first = start(db, gated(db, &gate)).await;
     gate.wait_for_arrivals(1).await;
-    let progress = until_progress(&db, |now| matches!(now, ConsumerProgress::CatchingUp { read: 1.., .. })).await;
-    let ConsumerProgress::CatchingUp { read, total: 1_201, remaining: Some(_), .. } = progress else {
-        panic!("{progress:?}")
-    };
+    let progress = until_progress(db, |now| matches!(now, ConsumerProgress::CatchingUp { read: 1.., .. })).await;
+    let ConsumerProgress::CatchingUp { read, .. } = progress else { panic!("{progress:?}") };
     let status = *first.status().borrow();
     assert!(read <= 1_200 && status.catching_up && !status.caught_up, "{progress}: {status:?}");
     drop(first);
-    age(&db, "consumer_registry", "reader_until", 1, "1 = 1").await;
+    age(db, "consumer_registry", "reader_until", 1, "1 = 1").await;
 
-    let status = catch_up(&db, totals(&db.conn)).await;
+    let status = catch_up(db, totals(&db.conn)).await;
     assert!(status.applied + status.duplicates <= 1_201 - read, "{progress}: {status:?}");
-    assert_eq!(model(&db).await, (600, 601));
+    assert_eq!(model(db).await, (600, 601));
+    progress
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn aborted_catch_up_reports_progress_and_resumes_at_its_checkpoint(db: TestDb) {
+    create_model(&db).await;
+    join(&db, 1..=600).await;
+    order(&db, 1..=600).await;
+    order(&db, 1..=1).await;
+    move_all(&db).await;
+    let progress = abort_and_resume(&db).await;
+    assert!(matches!(progress, ConsumerProgress::CatchingUp { total: 1_201, remaining: Some(_), .. }), "{progress:?}");
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn aborted_catch_up_by_time_has_no_total_and_resumes_at_its_checkpoint(db: TestDb) {
+    seed(&db, 600).await;
+    order(&db, 1..=1).await;
+    published_long_ago(&db).await;
+    let progress = abort_and_resume(&db).await;
+    assert!(matches!(progress, ConsumerProgress::CatchingUp { total: 0, .. }), "{progress:?}");
 }
 
 /// The blocked handler would hold SQLite's only write lock.
 #[databases(postgres, mariadb)]
 async fn other_consumers_continue_during_a_catch_up(db: TestDb) {
     seed(&db, 3).await;
-    let audit = Projection::builder(db.conn.clone(), "audit").on(async |_: Activity, _: Delivery, _: &Tx| Ok(()));
+    let audit = Projection::builder(db.conn.clone(), "audit")
+        .unmanaged_tables()
+        .on(async |_: Activity, _: Delivery, _: &Tx| Ok(()));
     let audit = start(&db, audit).await;
     caught_up(&audit).await;
     let gate = Gate::new(|_| true);
@@ -191,11 +218,13 @@ async fn deadlock_is_retried_before_later_events(db: TestDb) {
 async fn projection_is_not_caught_up_while_an_event_of_its_log_is_parked(db: TestDb) {
     seed(&db, 1).await;
     order(&db, 2..=2).await;
-    let instance = start(&db, totals_then(&db, require_user).retries(fast_retries().max_attempts(10_000))).await;
-    until_progress(&db, |progress| *progress == ConsumerProgress::Finishing).await;
-    // The progress is assessed several times during these retries.
-    let failures = instance.status().borrow().failures;
-    until(&mut instance.status(), |status| status.failures >= failures + 20).await;
+    move_all(&db).await;
+    let projection = totals_then(&db, require_user).order_by_aggregate();
+    let instance = start(&db, projection.retries(fast_retries().max_attempts(10_000))).await;
+    until(&mut instance.status(), |status| status.failures > 0 && !status.catching_up).await;
+    // The progress is assessed several times during this wait.
+    let waiting = Projection::wait_until_caught_up(&db.conn, "totals", Duration::from_secs(3));
+    assert!(!within(waiting).await.unwrap());
     assert!(!is_caught_up(&db).await);
     join(&db, 2..=2).await;
     caught_up(&instance).await;

@@ -11,7 +11,7 @@ async fn expired_events_make_a_projection_wait_while_its_service_runs(db: TestDb
     assert_eq!(expire(&db).await, 4);
     let ignore = async |_: Activity, _: Delivery, _: &Tx| Ok(());
     let service = Service::builder(db.conn.clone(), bus(&db))
-        .projection("totals", |projection| projection.on(apply))
+        .projection("totals", |projection| projection.table("totals").on(apply))
         .consumer("mailer", |consumer| consumer.start_from(StartFrom::Now).on(ignore));
     let service = within(service.start()).await.unwrap();
     assert_waits_for(&db, "accept_partial_history").await;
@@ -34,7 +34,7 @@ async fn expired_unrelated_event_prevents_no_catch_up_or_rebuild(db: TestDb) {
     seed(&db, 2).await;
     catch_up(&db, totals(&db.conn)).await;
     assert_eq!(model(&db).await, (2, 2));
-    within(totals(&db.conn).rebuild(reset)).await.unwrap();
+    within(totals(&db.conn).rebuild()).await.unwrap();
     assert_eq!(model(&db).await, (2, 2));
 
     let billing = Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Beginning);
@@ -84,13 +84,13 @@ async fn projection_with_only_a_broker_has_unknown_completeness(db: TestDb) {
     let (instance, mut broker) = start_on_broker(totals(&db.conn)).await;
     broker.settle(&shop::publish(&db).await[0]).await;
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::Unknown { .. })).await;
-    let refused = within(totals(&db.conn).rebuild(reset)).await;
+    let refused = within(totals(&db.conn).order_by_aggregate().rebuild()).await;
     assert!(matches!(refused, Err(RebuildError::NoLog)), "{refused:?}");
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((1, 0), false));
     within(instance.stop()).await.unwrap();
 
-    let with_log = || totals(&db.conn).log(db.conn.clone());
-    within(with_log().rebuild(reset)).await.unwrap();
+    let with_log = || totals(&db.conn).order_by_aggregate().log(db.conn.clone());
+    within(with_log().rebuild()).await.unwrap();
     let (instance, _broker) = start_on_broker(with_log()).await;
     caught_up(&instance).await;
     assert_eq!(model(&db).await, (2, 1));
@@ -111,7 +111,7 @@ async fn event_of_a_producer_without_a_log_makes_completeness_unknown(db: TestDb
 async fn added_handler_with_earlier_events_needs_a_rebuild(db: TestDb) {
     seed(&db, 2).await;
     let users = async |event: Joined, delivery: Delivery, tx: &Tx| apply(Activity::Joined(event), delivery, tx).await;
-    catch_up(&db, Projection::builder(db.conn.clone(), "totals").on(users)).await;
+    catch_up(&db, Projection::builder(db.conn.clone(), "totals").table("totals").on(users)).await;
     let instance = start(&db, totals(&db.conn)).await;
     let progress = until_progress(&db, |progress| matches!(progress, ConsumerProgress::NeedsRebuild { .. })).await;
     assert!(progress.to_string().contains("`buy.ordered`"), "{progress}");
@@ -119,7 +119,7 @@ async fn added_handler_with_earlier_events_needs_a_rebuild(db: TestDb) {
     until_read(&db).await;
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((2, 1), false));
 
-    within(totals(&db.conn).rebuild(reset)).await.unwrap();
+    within(totals(&db.conn).rebuild()).await.unwrap();
     caught_up(&instance).await;
     assert_eq!(model(&db).await, (2, 3));
 }

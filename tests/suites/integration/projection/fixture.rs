@@ -115,12 +115,13 @@ pub async fn model(db: &TestDb) -> (i64, i64) {
 }
 
 pub fn totals(db: &DatabaseConnection) -> ProjectionBuilder {
-    Projection::builder(db.clone(), "totals").on(apply)
+    Projection::builder(db.clone(), "totals").table("totals").on(apply)
 }
 
 /// Like [`totals`], but also calls `after` for the events of its set.
 pub fn totals_then<E: EventSet + Send + 'static>(db: &TestDb, after: impl Handler<E>) -> ProjectionBuilder {
-    Projection::builder(db.conn.clone(), "totals").on(async move |event: Activity, delivery: Delivery, tx: &Tx| {
+    let builder = Projection::builder(db.conn.clone(), "totals").table("totals");
+    builder.on(async move |event: Activity, delivery: Delivery, tx: &Tx| {
         apply(event, delivery.clone(), tx).await?;
         let parts = E::decode(delivery.envelope()).unwrap_or_default();
         for part in parts {
@@ -145,7 +146,7 @@ pub async fn start<K: 'static>(db: &TestDb, builder: ConsumerBuilder<K>) -> Cons
 
 pub async fn start_on_broker(builder: ProjectionBuilder) -> (Consumer, Broker) {
     let (broker, source) = Broker::new();
-    (within(Box::pin(builder.start(source))).await.unwrap(), broker)
+    (within(Box::pin(builder.order_by_aggregate().start(source))).await.unwrap(), broker)
 }
 
 pub async fn caught_up(instance: &Consumer) -> ConsumerStatus {
@@ -160,8 +161,9 @@ pub async fn catch_up<K: 'static>(db: &TestDb, builder: ConsumerBuilder<K>) -> C
     status
 }
 
+/// Tolerates any lag that a test can produce.
 pub async fn is_caught_up(db: &TestDb) -> bool {
-    Projection::is_caught_up(&db.conn, "totals").await.unwrap()
+    Projection::is_caught_up(&db.conn, "totals", HOUR).await.unwrap()
 }
 
 /// Waits until the progress of a consumer satisfies `reached`.

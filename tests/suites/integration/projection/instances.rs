@@ -77,7 +77,8 @@ async fn concurrent_deliveries_create_no_multixacts() {
     db.migrate().await;
     join(&db, 1..=32).await;
     let (events, pool) = (shop::publish(&db).await, db.connect_with(40).await);
-    let kinds = [Consumer::builder(pool.clone(), "billing"), Projection::builder(pool, "totals").into()];
+    let projection = Projection::builder(pool.clone(), "totals").unmanaged_tables().order_by_aggregate();
+    let kinds = [Consumer::builder(pool, "billing"), projection.into()];
     let before = db.count(MULTIXACTS).await;
     for builder in kinds {
         let (gate, (broker, source)) = (Gate::new(|_| true), Broker::new());
@@ -109,7 +110,7 @@ async fn projection_cannot_emit_or_change_timers(db: TestDb) {
         }
         Ok(())
     };
-    let instance = start(&db, totals_then(&db, act).retries(fast_retries().max_attempts(1))).await;
+    let instance = start(&db, totals_then(&db, act).order_by_aggregate().retries(fast_retries().max_attempts(1))).await;
     until(&mut instance.status(), |status| status.quarantined == 2).await;
     for user in ["1", "2"] {
         let error = last_errors(&db.conn, user).await.concat();
@@ -120,10 +121,12 @@ async fn projection_cannot_emit_or_change_timers(db: TestDb) {
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn name_cannot_change_its_kind(db: TestDb) {
+    create_model(&db).await;
     let consumer = |name: &str| Consumer::builder(db.conn.clone(), name).on(apply);
     catch_up(&db, totals(&db.conn)).await;
     catch_up(&db, consumer("billing")).await;
-    for changed in [consumer("totals"), Projection::builder(db.conn.clone(), "billing").on(apply).into()] {
+    let projection = Projection::builder(db.conn.clone(), "billing").unmanaged_tables().on(apply);
+    for changed in [consumer("totals"), projection.into()] {
         let refused = within(changed.start(bus(&db).source())).await;
         let Err(ConsumerError::InvalidConfig(problem)) = &refused else { panic!("{refused:?}") };
         assert!(problem.contains("cannot change"), "{problem}");

@@ -7,14 +7,12 @@ use outbox_runtime::{
     admin::{self, ConsumerProgress},
     consumer::RebuildError,
     prelude::*,
+    transport::StartFrom,
 };
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 
 use super::fixture::*;
-use crate::consumer::{
-    fixture::{fast_retries, last_errors},
-    shop,
-};
+use crate::consumer::{fixture::last_errors, shop};
 
 /// Returns the error of a rebuild, which must change nothing.
 async fn refusal<R>(db: &TestDb, projection: ProjectionBuilder, reset: R) -> RebuildError
@@ -26,7 +24,7 @@ where
         (model(db).await, inbox, db.texts("SELECT record FROM consumer_registry ORDER BY consumer_name").await)
     };
     let before = state().await;
-    let error = within(projection.rebuild(reset)).await.unwrap_err();
+    let error = within(projection.rebuild_with(reset)).await.unwrap_err();
     assert_eq!(state().await, before, "{error:?}");
     error
 }
@@ -45,10 +43,10 @@ async fn four_replicas_stay_ready_during_a_rebuild(db: TestDb) {
     let unready = statuses.iter_mut().map(|status| Box::pin(until(status, |status| !status.health().ready)));
     let rebuild = Box::pin(async {
         // The limit gives every replica time to notice the rebuild.
-        within(totals(&db.conn).rate_limit(10).rebuild(reset)).await.unwrap();
+        within(totals(&db.conn).rate_limit(10).rebuild()).await.unwrap();
         order(&db, 1..=10).await;
         until_read(&db).await;
-        until_progress(&db, |progress| *progress == ConsumerProgress::CaughtUp).await;
+        until_progress(&db, |progress| matches!(progress, ConsumerProgress::Live { lag: Some(_), .. })).await;
     });
     tokio::select! {
         (status, ..) = select_all(unready) => panic!("{status:?}"),
@@ -77,7 +75,8 @@ async fn replica_that_missed_the_reset_applies_nothing_during_the_catch_up(db: T
         assert_eq!((model(&db).await, is_caught_up(&db).await), ((0, 0), false));
         gate.open();
     });
-    tokio::join!(within(gated(&db, &gate).log(db.conn.clone()).rebuild(reset)), meanwhile).0.unwrap();
+    let projection = gated(&db, &gate).order_by_aggregate().log(db.conn.clone());
+    tokio::join!(within(projection.rebuild()), meanwhile).0.unwrap();
     until(&mut replica.status(), |status| status.applied == 3).await;
     assert_eq!(model(&db).await, (2, 1));
 }
@@ -87,11 +86,11 @@ async fn rebuild_interrupts_an_earlier_one(db: TestDb) {
     seed(&db, 30).await;
     catch_up(&db, totals(&db.conn)).await;
     let second = Box::pin(async {
-        until_progress(&db, |progress| matches!(progress, ConsumerProgress::CatchingUp { total: 60, .. })).await;
+        until_progress(&db, |progress| matches!(progress, ConsumerProgress::CatchingUp { .. })).await;
         db.until("SELECT count(*) FROM (SELECT id FROM totals LIMIT 1) applied", 1).await;
-        within(totals(&db.conn).rate_limit(30).rebuild(reset)).await.unwrap();
+        within(totals(&db.conn).rate_limit(30).rebuild()).await.unwrap();
     });
-    let (first, ()) = tokio::join!(within(totals(&db.conn).rate_limit(5).rebuild(reset)), second);
+    let (first, ()) = tokio::join!(within(totals(&db.conn).rate_limit(5).rebuild()), second);
     assert!(matches!(first, Err(RebuildError::Interrupted(_))), "{first:?}");
     assert_eq!(model(&db).await, (30, 30));
 }
@@ -102,7 +101,7 @@ async fn instance_finishes_an_aborted_rebuild(db: TestDb) {
     catch_up(&db, totals(&db.conn)).await;
     let gate = Gate::new(|delivery| delivery.aggregate_type() == "buy");
     tokio::select! {
-        result = gated(&db, &gate).lease(LEASE).rebuild(reset) => panic!("{result:?}"),
+        result = gated(&db, &gate).lease(LEASE).rebuild() => panic!("{result:?}"),
         () = gate.wait_for_arrivals(1) => {}
     }
     assert_eq!((model(&db).await, is_caught_up(&db).await), ((3, 0), false));
@@ -111,24 +110,25 @@ async fn instance_finishes_an_aborted_rebuild(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn event_that_times_out_is_parked_and_the_next_rebuild_applies_it(db: TestDb) {
+async fn event_that_times_out_stops_a_rebuild_and_the_next_one_applies_it(db: TestDb) {
     seed(&db, 1).await;
     catch_up(&db, totals(&db.conn)).await;
     let hanging = Projection::builder(db.conn.clone(), "totals")
+        .table("totals")
         .handler_timeout(Duration::from_millis(100))
-        .retries(fast_retries().max_attempts(1))
         .on(async |_: Activity, _: Delivery, _: &Tx| pending().await);
-    within(hanging.rebuild(reset)).await.unwrap();
+    let error = within(hanging.rebuild()).await.unwrap_err();
+    assert!(matches!(error, RebuildError::Stopped { .. }), "{error:?}");
     assert!(last_errors(&db.conn, "1").await.concat().contains("`handler_timeout`"));
-    within(totals(&db.conn).rebuild(reset)).await.unwrap();
+    within(totals(&db.conn).rebuild()).await.unwrap();
     assert_eq!((model(&db).await, db.rows("consumer_parked").await), ((1, 1), 0));
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn refused_rebuild_changes_nothing(db: TestDb) {
-    let named = |name: &str| Projection::builder(db.conn.clone(), name);
-    catch_up(&db, Consumer::builder(db.conn.clone(), "billing").on(apply)).await;
+    let named = |name: &str| Projection::builder(db.conn.clone(), name).table("totals");
     seed(&db, 2).await;
+    catch_up(&db, Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Now).on(apply)).await;
     catch_up(&db, totals(&db.conn).on(async |_: Visited, _: Delivery, _: &Tx| Ok(()))).await;
     for name in ["unknown", "billing"] {
         let error = refusal(&db, named(name).on(apply), reset).await;
@@ -141,7 +141,7 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
 
     let projection = || totals(&db.conn).drop_event_type("user.visited");
     let empty = TestDb::empty(db.kind).await;
-    let error = refusal(&db, projection().log(empty.conn.clone()), reset).await;
+    let error = refusal(&db, projection().order_by_aggregate().log(empty.conn.clone()), reset).await;
     assert!(matches!(error, RebuildError::Store(_)), "{error:?}");
     admin::pause_consumer(&db.conn, "totals", AUDIT).await.unwrap();
     let error = refusal(&db, projection(), reset).await;
@@ -152,7 +152,8 @@ async fn refused_rebuild_changes_nothing(db: TestDb) {
     let error = refusal(&db, projection(), reset).await;
     assert!(matches!(&error, RebuildError::IncompleteHistory(problem) if problem.contains("expired")), "{error:?}");
     join(&db, 3..=3).await;
-    within(projection().accept_partial_history(true).rebuild(reset)).await.unwrap();
+    move_all(&db).await;
+    within(projection().accept_partial_history(true).rebuild()).await.unwrap();
     assert_eq!(model(&db).await, (1, 0));
 }
 
@@ -189,13 +190,13 @@ async fn moved_aggregate_is_rebuilt_only_from_both_shards(db: TestDb) {
     to.commit().await.unwrap();
     from.commit().await.unwrap();
     order(&other, 1..=1).await;
-    let both = || totals(&db.conn).log(other.conn.clone()).log(db.conn.clone());
+    let both = || totals(&db.conn).order_by_aggregate().log(other.conn.clone()).log(db.conn.clone());
     let (instance, _broker) = start_on_broker(both()).await;
     caught_up(&instance).await;
     for shard in [&db, &other] {
-        let error = refusal(&db, totals(&db.conn).log(shard.conn.clone()), reset).await;
+        let error = refusal(&db, totals(&db.conn).order_by_aggregate().log(shard.conn.clone()), reset).await;
         assert!(matches!(error, RebuildError::IncompleteHistory(_)), "{error:?}");
     }
-    within(both().rebuild(reset)).await.unwrap();
+    within(both().rebuild()).await.unwrap();
     assert_eq!(model(&db).await, (1, 2));
 }

@@ -127,6 +127,7 @@ async fn returning_consumer_keeps_its_start_while_it_waits(db: TestDb) {
     catch_up(&db, mailer()).await;
     admin::unsubscribe(&db.conn, "mailer", AUDIT).await.unwrap();
     order(&db, 1..=2).await;
+    move_all(&db).await;
     db.run("INSERT INTO outbox_expired SELECT event_type, max(recorded_at) FROM outbox_events GROUP BY event_type")
         .await;
     for _ in 0..2 {

@@ -213,9 +213,10 @@ async fn row_level_security_stops_cleanup_rebuilds_and_consumers() {
             || Consumer::builder(pool.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
         db.run("ALTER TABLE outbox_events ENABLE ROW LEVEL SECURITY").await;
         register_projection(db, "totals").await;
-        let projection = Projection::builder(pool.clone(), "totals").log(pool.clone());
+        let projection =
+            Projection::builder(pool.clone(), "totals").unmanaged_tables().order_by_aggregate().log(pool.clone());
         let projection = projection.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
-        assert_refused(Box::pin(projection.rebuild(async |_: &Tx| Ok(()))).await.map(drop).map_err(Into::into));
+        assert_refused(Box::pin(projection.rebuild_with(async |_: &Tx| Ok(()))).await.map(drop).map_err(Into::into));
 
         for table in ["consumer_parked", "consumer_meta"] {
             db.run(&format!("ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")).await;
@@ -236,10 +237,11 @@ async fn rebuild_fails_if_row_level_security_filters_its_reset() {
         db.run("ALTER TABLE bills ENABLE ROW LEVEL SECURITY").await;
         register_projection(db, "totals").await;
         let rebuild = async |sql: &'static str| {
-            let projection = Projection::builder(pool.clone(), "totals").log(pool.clone());
+            let projection =
+                Projection::builder(pool.clone(), "totals").table("bills").order_by_aggregate().log(pool.clone());
             let projection = projection.on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
             let reset = async move |tx: &Tx| Ok(tx.execute_unprepared(sql).await.map(drop)?);
-            Box::pin(projection.rebuild(reset)).await
+            Box::pin(projection.rebuild_with(reset)).await
         };
         let error = format!("{:#}", anyhow::Error::from(rebuild("DELETE FROM bills").await.unwrap_err()));
         assert!(error.contains("row-level security"), "{error}");

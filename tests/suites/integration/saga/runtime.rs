@@ -438,7 +438,8 @@ async fn participant_replies_through_a_chain_of_events_or_from_another_transacti
 #[tokio::test]
 async fn projection_with_a_saga_is_refused() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let projection: ConsumerBuilder = Projection::builder(db.conn.clone(), "shop").into();
+    let projection: ConsumerBuilder =
+        Projection::builder(db.conn.clone(), "shop").unmanaged_tables().order_by_aggregate().into();
     let error = within(projection.saga(saga()).run(Broker::new().1)).await.unwrap_err();
     assert!(matches!(&error, ConsumerError::InvalidConfig(text) if text.contains("use a consumer")), "{error}");
 }

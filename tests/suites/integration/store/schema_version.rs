@@ -3,13 +3,12 @@
 use std::process::ExitCode;
 
 use outbox_runtime::{
-    Consumer, MigrateError, MigrateOptions, Projection, Service, StoreError, Tx,
+    Consumer, MigrateError, MigrateOptions, Projection, Service, StoreError,
     admin::{self, unstable::Severity},
     consumer::{ConsumerError, RebuildError},
     relay::RelayError,
     testing::fault::{Fault, FaultPoint, arm},
 };
-use sea_orm::ConnectionTrait as _;
 
 use super::migrations::library_tables;
 use crate::{
@@ -73,12 +72,12 @@ async fn rebuild_rejects_other_inbox_versions_before_resetting(db: TestDb) {
     db.run("INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('billing', 'a', 1, 1)").await;
     for version in OTHER_VERSIONS {
         set_version(&db, "inbox", version).await;
-        let projection = Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add::<1>);
-        let reset = async |tx: &Tx| {
-            tx.execute_unprepared("DELETE FROM ledger").await?;
-            Ok(())
-        };
-        let rebuild = projection.rebuild(reset);
+        let projection = Projection::builder(db.conn.clone(), "billing")
+            .table("ledger")
+            .order_by_aggregate()
+            .log(db.conn.clone())
+            .on(add::<1>);
+        let rebuild = projection.rebuild();
         let error = within(rebuild).await.unwrap_err();
         let RebuildError::Consumer(ConsumerError::Tables(cause)) = &error else { panic!("{error:?}") };
         assert_mismatch(&cause.to_string(), "inbox", version);
@@ -89,10 +88,15 @@ async fn rebuild_rejects_other_inbox_versions_before_resetting(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn rebuild_and_cleanup_reject_other_outbox_versions(db: TestDb) {
     register_projection(&db, "billing").await;
+    make_ledger(&db.conn).await;
     for version in OTHER_VERSIONS {
         set_version(&db, "outbox", version).await;
-        let projection = Projection::builder(db.conn.clone(), "billing").log(db.conn.clone()).on(add::<1>);
-        let rebuild = projection.rebuild(async |_: &Tx| Ok(()));
+        let projection = Projection::builder(db.conn.clone(), "billing")
+            .table("ledger")
+            .order_by_aggregate()
+            .log(db.conn.clone())
+            .on(add::<1>);
+        let rebuild = projection.rebuild();
         let cleanup = admin::Cleanup::older_than(std::time::Duration::ZERO);
         let errors: [anyhow::Error; 2] =
             [within(rebuild).await.unwrap_err().into(), within(cleanup.run(&db.conn)).await.unwrap_err().into()];

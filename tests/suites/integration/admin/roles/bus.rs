@@ -78,14 +78,16 @@ async fn log_privileges_are_sufficient_to_catch_up_and_rebuild() {
         }
         Order::place(1).save(&fixture.db.conn).await.unwrap();
         let consumer = fixture.login_as(&["outbox_consumer"]).await.db;
-        let totals = |db| Projection::builder(db, "totals").log(consumer.clone()).on(handle);
+        let totals = |db| {
+            Projection::builder(db, "totals").unmanaged_tables().order_by_aggregate().log(consumer.clone()).on(handle)
+        };
         let (_broker, source) = Broker::new();
         let projection = within(totals(consumer.clone()).start(source)).await.unwrap();
         until(&mut projection.status(), |status| status.applied == 1).await;
         projection.stop().await.unwrap();
 
         let combined = fixture.login_as(&["outbox_operator", "outbox_consumer"]).await.db;
-        within(totals(combined).rebuild(async |_: &Tx| Ok(()))).await.unwrap();
+        within(totals(combined).rebuild_with(async |_: &Tx| Ok(()))).await.unwrap();
         assert_eq!(fixture.db.rows("consumer_processed").await, 1);
     })
     .await;

@@ -99,9 +99,12 @@ async fn run_effects_and_cleanup(fixture: &RoleFixture, Client { db, .. }: &Clie
     within(running).await.unwrap().unwrap();
 }
 
-async fn run_projection(Client { db, .. }: &Client) {
+async fn run_projection(fixture: &RoleFixture, Client { db, .. }: &Client) {
+    // A new projection waits until its table is empty.
+    fixture.db.run("DELETE FROM ledger").await;
+    let totals = Projection::builder(db.clone(), "totals").table("ledger").order_by_aggregate().on(handle);
     let (mut broker, source) = Broker::new();
-    let projection = within(Projection::builder(db.clone(), "totals").on(handle).start(source)).await.unwrap();
+    let projection = within(totals.start(source)).await.unwrap();
     broker.settle(&event("p", 1)).await;
     until(&mut projection.status(), |status| status.applied == 1).await;
     projection.stop().await.unwrap();
@@ -134,7 +137,7 @@ async fn consumer_privileges_are_sufficient_and_minimal() {
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
         consume(fixture, client).await;
         run_effects_and_cleanup(fixture, client).await;
-        run_projection(client).await;
+        run_projection(fixture, client).await;
         run_saga(fixture, client).await;
     };
     let denied = [

@@ -202,17 +202,21 @@ async fn run_replays(fixture: &RoleFixture, operator: &Client) {
     relay.stop().await.unwrap();
 
     let combined = fixture.login_as(&["outbox_operator", "outbox_consumer"]).await;
-    let books = || Projection::builder(combined.db.clone(), "books").log(db.clone()).on(handle);
+    // A new projection waits until its table is empty.
+    owner.run("DELETE FROM ledger").await;
+    let books = || {
+        Projection::builder(combined.db.clone(), "books")
+            .table("ledger")
+            .order_by_aggregate()
+            .log(db.clone())
+            .on(handle)
+    };
     let (_broker, source) = Broker::new();
     let projection = within(books().start(source)).await.unwrap();
     // Three of the events were skipped.
     until(&mut projection.status(), |status| status.applied == 75).await;
     projection.stop().await.unwrap();
-    let reset = async |tx: &Tx| {
-        tx.execute_unprepared("DELETE FROM ledger").await?;
-        Ok(())
-    };
-    within(books().rebuild(reset)).await.unwrap();
+    within(books().rebuild()).await.unwrap();
     assert_eq!(owner.rows("ledger").await, 75);
     operator.merge_statements(&combined, "");
 }

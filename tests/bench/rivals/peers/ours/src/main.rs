@@ -1,4 +1,4 @@
-//! `outbox-runtime` with the database transport. Consumers and projections set only `batch_size`.
+//! `outbox-runtime` with the database transport. Consumers and projections tune only `batch_size`.
 #![recursion_limit = "256"]
 
 mod order;
@@ -42,7 +42,10 @@ impl Contender for Ours {
         let mut builder = Service::builder(ours.db.clone(), DatabaseBus::new(ours.db.clone()));
         for handler in Handler::all(settings) {
             builder = if settings.projections {
-                builder.projection(&handler.name(), |projection| configure(projection, handler, settings))
+                // All handlers write the same table.
+                builder.projection(&handler.name(), |projection| {
+                    configure(projection.unmanaged_tables(), handler, settings)
+                })
             } else {
                 builder.consumer(&handler.name(), |consumer| configure(consumer, handler, settings))
             };

@@ -1,0 +1,241 @@
+//! The application's tables that a projection has declared, and their owners (`consumer_tables`).
+
+use std::{collections::BTreeMap, fmt};
+
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, SqlErr};
+
+use super::scope::ConsumerScope;
+use crate::db::{Decode as _, Dialect, FromRow, StoreError, TxError, begin, read_committed};
+
+/// The unquoted name of a table.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Table {
+    pub(crate) schema: Option<String>,
+    pub(crate) name: String,
+}
+
+impl Table {
+    /// Parses `name` or `schema.name`.
+    pub(crate) fn parse(text: &str) -> Self {
+        match text.split_once('.') {
+            Some((schema, name)) => Self { schema: Some(schema.to_owned()), name: name.to_owned() },
+            None => Self { schema: None, name: text.to_owned() },
+        }
+    }
+
+    pub(crate) fn quoted(&self, dialect: Dialect) -> String {
+        self.schema.iter().chain([&self.name]).map(|part| dialect.quote(part)).collect::<Vec<_>>().join(".")
+    }
+
+    pub(crate) async fn contents(&self, tx: &impl ConnectionTrait) -> Result<Contents, StoreError> {
+        let dialect = Dialect::of(tx)?;
+        let table = self.quoted(dialect);
+        if dialect == Dialect::Postgres {
+            let sql = "SELECT pg_relation_size(t) > 0 FROM to_regclass($1) t WHERE row_security_active(t)";
+            if let Some(has_pages) =
+                tx.query_one_raw(dialect.statement(sql, [table.as_str().into()])).await?.decode()?
+            {
+                return Ok(if has_pages { Contents::Hidden } else { Contents::Empty });
+            }
+        }
+        let row = tx.query_one_raw(dialect.statement(format!("SELECT 1 FROM {table} LIMIT 1"), [])).await?;
+        Ok(if row.is_some() { Contents::Rows } else { Contents::Empty })
+    }
+
+    /// Returns the foreign keys that refer to this table.
+    async fn references(&self, tx: &impl ConnectionTrait, dialect: Dialect) -> Result<Vec<Reference>, DbErr> {
+        let statement = match dialect {
+            Dialect::Postgres => dialect.statement(
+                "SELECT n.nspname::text AS table_schema, c.relname::text AS name,
+                        pg_table_is_visible(c.oid) AS is_visible, k.confdeltype NOT IN ('a', 'r') AS cascades
+                 FROM pg_constraint k JOIN pg_class c ON c.oid = k.conrelid
+                 JOIN pg_namespace n ON n.oid = c.relnamespace
+                 WHERE k.contype = 'f' AND k.conparentid = 0 AND k.confrelid = to_regclass($1)",
+                [self.quoted(dialect).into()],
+            ),
+            Dialect::MySql => dialect.statement(
+                "SELECT CAST(constraint_schema AS CHAR) AS table_schema, CAST(table_name AS CHAR) AS name,
+                        constraint_schema = DATABASE() AS is_visible,
+                        delete_rule NOT IN ('NO ACTION', 'RESTRICT') AS cascades
+                 FROM information_schema.referential_constraints
+                 WHERE referenced_table_name = $1 AND unique_constraint_schema = COALESCE($2, DATABASE())",
+                [self.name.as_str().into(), self.schema.clone().into()],
+            ),
+            Dialect::Sqlite => dialect.statement(
+                "SELECT 'main' AS table_schema, t.name, true AS is_visible,
+                        k.on_delete NOT IN ('NO ACTION', 'RESTRICT') AS cascades
+                 FROM sqlite_schema t, pragma_foreign_key_list(t.name) k
+                 WHERE t.type = 'table' AND k.\"table\" = $1 COLLATE NOCASE",
+                [self.name.as_str().into()],
+            ),
+        };
+        tx.query_all_raw(statement).await?.decode()
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.schema.iter().try_for_each(|schema| write!(f, "{schema}."))?;
+        f.write_str(&self.name)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Contents {
+    Empty,
+    Rows,
+    /// The table has had rows, and row-level security could hide them.
+    Hidden,
+}
+
+/// A table with a foreign key.
+#[derive(FromRow)]
+struct Reference {
+    table_schema: String,
+    name: String,
+    /// Whether the name alone selects the table.
+    is_visible: bool,
+    /// Whether deleting a referenced row changes the table.
+    cascades: bool,
+}
+
+impl Reference {
+    fn is_from(&self, table: &Table) -> bool {
+        self.name == table.name && table.schema.as_ref().map_or(self.is_visible, |schema| *schema == self.table_schema)
+    }
+}
+
+/// Why a projection cannot have a table.
+#[derive(Debug)]
+pub(crate) enum Conflict {
+    Owned { table: String, owner: String },
+    NotEmpty { table: String },
+}
+
+/// The tables of one projection.
+#[derive(Debug)]
+pub(crate) struct Tables {
+    scope: ConsumerScope,
+}
+
+impl Tables {
+    pub(super) fn new(scope: ConsumerScope) -> Self {
+        Self { scope }
+    }
+
+    /// Returns those of `tables` that the projection does not own, by their key in `consumer_tables`.
+    async fn unclaimed<'t>(
+        &self,
+        tx: &impl ConnectionTrait,
+        tables: &'t [Table],
+    ) -> Result<BTreeMap<String, &'t Table>, DbErr> {
+        let dialect = self.scope.dialect();
+        let sql = match dialect {
+            Dialect::Postgres => "SELECT current_schema()::text",
+            Dialect::MySql => "SELECT CAST(DATABASE() AS CHAR)",
+            Dialect::Sqlite => "SELECT 'main'",
+        };
+        let current = tx.query_one_raw(dialect.statement(sql, [])).await?.decode::<Option<String>>()?.flatten();
+        let sql = "SELECT table_name FROM consumer_tables WHERE consumer_name = $1";
+        let owned = tx.query_all_raw(self.scope.statement(sql, [])).await?.decode::<String>()?;
+        let key = |table: &Table| if table.schema == current { table.name.clone() } else { table.to_string() };
+        Ok(tables.iter().map(|table| (key(table), table)).filter(|(key, _)| !owned.contains(key)).collect())
+    }
+
+    /// Fails if a table that the projection does not own yet cannot be read.
+    pub(crate) async fn check(&self, db: &impl ConnectionTrait, tables: &[Table]) -> Result<(), StoreError> {
+        for table in self.unclaimed(db, tables).await?.values() {
+            table.contents(db).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the projection the owner of all of `tables`, or changes nothing.
+    pub(crate) async fn claim(
+        &self,
+        db: &DatabaseConnection,
+        tables: &[Table],
+        must_be_empty: bool,
+    ) -> Result<Option<Conflict>, StoreError> {
+        let tx = begin(db, read_committed(db)).await?;
+        self.scope.set_timeouts(&tx).await?;
+        let conflict = self.claim_in(&tx, tables, must_be_empty).await?;
+        if conflict.is_some() {
+            tx.rollback().await?;
+        } else {
+            tx.commit().await.map_err(TxError::from_commit)?;
+        }
+        Ok(conflict)
+    }
+
+    /// Makes the projection the owner of `tables` and no others. Roll back after a conflict.
+    pub(crate) async fn replace(
+        &self,
+        tx: &impl ConnectionTrait,
+        tables: &[Table],
+    ) -> Result<Option<Conflict>, StoreError> {
+        tx.execute_raw(self.scope.statement("DELETE FROM consumer_tables WHERE consumer_name = $1", [])).await?;
+        self.claim_in(tx, tables, false).await
+    }
+
+    async fn claim_in(
+        &self,
+        tx: &impl ConnectionTrait,
+        tables: &[Table],
+        must_be_empty: bool,
+    ) -> Result<Option<Conflict>, StoreError> {
+        let dialect = self.scope.dialect();
+        for (key, table) in self.unclaimed(tx, tables).await? {
+            let sql = format!(
+                "INSERT INTO consumer_tables (consumer_name, table_name) VALUES ($1, $2) {}",
+                dialect.count_new()
+            );
+            let is_new = match tx.execute_raw(self.scope.key_statement(sql, &key, [])).await {
+                // Only MySQL reports this, and its transaction continues.
+                Err(error) if matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))) => false,
+                result => result?.rows_affected() == 1,
+            };
+            if is_new && must_be_empty && table.contents(tx).await? != Contents::Empty {
+                return Ok(Some(Conflict::NotEmpty { table: key }));
+            }
+            let sql = "SELECT consumer_name FROM consumer_tables WHERE table_name = $1";
+            let owner = tx.query_one_raw(dialect.statement(sql, [key.as_str().into()])).await?.decode::<String>()?;
+            let owner = owner.ok_or(StoreError::RowMissing { table: "consumer_tables" })?;
+            if owner != self.scope.consumer() {
+                return Ok(Some(Conflict::Owned { table: key, owner }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Deletes all rows of `tables`. If that could affect another table, returns its name and deletes nothing.
+pub(crate) async fn clear(tx: &impl ConnectionTrait, tables: &[Table]) -> Result<Option<String>, StoreError> {
+    let dialect = Dialect::of(tx)?;
+    // MySQL hides the keys of tables that the user cannot access, and checks a table's keys to itself row by row.
+    let disables_keys = dialect == Dialect::MySql;
+    let delete = if disables_keys {
+        "/*M! SET STATEMENT foreign_key_checks = 0 FOR */ DELETE /*+ SET_VAR(foreign_key_checks = OFF) */"
+    } else {
+        "DELETE"
+    };
+    let mut remaining = Vec::new();
+    for table in tables {
+        let mut references = table.references(tx, dialect).await?;
+        references.retain(|key| !key.is_from(table));
+        if let Some(other) =
+            references.iter().find(|key| (key.cascades || disables_keys) && !tables.iter().any(|own| key.is_from(own)))
+        {
+            return Ok(Some(other.name.clone()));
+        }
+        remaining.push((table, references));
+    }
+    while !remaining.is_empty() {
+        let blocks = |key: &Reference| remaining.iter().any(|(table, _)| key.is_from(table));
+        // In a cycle, the database decides whether the deletion is possible.
+        let next = remaining.iter().position(|(_, references)| !references.iter().any(blocks)).unwrap_or(0);
+        let (table, _) = remaining.remove(next);
+        tx.execute_unprepared(&format!("{delete} FROM {}", table.quoted(dialect))).await?;
+    }
+    Ok(None)
+}

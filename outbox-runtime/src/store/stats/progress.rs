@@ -1,0 +1,65 @@
+//! How far an outbox has published its events, and how far a subscription has read them.
+
+use chrono::{DateTime, Utc};
+use sea_orm::DatabaseConnection;
+
+use crate::{
+    db::{Dialect, FromRow, StoreError, autocommit},
+    store::outbox::{
+        debezium,
+        feed::{END, IS_CLOSED},
+    },
+};
+
+/// The lowest and highest position in a queue of unpublished events. Both are `None` if it is empty.
+#[derive(Clone, Copy, Debug, Default, FromRow)]
+pub(crate) struct Queue {
+    pub(crate) lowest: Option<i64>,
+    pub(crate) highest: Option<i64>,
+}
+
+impl Queue {
+    // The condition selects PostgreSQL's index.
+    const COLUMNS: &str = "(SELECT position FROM outbox_pending WHERE lane >= 0 ORDER BY 1 LIMIT 1) AS lowest,
+        (SELECT position FROM outbox_pending WHERE lane >= 0 ORDER BY 1 DESC LIMIT 1) AS highest";
+
+    /// Returns whether every event of an earlier state of the queue has been published.
+    pub(crate) fn has_passed(self, earlier: Self) -> bool {
+        self.lowest.is_none() || self.lowest > earlier.highest
+    }
+}
+
+/// One snapshot of the queue, the feed and a subscription.
+#[derive(Debug, FromRow)]
+pub(crate) struct FeedProgress {
+    #[row(try_with = Queue::from_row)]
+    pub(crate) queue: Queue,
+    pub(crate) end_position: i64,
+    pub(crate) is_closed: bool,
+    pub(crate) next_position: i64,
+    pub(crate) protected_at: Option<DateTime<Utc>>,
+}
+
+/// Returns `None` if the subscription does not exist.
+pub(crate) async fn of_feed(
+    db: &DatabaseConnection,
+    subscription: Option<i64>,
+) -> Result<Option<FeedProgress>, StoreError> {
+    let sql = format!(
+        "SELECT {}, {END} AS end_position, {IS_CLOSED} AS is_closed, s.next_position, s.protected_at
+         FROM outbox_subscriptions s WHERE s.subscription_id = $1",
+        Queue::COLUMNS
+    );
+    autocommit::fetch_optional(db, &Dialect::of(db)?.statement(sql, [subscription.into()])).await
+}
+
+/// Returns the relays' queue, and the part of the write-ahead log that Debezium has not confirmed.
+pub(crate) async fn of_publishers(db: &DatabaseConnection) -> Result<[Queue; 2], StoreError> {
+    let unconfirmed = debezium::connector_state(db).await?.map(|state| {
+        // During its snapshot, a connector does not stream, and its slot is ahead of what it has published.
+        let confirmed = state.sender.and(state.confirmed).unwrap_or(0);
+        Queue { lowest: Some(confirmed + 1), highest: Some(state.position) }
+    });
+    let statement = Dialect::of(db)?.statement(format!("SELECT {}", Queue::COLUMNS), []);
+    Ok([autocommit::fetch_one(db, &statement).await?, unconfirmed.unwrap_or_default()])
+}

@@ -1,0 +1,241 @@
+//! Runs a [`Step`] on a default projection, and compares its rows and its reported progress with the [`Reference`].
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use outbox_runtime::{
+    admin::{
+        repair::{self, Change, Reason, Target},
+        verify::Verdict,
+    },
+    aggregate::NotCancelSafe,
+    consumer::RebuildError,
+    prelude::*,
+};
+use sea_orm::DatabaseTransaction;
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use super::{
+    journal::{self, Campaign, Discounted, Fault, Journal, Launched, NAME, Priced, Release, Sale, Sold, Tariff},
+    journal_reference::{Event, EventType, Reference, Step},
+    reference::{REPLACED_CENTS, Repair},
+};
+use crate::{
+    drill::report,
+    projection::fixture::{AUDIT, caught_up, start, within},
+    support::{Kind, TestDb, replace},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Long enough for a projection to record progress that it has not made.
+const PROGRESS_DELAY: Duration = Duration::from_secs(2);
+
+pub struct Pipeline {
+    instances: BTreeMap<Release, Consumer>,
+    /// Moves events to the feed while the projection is stopped.
+    _mover: Consumer,
+    open: Option<(DatabaseTransaction, Uuid)>,
+    /// The ID of each event in the reference's feed.
+    event_ids: Vec<Uuid>,
+    committed_at: Instant,
+    batch_size: usize,
+    journal: Journal,
+    reference: Reference,
+    db: TestDb,
+}
+
+impl Pipeline {
+    pub async fn new(kind: Kind, reference: Reference, batch_size: usize) -> Self {
+        let db = TestDb::new(kind).await;
+        let journal = Journal::create(&db).await;
+        let mover = Consumer::builder(db.connect().await, "mover").start_from(StartFrom::Beginning);
+        let mover = start(&db, mover.on(async |_: Sold, _: Delivery, _: &Tx| Ok(()))).await;
+        let instance = start(&db, journal.projection(&db, Release::Old).batch_size(batch_size)).await;
+        caught_up(&instance).await;
+        Self {
+            instances: BTreeMap::from([(Release::Old, instance)]),
+            _mover: mover,
+            open: None,
+            event_ids: Vec::new(),
+            committed_at: Instant::now(),
+            batch_size,
+            journal,
+            reference,
+            db,
+        }
+    }
+
+    pub async fn run(&mut self, step: Step) {
+        report(&format!("  {step:?}"));
+        let position = self.reference.applied;
+        self.reference.apply(step);
+        within(Box::pin(self.execute(step, position))).await;
+        Box::pin(self.check_progress()).await;
+        Box::pin(self.converge()).await;
+        Box::pin(self.check_progress()).await;
+    }
+
+    /// Repairs everything, and checks that a rebuild changes neither the rows nor the verdict.
+    pub async fn finish(mut self) {
+        while let Some(step) = self.reference.next_repair() {
+            self.run(step).await;
+        }
+        assert!(self.reference.is_drained(), "the repairs have left events: {:#?}", self.reference);
+        let expected = if self.repaired(Repair::Skip).is_empty() { Verdict::Complete } else { Verdict::Lost };
+        for step in [Step::Wait, Step::Rebuild] {
+            self.run(step).await;
+            let report = journal::verification(&self.db).run().await.unwrap();
+            assert_eq!(report.verdict(), expected, "{report:?}");
+        }
+    }
+
+    /// Runs `step`. `position` is the index of the first event that was not applied before it.
+    async fn execute(&mut self, step: Step, position: usize) {
+        match step {
+            Step::Save(..) => {
+                let tx = self.db.begin().await;
+                for event in &self.reference.feed[self.event_ids.len()..] {
+                    let event_id = self.append(&NotCancelSafe(&tx), *event).await;
+                    self.event_ids.push(event_id);
+                }
+                tx.commit().await.unwrap();
+                self.committed_at = Instant::now();
+            }
+            Step::Begin(_) => {
+                let tx = self.db.begin().await;
+                let event_id = self.append(&NotCancelSafe(&tx), self.reference.uncommitted.unwrap()).await;
+                self.open = Some((tx, event_id));
+            }
+            Step::Commit => {
+                let (tx, event_id) = self.open.take().unwrap();
+                self.event_ids.push(event_id);
+                tx.commit().await.unwrap();
+                self.committed_at = Instant::now();
+            }
+            Step::Rollback => self.open.take().unwrap().0.rollback().await.unwrap(),
+            Step::Start(release) => {
+                let instance = start(&self.db, self.projection(release)).await;
+                self.instances.insert(release, instance);
+            }
+            Step::Stop(release) => self.instances.remove(&release).unwrap().stop().await.unwrap(),
+            Step::Repair(repair) => Box::pin(self.repair(position, repair)).await,
+            Step::Rebuild => Box::pin(self.rebuild()).await,
+            Step::Wait => {
+                let is_drained = self.reference.is_drained();
+                let timeout = if is_drained { TIMEOUT } else { PROGRESS_DELAY };
+                assert_eq!(
+                    journal::wait_until_caught_up(&self.db, timeout).await,
+                    is_drained,
+                    "wrong result of a wait"
+                );
+            }
+        }
+    }
+
+    fn projection(&self, release: Release) -> ProjectionBuilder {
+        self.journal.projection(&self.db, release).batch_size(self.batch_size)
+    }
+
+    async fn append(&self, tx: &NotCancelSafe<'_>, Event { event_type, key, cents, fault, .. }: Event) -> Uuid {
+        let stored = match event_type {
+            EventType::Sold => Sale::append(tx, key, Sold { buyer: "ada".into() }),
+            EventType::Priced => Tariff::append(tx, key, Priced { cents }),
+            EventType::Discounted => Tariff::append(tx, key, Discounted { cents }),
+            EventType::Launched => Campaign::append(tx, key, Launched { cents }),
+        };
+        let event_id = stored.await.unwrap().event_id;
+        if let Some(fault) = fault {
+            self.journal.fail(event_id, fault);
+        }
+        event_id
+    }
+
+    async fn repair(&self, position: usize, repair: Repair) {
+        let event = self.reference.feed[position];
+        let event_id = self.event_ids[position];
+        if event.fault != Some(Fault::Permanent) {
+            return self.journal.fix(event_id);
+        }
+        let target = Target::Consumer(NAME);
+        // The old release may have parked the event, and the new one has yet to attempt it.
+        loop {
+            let parked = repair::list(&self.db.conn, target, None, 1_000).await.unwrap();
+            if parked.iter().any(|one| one.event_id == event_id && one.reason == Reason::Quarantined) {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        if repair != Repair::Skip {
+            self.journal.fix(event_id);
+        }
+        let change = match (repair, event.event_type) {
+            (Repair::Retry, _) => Change::Retry,
+            (Repair::Skip, _) => Change::Skip,
+            (Repair::Replace, EventType::Sold) => replace(&Sold { buyer: "grace".into() }),
+            (Repair::Replace, EventType::Priced) => replace(&Priced { cents: REPLACED_CENTS }),
+            (Repair::Replace, EventType::Discounted) => replace(&Discounted { cents: REPLACED_CENTS }),
+            (Repair::Replace, EventType::Launched) => replace(&Launched { cents: REPLACED_CENTS }),
+        };
+        Box::pin(repair::apply(&self.db.conn, target, event_id, None, change, AUDIT)).await.unwrap();
+    }
+
+    fn repaired(&self, repair: Repair) -> BTreeSet<Uuid> {
+        let events = self.reference.feed.iter().zip(&self.event_ids);
+        events.filter(|(event, _)| event.repair == Some(repair)).map(|(_, id)| *id).collect()
+    }
+
+    /// Returns the first event that the projection must not have applied.
+    fn next_event(&self) -> Option<Uuid> {
+        self.event_ids.get(self.reference.applied).copied()
+    }
+
+    async fn rebuild(&self) {
+        let result = Box::pin(self.projection(self.reference.newest).rebuild()).await;
+        let expected = self.reference.rows(self.reference.applied);
+        assert_eq!(journal::rows(&self.db).await, expected, "the rebuild differs from live delivery: {result:?}");
+        match (result, self.next_event()) {
+            (Ok(report), None) => {
+                assert_eq!(BTreeSet::from_iter(report.skipped), self.repaired(Repair::Skip));
+                assert_eq!(BTreeSet::from_iter(report.replaced), self.repaired(Repair::Replace));
+            }
+            (Err(RebuildError::Stopped { event_id, .. }), Some(failing)) => assert_eq!(event_id, failing),
+            (result, failing) => panic!("the rebuild returned {result:?}, and the failing event is {failing:?}"),
+        }
+    }
+
+    /// Checks that "caught up" and "complete" each imply the rows of the whole feed.
+    async fn check_progress(&self) {
+        let all = self.reference.rows(self.reference.feed.len());
+        if journal::is_caught_up_to(&self.db, self.committed_at).await {
+            assert_eq!(journal::rows(&self.db).await, all, "caught up with wrong rows");
+        }
+        let report = journal::verification(&self.db).wait(Duration::ZERO).run().await.unwrap();
+        if report.verdict() == Verdict::Complete {
+            assert_eq!(journal::rows(&self.db).await, all, "complete with wrong rows");
+        }
+    }
+
+    /// Waits until the feed has every event, and the projection has reached its end or has visibly stopped.
+    async fn converge(&self) {
+        let deadline = Instant::now() + TIMEOUT;
+        let expected = self.reference.rows(self.reference.applied);
+        let stop = self.next_event().filter(|_| !self.reference.running.is_empty());
+        loop {
+            let is_settled = match stop {
+                Some(event_id) => journal::is_stopped_at(&self.db, event_id).await,
+                None => true,
+            };
+            let rows = journal::rows(&self.db).await;
+            assert!(expected.starts_with(&rows), "not a prefix of the feed: expected {expected:?}, got {rows:?}");
+            if is_settled && rows == expected && self.db.rows("outbox_pending").await == 0 {
+                return;
+            }
+            assert!(Instant::now() < deadline, "expected {expected:?} and a stop at {stop:?}, got {rows:?}");
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

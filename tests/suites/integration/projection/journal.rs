@@ -1,0 +1,101 @@
+//! A read model that records the order in which it has applied events.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    admin::{
+        ConsumerProgress,
+        repair::{self, Change, Reason, Target},
+    },
+    prelude::*,
+    transport::{ConsumerInfo, Incoming, SourceError},
+};
+use tokio::sync::watch;
+use uuid::Uuid;
+
+use super::fixture::{AUDIT, Activity, TestDb, until_progress};
+pub use crate::consumer::fixture::make_ledger;
+use crate::consumer::fixture::{Added, add, fast_retries};
+
+/// Only a failing test waits this long.
+pub const TIMEOUT: Duration = Duration::from_mins(1);
+
+pub async fn record<E: Send>(_: E, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    add(Added::<1> { amount: 0 }, delivery, tx).await
+}
+
+pub fn without_handlers(db: &TestDb) -> ProjectionBuilder {
+    Projection::builder(db.conn.clone(), "journal").table("ledger").retries(fast_retries())
+}
+
+pub fn journal(db: &TestDb) -> ProjectionBuilder {
+    without_handlers(db).on(record::<Activity>)
+}
+
+/// Like [`journal`], but returns `error` for the events of user 2.
+pub fn failing_with(db: &TestDb, error: fn() -> HandlerError) -> ProjectionBuilder {
+    without_handlers(db).on(async move |event: Activity, delivery: Delivery, tx: &Tx| {
+        if delivery.aggregate_id() == "2" {
+            return Err(error());
+        }
+        record(event, delivery, tx).await
+    })
+}
+
+pub fn failing(db: &TestDb) -> ProjectionBuilder {
+    failing_with(db, || HandlerError::msg("injected failure"))
+}
+
+/// Returns the aggregate ID of each applied event, in order and separated by spaces.
+pub async fn applied(db: &TestDb) -> String {
+    db.texts("SELECT aggregate FROM ledger ORDER BY id").await.join(" ")
+}
+
+/// Returns the ID of the first event with this aggregate ID.
+pub async fn event_of(db: &TestDb, id: i64) -> Uuid {
+    let events = format!("outbox_events WHERE aggregate_id = '{id}' ORDER BY aggregate_sequence");
+    db.texts(&format!("SELECT CAST(event_id AS char(36)) FROM {events}")).await[0].parse().unwrap()
+}
+
+/// Waits until a projection is stopped at the first event with this aggregate ID, and returns the event's ID.
+pub async fn until_stopped(db: &TestDb, id: i64, expected: Reason) -> Uuid {
+    let event = event_of(db, id).await;
+    let progress =
+        until_progress(db, |now| matches!(now, ConsumerProgress::Stopped { event_id, .. } if *event_id == event)).await;
+    assert!(matches!(&progress, ConsumerProgress::Stopped { reason, .. } if *reason == expected), "{progress}");
+    event
+}
+
+pub async fn repair_event(db: &TestDb, event_id: Uuid, change: Change) {
+    Box::pin(repair::apply(&db.conn, Target::Consumer("journal"), event_id, None, change, AUDIT)).await.unwrap();
+}
+
+/// Waits until the projection has applied everything that is committed.
+pub async fn until_current(db: &TestDb) {
+    assert!(Box::pin(Projection::wait_until_caught_up(&db.conn, "journal", TIMEOUT)).await.unwrap());
+}
+
+/// Checks that the progress does not reach the present, for a time in which it is assessed repeatedly.
+pub async fn assert_stays_behind(db: &TestDb) {
+    assert!(!Box::pin(Projection::wait_until_caught_up(&db.conn, "journal", Duration::from_secs(4))).await.unwrap());
+}
+
+/// A broker without events, which accepts connections while its flag is set.
+pub struct IdleSource(watch::Receiver<bool>);
+
+impl IdleSource {
+    pub fn new(is_reachable: bool) -> (watch::Sender<bool>, Self) {
+        let (sender, receiver) = watch::channel(is_reachable);
+        (sender, Self(receiver))
+    }
+}
+
+impl Source for IdleSource {
+    async fn connect(&mut self, _: &ConsumerInfo) -> Result<(), SourceError> {
+        self.0.wait_for(|is_reachable| *is_reachable).await.map(drop).map_err(SourceError::unavailable)
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,170 @@
+//! Repairs and erasures, in a stopped projection and in its rebuilds.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    admin::{
+        erasure::{self, ConsumerErasure, EraseOptions, ErasureState},
+        repair::{self, Change, Reason, Target},
+        verify::{Action, EventState, Verdict, Verify},
+    },
+    aggregate::NotCancelSafe,
+    consumer::{RebuildError, RebuildReport, permanent},
+    prelude::*,
+};
+use sea_orm::ConnectionTrait as _;
+use uuid::Uuid;
+
+use super::{fixture::*, journal::*};
+use crate::support::replace;
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "renter.housed", version = 1, redact(street))]
+pub struct Housed {
+    street: String,
+}
+
+#[aggregate(name = "renter", key = i64, events(Housed))]
+pub struct Renter;
+
+/// Creates the table, and one event for each of the renters 1 to 3.
+async fn house_renters(db: &TestDb) {
+    make_ledger(&db.conn).await;
+    let events = [(1_i64, "Ash"), (2, "Birch"), (3, "Cedar")].map(|(id, name)| (id, Housed { street: name.into() }));
+    let tx = db.begin().await;
+    Renter::append_all(&NotCancelSafe(&tx), events).await.unwrap();
+    tx.commit().await.unwrap();
+}
+
+/// Records the street of each event for which `reject` returns no error.
+fn streets(db: &TestDb, reject: fn(&str) -> Option<HandlerError>) -> ProjectionBuilder {
+    without_handlers(db).on(async move |Housed { street }: Housed, _: Delivery, tx: &Tx| {
+        reject(&street).map_or(Ok(()), Err)?;
+        let sql = format!("INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('', '{street}', 0, 0)");
+        tx.execute_unprepared(&sql).await?;
+        Ok(())
+    })
+}
+
+/// Skips the event of renter 1, and moves renter 2 to another street. Returns the IDs of those events.
+async fn skip_and_replace(db: &TestDb) -> (Uuid, Uuid) {
+    house_renters(db).await;
+    let strict = streets(db, |street| matches!(street, "Ash" | "Birch").then(|| permanent("unknown street")));
+    let instance = start(db, strict).await;
+    let skipped = until_stopped(db, 1, Reason::Quarantined).await;
+    repair_event(db, skipped, Change::Skip).await;
+    let replaced = until_stopped(db, 2, Reason::Quarantined).await;
+    // The first replacement fails too, so only the latest one may be repeated.
+    repair_event(db, replaced, replace(&Housed { street: "Ash".into() })).await;
+    db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
+    repair_event(db, replaced, replace(&Housed { street: "Maple".into() })).await;
+    until_current(db).await;
+    within(instance.stop()).await.unwrap();
+    assert_eq!(applied(db).await, "Maple Cedar");
+    (skipped, replaced)
+}
+
+async fn erase(db: &TestDb, id: &str) {
+    let erased = Box::pin(erasure::erase(&db.conn, "renter", id, AUDIT, EraseOptions::default())).await.unwrap();
+    assert_eq!(erased.markers.len(), 1);
+}
+
+async fn erasure_of(db: &TestDb, id: &str) -> ConsumerErasure {
+    let inboxes = [db.conn.clone()];
+    let mut reports = Box::pin(erasure::report(&db.conn, "renter", id, None, &inboxes)).await.unwrap();
+    reports.remove(0).consumers.into_iter().find(|found| found.consumer == "journal").unwrap()
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn rebuild_repeats_repairs_and_keeps_dismissals_until_it_forgets_them(db: TestDb) {
+    let (skipped, replaced) = Box::pin(skip_and_replace(&db)).await;
+    let fixed = || streets(&db, |_| None);
+    let verify = Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO);
+    let rebuilt = within(fixed().rebuild()).await.unwrap();
+    assert_eq!(rebuilt.skipped, [skipped]);
+    assert_eq!(rebuilt.replaced, [replaced]);
+    assert_eq!(applied(&db).await, "Maple Cedar");
+    let report = verify.run().await.unwrap();
+    assert_eq!((report.verdict(), report.count(EventState::Skipped)), (Verdict::Lost, 1));
+
+    assert_eq!(verify.resolve(&report, Action::Dismiss, AUDIT).await.unwrap(), 1);
+    assert_eq!(within(fixed().batch_size(64).rebuild()).await.unwrap(), rebuilt);
+    assert_eq!(applied(&db).await, "Maple Cedar");
+    assert_eq!(verify.run().await.unwrap().verdict(), Verdict::Complete);
+
+    for projection in [fixed().forget_repairs(), fixed()] {
+        assert_eq!(within(projection.rebuild()).await.unwrap(), RebuildReport::default());
+        assert_eq!(applied(&db).await, "Ash Birch Cedar");
+        assert_eq!(verify.run().await.unwrap().verdict(), Verdict::Complete);
+    }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn repeated_replacement_restores_no_erased_data(db: TestDb) {
+    let (_, replaced) = Box::pin(skip_and_replace(&db)).await;
+    // No instance is running, so the stored replacement is still intact.
+    erase(&db, "2").await;
+    assert_eq!(within(streets(&db, |_| None).rebuild()).await.unwrap().replaced, [replaced]);
+    let rows = applied(&db).await;
+    assert!(!rows.contains("Maple") && !rows.contains("Birch"), "{rows}");
+    assert_eq!(db.rows("ledger").await, 2);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn running_instance_finishes_a_stopped_rebuild_after_the_repair(db: TestDb) {
+    make_ledger(&db.conn).await;
+    join(&db, 1..=3).await;
+    let instance = start(&db, journal(&db)).await;
+    caught_up(&instance).await;
+    let result = within(failing_with(&db, || permanent("injected failure")).rebuild()).await;
+    let event = until_stopped(&db, 2, Reason::Quarantined).await;
+    assert!(matches!(result, Err(RebuildError::Stopped { event_id, .. }) if event_id == event), "{result:?}");
+    assert!(result.unwrap_err().to_string().contains(&event.to_string()));
+    join(&db, 4..=4).await;
+    until(&mut instance.status(), |status| status.stopped_at == Some(event)).await;
+    assert_eq!(applied(&db).await, "1");
+
+    repair_event(&db, event, Change::Retry).await;
+    until_current(&db).await;
+    assert_eq!(applied(&db).await, "1 2 3 4");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn stopped_projection_clears_its_copy_of_an_erased_event(db: TestDb) {
+    house_renters(&db).await;
+    // An I/O error is not caused by the content, so the erased event is not omitted.
+    let broken = streets(&db, |street| (street != "Ash").then(|| std::io::Error::other("reset").into()));
+    let instance = start(&db, broken).await;
+    let event = until_stopped(&db, 2, Reason::Failing).await;
+    let parked = async || repair::envelope(&db.conn, Target::Consumer("journal"), event).await.unwrap().unwrap();
+    assert_eq!(parked().await.payload["street"], "Birch");
+    erase(&db, "3").await;
+    erase(&db, "2").await;
+    db.until("SELECT count(*) FROM consumer_repairs WHERE kind = 'erase'", 1).await;
+    assert_ne!(parked().await.payload["street"], "Birch");
+    assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Parked));
+    assert_eq!(erasure_of(&db, "3").await.state, Some(ErasureState::NotReceived));
+    within(instance.stop()).await.unwrap();
+    assert_eq!(applied(&db).await, "Ash");
+
+    catch_up(&db, streets(&db, |_| None)).await;
+    let rows = applied(&db).await;
+    assert!(!rows.contains("Birch") && !rows.contains("Cedar"), "{rows}");
+    assert_eq!(db.rows("ledger").await, 3);
+    assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Scrubbing));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_is_not_blocked_by_the_event_that_it_erases(db: TestDb) {
+    house_renters(&db).await;
+    let strict = streets(&db, |street| (!matches!(street, "Ash" | "Cedar")).then(|| permanent("unknown street")));
+    let _instance = start(&db, strict).await;
+    let event = until_stopped(&db, 2, Reason::Quarantined).await;
+    erase(&db, "2").await;
+    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    until_current(&db).await;
+    assert_eq!(applied(&db).await, "Ash Cedar");
+    let progress = erasure_of(&db, "2").await;
+    assert_eq!(progress.state, Some(ErasureState::Scrubbing));
+    assert_eq!(progress.omissions.iter().map(|omission| omission.event_id).collect::<Vec<_>>(), [event]);
+}

@@ -1,0 +1,234 @@
+//! A default projection stops at an event that it cannot apply, and other setups must opt out of that.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    admin::{
+        self, ConsumerProgress, Consumption,
+        repair::{Change, Reason},
+        verify::{Verdict, Verify},
+    },
+    consumer::{ConsumerError, permanent, unavailable},
+    prelude::*,
+    testing::{TestError, deliver_pending},
+};
+
+use super::{fixture::*, journal::*};
+use crate::{consumer::fixture::fast_retries, retention::policy::HOUR, support::replace};
+
+#[databases(sqlite, postgres, mariadb)]
+async fn no_event_overtakes_a_failure_in_a_batch_or_after_a_takeover(db: TestDb) {
+    make_ledger(&db.conn).await;
+    catch_up(&db, journal(&db)).await;
+    join(&db, 1..=5).await;
+    for batch_size in [64, 1] {
+        let instance = start(&db, failing(&db).batch_size(batch_size).retries(fast_retries().max_attempts(1))).await;
+        // Retries continue beyond `max_attempts`.
+        until(&mut instance.status(), |status| status.failures >= 3).await;
+        until_stopped(&db, 2, Reason::Failing).await;
+        within(instance.stop()).await.unwrap();
+        assert_eq!(applied(&db).await, "1");
+        assert_eq!(db.rows("consumer_parked").await, 1);
+    }
+    assert_eq!(catch_up(&db, journal(&db)).await.stopped_at, None);
+    assert_eq!(applied(&db).await, "1 2 3 4 5");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn failure_of_a_batch_handler_stops_a_catch_up(db: TestDb) {
+    make_ledger(&db.conn).await;
+    join(&db, 1..=5).await;
+    move_all(&db).await;
+    let in_bulk = without_handlers(&db).on_batch(async |events: Vec<(Activity, Delivery)>, tx: &Tx| {
+        for (event, delivery) in events {
+            anyhow::ensure!(delivery.aggregate_id() != "2", "injected failure");
+            record(event, delivery, tx).await?;
+        }
+        Ok(())
+    });
+    let instance = start(&db, in_bulk).await;
+    let event = until_stopped(&db, 2, Reason::Failing).await;
+    assert!(!until(&mut instance.status(), |status| status.stopped_at == Some(event)).await.caught_up);
+    within(instance.stop()).await.unwrap();
+    assert_eq!(applied(&db).await, "1");
+    catch_up(&db, journal(&db)).await;
+    assert_eq!(applied(&db).await, "1 2 3 4 5");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unavailable_dependency_stops_a_projection(db: TestDb) {
+    make_ledger(&db.conn).await;
+    join(&db, 1..=3).await;
+    let instance = start(&db, failing_with(&db, || unavailable("injected outage"))).await;
+    let event = until_stopped(&db, 2, Reason::Unavailable).await;
+    until(&mut instance.status(), |status| status.stopped_at == Some(event)).await;
+    within(instance.stop()).await.unwrap();
+    catch_up(&db, journal(&db)).await;
+    assert_eq!(applied(&db).await, "1 2 3");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn undecodable_events_stop_a_projection_until_they_are_replaced(db: TestDb) {
+    make_ledger(&db.conn).await;
+    join(&db, 1..=4).await;
+    db.run("UPDATE outbox_events SET payload = '{}' WHERE aggregate_id = '2'").await;
+    db.run("UPDATE outbox_events SET schema_version = 2 WHERE aggregate_id = '3'").await;
+    let instance = start(&db, journal(&db).batch_size(64)).await;
+    for (user, reason, prefix) in [(2, Reason::Quarantined, "1"), (3, Reason::NewerVersion, "1 2")] {
+        let event = until_stopped(&db, user, reason).await;
+        until(&mut instance.status(), |status| status.stopped_at == Some(event)).await;
+        assert_eq!(applied(&db).await, prefix);
+        repair_event(&db, event, replace(&Joined { user })).await;
+    }
+    caught_up(&instance).await;
+    assert_eq!(applied(&db).await, "1 2 3 4");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn stop_is_reported_and_affects_neither_readiness_nor_other_readers(db: TestDb) {
+    make_ledger(&db.conn).await;
+    create_model(&db).await;
+    let service = Service::builder(db.conn.clone(), bus(&db))
+        .projection("journal", |_| failing_with(&db, || permanent("injected failure")))
+        .projection("totals", |projection| projection.table("totals").on(apply));
+    let service = within(service.start()).await.unwrap();
+    until_current(&db).await;
+    join(&db, 1..=3).await;
+    let event = until_stopped(&db, 2, Reason::Quarantined).await;
+    let mut status = service.status().consumer("journal").unwrap();
+    until(&mut status, |status| status.stopped_at == Some(event)).await;
+
+    join(&db, 4..=4).await;
+    assert!(Box::pin(Projection::wait_until_caught_up(&db.conn, "totals", TIMEOUT)).await.unwrap());
+    assert_eq!(model(&db).await, (4, 0));
+    assert!(service.status().health().ready);
+    assert!(!status.borrow().caught_up);
+    let parked = Consumption::Parked(Some(Reason::Quarantined));
+    for (user, expected) in [(1, Consumption::Applied), (2, parked), (4, Consumption::Stopped(event))] {
+        let wait = admin::wait_for_consumer(&db.conn, "journal", event_of(&db, user).await, HOUR);
+        assert_eq!(within(Box::pin(wait)).await.unwrap(), expected);
+    }
+    let report =
+        Verify::new(db.conn.clone(), "journal").outbox(db.conn.clone()).wait(Duration::ZERO).run().await.unwrap();
+    assert_eq!(report.verdict(), Verdict::Unknown);
+    assert!(matches!(report.progress, Some(ConsumerProgress::Stopped { event_id, .. }) if event_id == event));
+    assert_eq!(db.rows("consumer_parked WHERE attempt_count = 1").await, 1, "a permanent error was retried");
+    assert_eq!(applied(&db).await, "1");
+
+    repair_event(&db, event, Change::Skip).await;
+    until_current(&db).await;
+    assert_eq!(applied(&db).await, "1 3 4");
+    within(service.stop()).await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn fixed_release_waits_for_neither_the_lease_nor_the_next_retry(db: TestDb) {
+    make_ledger(&db.conn).await;
+    let slow = || fast_retries().backoff(HOUR, HOUR);
+    let old = start(&db, failing(&db).lease(HOUR).retries(slow())).await;
+    caught_up(&old).await;
+    let new = start(&db, journal(&db).retries(slow())).await;
+    until(&mut new.status(), |status| status.standby).await;
+    join(&db, 1..=3).await;
+    until_current(&db).await;
+    assert_eq!(applied(&db).await, "1 2 3");
+    assert!(old.status().borrow().failures > 0);
+}
+
+/// Deploys a handler for `E`, rolls it back, and deploys it again. `emit` appends such an event for user 2.
+async fn assert_rollback_stops<E: EventSet + Send + 'static>(db: &TestDb, emit: impl Future<Output = ()>) {
+    make_ledger(&db.conn).await;
+    let old_release = || without_handlers(db).lease(HOUR).on(record::<Joined>);
+    let old = start(db, old_release()).await;
+    caught_up(&old).await;
+    let new = start(db, old_release().on(record::<E>)).await;
+    within(new.stop()).await.unwrap();
+
+    join(db, 1..=1).await;
+    emit.await;
+    join(db, 3..=4).await;
+    let event = until_stopped(db, 2, Reason::NewerVersion).await;
+    until(&mut old.status(), |status| status.stopped_at == Some(event)).await;
+    let restarted = start(db, old_release()).await;
+    until(&mut restarted.status(), |status| status.stopped_at == Some(event)).await;
+    assert_eq!(applied(db).await, "1");
+
+    let _new = start(db, old_release().on(record::<E>)).await;
+    until_current(db).await;
+    assert_eq!(applied(db).await, "1 2 3 4");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn old_release_stops_at_a_type_that_a_new_one_has_added(db: TestDb) {
+    Box::pin(assert_rollback_stops::<Visited>(&db, visit(&db, 2..=2))).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn old_release_stops_at_an_aggregate_that_a_new_one_has_added(db: TestDb) {
+    Box::pin(assert_rollback_stops::<Ordered>(&db, order(&db, 2..=2))).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn child_before_its_parent_stops_a_projection_unless_it_orders_by_aggregate(db: TestDb) {
+    create_model(&db).await;
+    order(&db, 1..=1).await;
+    let child = event_of(&db, 1).await;
+    join(&db, 1..=1).await;
+    let projection = || totals_then(&db, require_user).retries(fast_retries().max_attempts(10_000));
+    let result = Box::pin(deliver_pending(&db.conn, [projection()])).await;
+    assert!(matches!(result, Err(TestError::Event { event_id, .. }) if event_id == child), "{result:?}");
+
+    let instance = start(&db, projection()).await;
+    until(&mut instance.status(), |status| status.failures >= 3 && status.stopped_at == Some(child)).await;
+    within(instance.stop()).await.unwrap();
+    assert_eq!(model(&db).await, (0, 0));
+    catch_up(&db, projection().order_by_aggregate()).await;
+    assert_eq!(model(&db).await, (1, 1));
+}
+
+async fn assert_needs_option<S: Source + 'static>(builder: impl Fn() -> ProjectionBuilder, source: impl Fn() -> S) {
+    let refused = within(Box::pin(builder().start(source()))).await;
+    let Err(ConsumerError::InvalidConfig(problem)) = &refused else { panic!("{}: {refused:?}", builder().name()) };
+    assert!(problem.contains("order_by_aggregate"), "{problem}");
+    let instance = within(Box::pin(builder().order_by_aggregate().start(source()))).await.unwrap();
+    within(instance.stop()).await.unwrap();
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn setups_without_one_order_must_order_by_aggregate(db: TestDb) {
+    let other = TestDb::new(db.kind).await;
+    let named = |name: &str| Projection::builder(db.conn.clone(), name).unmanaged_tables().on(apply);
+    assert_needs_option(|| named("broker").log(db.conn.clone()), || IdleSource::new(true).1).await;
+    assert_needs_option(|| named("concurrent").concurrency(2), || bus(&db).source()).await;
+    assert_needs_option(|| named("merged").log(other.conn.clone()), || bus(&db).source()).await;
+    assert_needs_option(|| named("remote"), || bus(&other).source()).await;
+
+    // Another pool is not another database.
+    let pool = db.connect().await;
+    let local = named("local").concurrency(1).log(pool.clone()).start(DatabaseBus::new(pool).source());
+    caught_up(&within(Box::pin(local)).await.unwrap()).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn undoing_order_by_aggregate_needs_a_rebuild(db: TestDb) {
+    make_ledger(&db.conn).await;
+    join(&db, 1..=3).await;
+    let instance = start(&db, failing(&db).order_by_aggregate()).await;
+    let status = until(&mut instance.status(), |status| status.applied == 2 && status.quarantined == 1).await;
+    assert_eq!(status.stopped_at, None);
+    within(instance.stop()).await.unwrap();
+    repair_event(&db, event_of(&db, 2).await, Change::Retry).await;
+    catch_up(&db, journal(&db).order_by_aggregate()).await;
+
+    let instance = start(&db, journal(&db)).await;
+    until_progress(&db, |progress| matches!(progress, ConsumerProgress::NeedsRebuild { .. })).await;
+    join(&db, 4..=4).await;
+    until_read(&db).await;
+    assert_eq!(applied(&db).await, "1 3 2 4");
+    assert!(!Projection::is_caught_up(&db.conn, "journal", HOUR).await.unwrap());
+    assert!(!instance.status().borrow().caught_up);
+
+    within(journal(&db).rebuild()).await.unwrap();
+    caught_up(&instance).await;
+    assert_eq!(applied(&db).await, "1 2 3 4");
+}
