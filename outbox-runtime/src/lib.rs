@@ -66,6 +66,8 @@ pub mod schema;
 mod service;
 #[cfg(feature = "_database")]
 mod settings;
+#[cfg(all(test, feature = "_database"))]
+mod simulation;
 #[cfg(feature = "_database")]
 mod store;
 #[cfg(feature = "_database")]

@@ -146,7 +146,7 @@ stage_versions() {
   keep_postgres_small
   # These use none of the replaced servers.
   local unaffected="($BROKERS & test(/kafka|nats|redis/)) | (test(/sqlite$/) - $BROKERS)"
-  unaffected+=' | test(/^(schema::git_baseline|telemetry::alerts|relay::simulation)::/) | package(outbox-macros)'
+  unaffected+=' | test(/^(schema::git_baseline|telemetry::alerts|relay::simulation|simulation)::/) | package(outbox-macros)'
   local selected="($ORDINARY | test(::stage_drills)) - ($unaffected)" status=0
   # Each of these keeps the cores busy, so they run two at a time, as in `drills`.
   local busy="test(::stage_drills) | test(/^end_to_end::invariants::|^relay::mariadb::contending_writers/)"
@@ -274,7 +274,7 @@ stage_randomized() {
 # The `unit` stage runs the first 250 of these seeds. Selecting outbox-bench reuses its release dependencies.
 stage_simulation() {
   OUTBOX_SIMULATION_SEEDS=${OUTBOX_SIMULATION_SEEDS:-100000} \
-    cargo test --quiet --release --locked -p outbox-runtime -p outbox-bench --lib relay::simulation::invariants -- --nocapture
+    cargo test --quiet --release --locked -p outbox-runtime -p outbox-bench --lib simulation::invariants -- --nocapture
 }
 
 # Saves failing inputs in target/fuzz-artifacts. Sanitizers require nightly Rust, and the library has no unsafe code.

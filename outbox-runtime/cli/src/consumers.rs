@@ -69,7 +69,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     let (is_changed, result) = match command {
         Pause(_) => (
             admin::pause_consumer(db, &name, audit).await?,
-            "is paused. Its instances notice within about a second, and running handlers finish",
+            "is paused. Its instances notice within about two seconds, and running handlers finish",
         ),
         List | Attempts { .. } => (false, ""),
         Resume(_) => (admin::resume_consumer(db, &name, audit).await?, "is resumed"),

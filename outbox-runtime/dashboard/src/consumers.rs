@@ -26,7 +26,7 @@ use super::{
 pub(super) fn state_badge(state: ConsumerState) -> Markup {
     let tone = match state {
         ConsumerState::Running => "good",
-        ConsumerState::CatchingUp | ConsumerState::Standby => "note",
+        ConsumerState::CatchingUp | ConsumerState::Rebuilding | ConsumerState::Standby => "note",
         ConsumerState::Waiting | ConsumerState::Stopped => "problem",
         _ => "warning",
     };

@@ -34,7 +34,7 @@ pub enum InboxPolicy {
 /// Pauses a consumer until it is [resumed](resume_consumer), even across restarts, and records this in the audit log.
 /// Returns `false` and changes nothing if it is already paused.
 ///
-/// This does not wait for the instances. Within about a second, they stop starting deliveries, retries and saga
+/// This does not wait for the instances. Within about two seconds, they stop starting deliveries, retries and saga
 /// deadlines; running handlers finish. They stay ready. Events wait in the feed, or in the broker, whose retention
 /// must outlast the pause.
 ///
@@ -131,7 +131,9 @@ pub async fn remove_consumer(
     audit: Audit<'_>,
 ) -> Result<(), AdminError> {
     audit.validate()?;
-    let Entry { name, is_leased, record, .. } = find(db, name).await?;
+    let entry = find(db, name).await?;
+    let is_leased = entry.is_leased();
+    let Entry { name, record, .. } = entry;
     if is_leased || list(db).await?.iter().any(|consumer| consumer.name == name && !consumer.instances.is_empty()) {
         return Err(AdminError::ConsumerRunning(name));
     }

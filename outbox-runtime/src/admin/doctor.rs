@@ -21,6 +21,7 @@ use crate::{
             erasure::doubtful_omission,
             instances::{ConsumerState, HEARTBEAT_TIMEOUT},
             record::{ConsumerProgress, Verdict},
+            registry,
         },
         migrations::Schema,
         outbox::{
@@ -188,7 +189,12 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
         let remedy = "if it is the production database, run `outbox mark-copy --undo --reason TEXT`";
         findings.push(finding("copy", Severity::Warning, found, remedy));
     }
-    findings.extend(check_settings(db.get_database_backend(), &doctor::settings(db).await?, blocking));
+    let settings = doctor::settings(db).await?;
+    // Other findings report an inbox that cannot be read.
+    if tables.contains("consumer_registry") && registry::list(db).await.is_ok_and(|all| !all.is_empty()) {
+        blocking.extend(check_idle_transactions(&settings));
+    }
+    findings.extend(check_settings(db.get_database_backend(), &settings, blocking));
 
     let has_outbox = tables.contains("outbox_pending");
     let mut consumers = Vec::new();
@@ -381,6 +387,22 @@ fn format_size(bytes: i64) -> String {
     }
     let (tenths, unit) = if bytes < 1_000_000_000 { (bytes / 100_000, "MB") } else { (bytes / 100_000_000, "GB") };
     format!("{}.{} {unit}", tenths / 10, tenths % 10)
+}
+
+/// Reports if MariaDB or MySQL lets a frozen consumer keep its locks. Unlike PostgreSQL, they have no limit that a
+/// consumer could set for its own transactions only.
+fn check_idle_transactions(settings: &BTreeMap<String, String>) -> Option<Finding> {
+    const MAX_SECONDS: u64 = 600;
+    let seconds = |name: &str| settings.get(name).and_then(|value| value.parse::<u64>().ok());
+    let specific = seconds("idle_transaction_timeout");
+    let limit = specific.filter(|seconds| *seconds > 0).or(seconds("wait_timeout"))?;
+    let name = if specific.is_some() { "idle_transaction_timeout" } else { "wait_timeout" };
+    let found = format!("{name} lets a frozen consumer keep its locks for {limit} seconds");
+    let remedy = format!(
+        "set {name} on the server to between twice the longest `handler_timeout` and {MAX_SECONDS} seconds; \
+         otherwise no other instance can take over its work"
+    );
+    (limit > MAX_SECONDS).then(|| finding("settings", Severity::Warning, found, &remedy))
 }
 
 /// Adds the findings about the server's settings to `findings`.

@@ -10,21 +10,22 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     db::StoreError,
     event::Envelope,
+    fault::{Mutation, is_mutated},
     transport::{AckFuture, Incoming, SourceError},
 };
 
 /// The reader refills a buffer that has fewer events and bytes than this. One read adds about as many bytes at most.
 const LOW_EVENTS: usize = 256;
-pub(super) const LOW_BYTES: usize = 4 << 20;
+pub(crate) const LOW_BYTES: usize = 4 << 20;
 
 /// An event at a position of the feed. All sources share the envelope.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
-    pub(super) position: i64,
-    pub(super) slot: usize,
-    pub(super) event: Arc<Envelope>,
-    pub(super) bytes: usize,
-    pub(super) read_at: Instant,
+pub(crate) struct Entry {
+    pub(crate) position: i64,
+    pub(crate) slot: usize,
+    pub(crate) event: Arc<Envelope>,
+    pub(crate) bytes: usize,
+    pub(crate) read_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -36,6 +37,8 @@ struct State {
     delivered: BTreeSet<i64>,
     /// Counts the calls of [`Buffer::reset`]. Positions of an earlier epoch may refer to other events.
     epoch: u64,
+    /// The term of the consumer's share for which the events were read.
+    term: Option<u64>,
     error: Option<SourceError>,
     /// Why the reader currently cannot add events.
     outage: Option<Arc<StoreError>>,
@@ -56,15 +59,15 @@ impl State {
 }
 
 #[derive(Debug)]
-pub(super) struct Buffer {
+pub(crate) struct Buffer {
     state: Mutex<State>,
     /// Wakes the source.
-    pub(super) changed: Notify,
+    pub(crate) changed: Notify,
     reader: Arc<Notify>,
 }
 
 impl Buffer {
-    pub(super) fn new(reader: Arc<Notify>) -> Self {
+    pub(crate) fn new(reader: Arc<Notify>) -> Self {
         Self { state: Mutex::default(), changed: Notify::new(), reader }
     }
 
@@ -72,14 +75,15 @@ impl Buffer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the reader's permanent error, or else the next delivery, or else the current outage.
-    pub(super) fn pop(self: &Arc<Self>) -> Result<Option<Incoming>, SourceError> {
+    /// Returns the reader's permanent error, or else the next delivery of `term`, or else the current outage.
+    pub(crate) fn pop(self: &Arc<Self>, term: Option<u64>) -> Result<Option<Incoming>, SourceError> {
         let mut state = self.state();
         if let Some(error) = state.error.take() {
             return Err(error);
         }
         let had_room = state.has_room();
-        let Some((position, entry)) = state.queued.pop_first() else {
+        let next = if state.term == term { state.queued.pop_first() } else { None };
+        let Some((position, entry)) = next else {
             return state.outage.clone().map(SourceError::unavailable).map_or(Ok(None), Err);
         };
         state.bytes -= entry.bytes;
@@ -92,37 +96,38 @@ impl Buffer {
         Ok(Some(Incoming { envelope, acknowledger: Box::new(move || receipt.acknowledge()), read_at }))
     }
 
-    pub(super) fn extend(&self, entries: impl Iterator<Item = Entry>) {
+    pub(crate) fn extend(&self, entries: impl Iterator<Item = Entry>) {
         let mut state = self.state();
         entries.for_each(|entry| state.insert(entry));
         self.changed.notify_one();
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.state().has_room()
     }
 
-    pub(super) fn first_unacknowledged(&self) -> Option<i64> {
+    pub(crate) fn first_unacknowledged(&self) -> Option<i64> {
         let state = self.state();
-        state.queued.keys().next().into_iter().chain(state.delivered.first()).min().copied()
+        let delivered = state.delivered.first().filter(|_| !is_mutated(Mutation::CursorIgnoresDelivered));
+        state.queued.keys().next().into_iter().chain(delivered).min().copied()
     }
 
     /// Drops the queued events of other slots.
-    pub(super) fn retain_slots(&self, is_own: impl Fn(usize) -> bool) {
+    pub(crate) fn retain_slots(&self, is_own: impl Fn(usize) -> bool) {
         let mut state = self.state();
         state.queued.retain(|_, entry| is_own(entry.slot));
         state.bytes = state.queued.values().map(|entry| entry.bytes).sum();
     }
 
     /// Drops all events, and ignores the acknowledgements of those that the consumer has.
-    pub(super) fn reset(&self) {
+    pub(crate) fn reset(&self, term: Option<u64>) {
         let mut state = self.state();
         let outage = state.outage.take();
-        *state = State { epoch: state.epoch + 1, outage, is_closed: state.is_closed, ..State::default() };
+        *state = State { epoch: state.epoch + 1, term, outage, is_closed: state.is_closed, ..State::default() };
     }
 
     /// Starts or ends an outage.
-    pub(super) fn set_outage(&self, outage: Option<&Arc<StoreError>>) {
+    pub(crate) fn set_outage(&self, outage: Option<&Arc<StoreError>>) {
         self.state().outage = outage.cloned();
         if outage.is_some() {
             self.changed.notify_one();
@@ -130,17 +135,17 @@ impl Buffer {
     }
 
     /// Sets the permanent error that the source returns next.
-    pub(super) fn set_error(&self, error: SourceError) {
+    pub(crate) fn set_error(&self, error: SourceError) {
         self.state().error = Some(error);
         self.changed.notify_one();
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.state().is_closed = true;
         self.reader.notify_one();
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.state().is_closed
     }
 }

@@ -81,7 +81,8 @@ impl DatabaseBus {
     /// Sets the time after which other instances of a consumer take over from one that has crashed. Defaults to 10
     /// seconds, and is limited to between 100 milliseconds and a day.
     ///
-    /// Instances notice that another has started or stopped within a fifth of this time.
+    /// Instances notice that another has started or stopped within a fifth of this time. A starting instance waits only
+    /// a quarter of it for those that may have crashed, so a restart is faster than a takeover.
     pub fn lease(mut self, ttl: Duration) -> Self {
         self.options.lease = ttl.clamp(Duration::from_millis(100), MAX_DURATION);
         self

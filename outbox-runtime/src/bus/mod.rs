@@ -3,15 +3,15 @@
 //! The clones of a bus share one background task, the `reader`. It moves pending events to the feed, reads each `page`
 //! once for all sources, and stores their cursors. A `buffer` connects it to each source.
 
-mod buffer;
+pub(crate) mod buffer;
 mod error;
 mod handle;
-mod options;
+pub(crate) mod options;
 mod page;
 mod reader;
 mod source;
 mod subscribe;
-mod subscriber;
+pub(crate) mod subscriber;
 
 pub use handle::DatabaseBus;
 pub use source::DatabaseSource;

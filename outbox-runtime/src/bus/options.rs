@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 #[derive(Clone, Debug)]
-pub(super) struct Options {
-    pub(super) lease: Duration,
-    pub(super) poll_interval: Duration,
+pub(crate) struct Options {
+    pub(crate) lease: Duration,
+    pub(crate) poll_interval: Duration,
     #[cfg(feature = "postgres")]
-    pub(super) listen: Option<sea_orm::DatabaseConnection>,
+    pub(crate) listen: Option<sea_orm::DatabaseConnection>,
 }
 
 impl Default for Options {

@@ -187,6 +187,7 @@ impl Reader {
         if self.subscribers.is_empty() {
             return Ok(());
         }
+        self.follow_shares().await;
         if self.maintain_at <= Instant::now() {
             step(Box::pin(self.maintain())).await?;
         }
@@ -207,6 +208,29 @@ impl Reader {
             subscriber.buffer.set_outage(failure.map(|(_, error)| error));
         }
         Ok(())
+    }
+
+    /// Gives up the slots of the terms that have ended, and calls the roll for those that have begun.
+    async fn follow_shares(&mut self) {
+        let now = Instant::now();
+        for subscriber in &mut self.subscribers {
+            let Some(cursor) = subscriber.follow_share(now) else { continue };
+            self.store_at = now;
+            let handover = async {
+                if cursor.slots != 0 {
+                    reach(FaultPoint::BeforeCursor).await?;
+                    cursors::store(&self.db, self.last.id, &[cursor], Duration::ZERO).await?;
+                    cursors::leave(&self.db, cursor.instance_id).await?;
+                }
+                if subscriber.is_member() {
+                    cursors::call_roll(&self.db, cursor.subscription_id, subscriber.options.lease / 4).await?;
+                }
+                Ok(())
+            };
+            if let Err(error) = step(Box::pin(handover)).await {
+                tracing::warn!(error = chain(&error), "failed to hand over slots; waiting for their lease to expire");
+            }
+        }
     }
 
     /// Reports an error that affects every source.
@@ -295,6 +319,7 @@ impl Reader {
     async fn synchronize(&mut self) -> Result<(), StoreError> {
         let (now, interval) = (Instant::now(), self.shortest(|options| options.lease) / 5);
         let is_heartbeat = self.heartbeat_at <= now;
+        let mut next_expiry = interval;
         let due = self.subscribers.iter_mut().filter(|one| is_heartbeat || one.stored != Some(one.cursor()));
         if let Some(all) = store(&self.db, &self.last, due.collect(), interval * 5).await? {
             self.subscribers.retain_mut(|subscriber| {
@@ -304,6 +329,7 @@ impl Reader {
                     return false;
                 };
                 subscriber.rebalance(progress, self.last.end);
+                next_expiry = next_expiry.min(progress.next_expiry);
                 true
             });
         }
@@ -311,6 +337,7 @@ impl Reader {
             self.mover.raise_floor(&self.db).await?;
             self.heartbeat_at = now + interval;
         }
+        self.heartbeat_at = self.heartbeat_at.min(Instant::now() + next_expiry);
         self.store_at = self.heartbeat_at.min(now + STORE_INTERVAL);
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use sea_orm::DatabaseConnection;
+use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
@@ -34,7 +35,7 @@ pub struct DatabaseSource {
     subscription: Option<Subscription>,
     /// The token is cancelled when the reader has finished with the buffer.
     #[debug(skip)]
-    connection: Option<(Arc<Buffer>, CancellationToken)>,
+    connection: Option<(Arc<Buffer>, CancellationToken, ConsumerInfo)>,
 }
 
 impl DatabaseSource {
@@ -65,10 +66,13 @@ impl Source for DatabaseSource {
         let guard = detached.clone().drop_guard();
         let subscriber =
             Subscriber::new(consumer.clone(), subscription.id, self.options.clone(), Arc::clone(&buffer), guard);
+        if let Some(share) = &consumer.share {
+            share.watch(Arc::clone(&self.reader.wakeup));
+        }
         self.reader.add(&self.db, subscriber);
         let _ = consumer.subscription.set(subscription.clone());
         self.subscription = Some(subscription);
-        self.connection = Some((buffer, detached));
+        self.connection = Some((buffer, detached, consumer.clone()));
         Ok(())
     }
 
@@ -84,11 +88,11 @@ impl Source for DatabaseSource {
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        let (buffer, detached) = self.connection.as_ref().ok_or(DatabaseBusError::NotConnected)?;
+        let (buffer, detached, consumer) = self.connection.as_ref().ok_or(DatabaseBusError::NotConnected)?;
         loop {
             // The reader stores its error before it detaches.
             let is_detached = detached.is_cancelled();
-            if let Some(incoming) = buffer.pop()? {
+            if let Some(incoming) = buffer.pop(consumer.term(Instant::now()))? {
                 return Ok(Some(incoming));
             }
             if is_detached {
@@ -103,7 +107,7 @@ impl Source for DatabaseSource {
 
     async fn disconnect(&mut self) {
         self.subscribing = None;
-        if let Some((buffer, detached)) = self.connection.take() {
+        if let Some((buffer, detached, _)) = self.connection.take() {
             buffer.close();
             detached.cancelled().await;
         }
@@ -112,7 +116,7 @@ impl Source for DatabaseSource {
 
 impl Drop for DatabaseSource {
     fn drop(&mut self) {
-        if let Some((buffer, _)) = &self.connection {
+        if let Some((buffer, ..)) = &self.connection {
             buffer.close();
         }
     }

@@ -1,7 +1,5 @@
 //! Creates a subscription, or resumes one.
 
-use std::time::Duration;
-
 use sea_orm::DatabaseConnection;
 
 use super::error::DatabaseBusError;
@@ -10,14 +8,12 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         migrations::check_outbox,
-        outbox::{feed, history, mover, subscriptions},
+        outbox::{feed, history, history::SCAN_TIMEOUT, mover, subscriptions},
     },
     transport::{ConsumerInfo, Subscription},
 };
 
 const MAX_NAME_CHARS: usize = 255;
-/// Limits the queries that scan past all pending events.
-const SCAN_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Returns the consumer's subscription. Every step can be repeated, also concurrently.
 pub(super) async fn subscribe(
@@ -33,10 +29,9 @@ pub(super) async fn subscribe(
         Err(error @ StoreError::Setting { .. }) => return Err(DatabaseBusError::Setting(error)),
         result => result?,
     }
-    // Read first, because events move once a subscription exists.
-    let scan = without_deadlines(Box::pin(history::oldest_published(db)));
-    let oldest_published = with_timeout(SCAN_TIMEOUT, scan).await?;
     let is_new = subscriptions::find(db, name).await?.is_none();
+    // Read first, because events move once a subscription exists.
+    let is_first = is_new && !Box::pin(history::has_published(db)).await?;
     if is_new {
         Box::pin(create(db, consumer)).await?;
     }
@@ -48,14 +43,8 @@ pub(super) async fn subscribe(
     if !inbox_id.is_empty() && subscription.inbox_id != *inbox_id {
         return Err(DatabaseBusError::OtherInbox(name.clone()));
     }
-    let is_complete = is_new && oldest_published.is_none() && subscription.next_position == 1;
-    Ok(Subscription {
-        log: db.clone(),
-        id: subscription.id,
-        oldest_published,
-        is_complete,
-        missed_since: subscription.missed_since,
-    })
+    let is_complete = is_first && subscription.next_position == 1;
+    Ok(Subscription { log: db.clone(), id: subscription.id, is_complete, missed_since: subscription.missed_since })
 }
 
 async fn create(db: &DatabaseConnection, consumer: &ConsumerInfo) -> Result<(), DatabaseBusError> {

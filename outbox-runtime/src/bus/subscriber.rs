@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
@@ -20,21 +21,23 @@ use crate::{
 };
 
 #[derive(Debug)]
-pub(super) struct Subscriber {
-    pub(super) consumer: ConsumerInfo,
-    pub(super) subscription_id: i64,
-    pub(super) instance_id: i64,
-    pub(super) options: Options,
-    pub(super) buffer: Arc<Buffer>,
+pub(crate) struct Subscriber {
+    pub(crate) consumer: ConsumerInfo,
+    pub(crate) subscription_id: i64,
+    pub(crate) instance_id: i64,
+    pub(crate) options: Options,
+    pub(crate) buffer: Arc<Buffer>,
     /// The next position to read in each of this instance's slots.
     positions: [Option<i64>; SLOTS],
-    pub(super) stored: Option<Cursor>,
+    pub(crate) stored: Option<Cursor>,
+    /// The term of the consumer's share to which the positions belong.
+    term: Option<u64>,
     /// Tells the source that the reader has finished with it.
     _attached: DropGuard,
 }
 
 impl Subscriber {
-    pub(super) fn new(
+    pub(crate) fn new(
         consumer: ConsumerInfo,
         id: i64,
         options: Options,
@@ -42,30 +45,40 @@ impl Subscriber {
         guard: DropGuard,
     ) -> Self {
         let (instance_id, positions) = (random_id(), [None; SLOTS]);
-        Self { consumer, subscription_id: id, instance_id, options, buffer, positions, stored: None, _attached: guard }
+        Self {
+            consumer,
+            subscription_id: id,
+            instance_id,
+            options,
+            buffer,
+            positions,
+            stored: None,
+            term: None,
+            _attached: guard,
+        }
     }
 
-    pub(super) fn may_move(&self) -> bool {
+    pub(crate) fn may_move(&self) -> bool {
         self.consumer.peers_connected.as_ref().is_none_or(CancellationToken::is_cancelled)
     }
 
-    pub(super) fn position(&self) -> Option<i64> {
+    pub(crate) fn position(&self) -> Option<i64> {
         self.positions.iter().flatten().min().copied()
     }
 
     /// Returns the position from which to read, unless the buffer is full.
-    pub(super) fn demand(&self) -> Option<i64> {
+    pub(crate) fn demand(&self) -> Option<i64> {
         self.position().filter(|_| self.buffer.has_room())
     }
 
-    pub(super) fn cursor(&self) -> Cursor {
+    pub(crate) fn cursor(&self) -> Cursor {
         let slots = self.positions.iter().rev().fold(0, |slots, own| slots << 1 | i64::from(own.is_some()));
         let next_position = self.position().into_iter().chain(self.buffer.first_unacknowledged()).min().unwrap_or(0);
         Cursor { subscription_id: self.subscription_id, instance_id: self.instance_id, slots, next_position }
     }
 
     /// Takes this instance's share of a page that covers the feed from its position until before `end`.
-    pub(super) fn receive(&mut self, entries: &[Entry], end: i64) {
+    pub(crate) fn receive(&mut self, entries: &[Entry], end: i64) {
         let is_new = |entry: &&Entry| matches!(self.positions.get(entry.slot), Some(Some(at)) if *at <= entry.position);
         self.buffer.extend(entries.iter().filter(is_new).cloned());
         for position in self.positions.iter_mut().flatten() {
@@ -74,20 +87,36 @@ impl Subscriber {
     }
 
     /// Divides the slots among the live instances. Positions are only trusted up to `end`, the known end of the feed.
-    pub(super) fn rebalance(&mut self, progress: &Progress, end: i64) {
+    pub(crate) fn rebalance(&mut self, progress: &Progress, end: i64) {
         let mut instances = BTreeSet::from([self.instance_id]);
         instances.extend(progress.instances.iter().filter(|_| !self.consumer.is_exclusive));
         let rank = instances.range(..self.instance_id).count();
-        let is_own = |slot: usize| slot % instances.len() == rank;
+        let is_own = |slot: usize| self.term.is_some() && slot % instances.len() == rank;
         for (slot, (position, stored)) in self.positions.iter_mut().zip(progress.slots).enumerate() {
             *position = position.or(Some(stored.min(end))).filter(|_| is_own(slot));
         }
         self.buffer.retain_slots(is_own);
     }
 
+    /// Starts over if a term of the consumer's share has begun or ended. Returns the last cursor in that case.
+    pub(crate) fn follow_share(&mut self, now: Instant) -> Option<Cursor> {
+        let term = self.consumer.term(now);
+        (term != self.term).then(|| {
+            let last = self.cursor();
+            self.term = term;
+            self.reset();
+            last
+        })
+    }
+
+    /// Returns whether the instance divides the slots with others at present.
+    pub(crate) fn is_member(&self) -> bool {
+        self.term.is_some() && !self.consumer.is_exclusive
+    }
+
     /// Returns to the stored cursors at the next [`rebalance`](Self::rebalance).
-    pub(super) fn reset(&mut self) {
-        self.buffer.reset();
+    pub(crate) fn reset(&mut self) {
+        self.buffer.reset(self.term);
         (self.positions, self.stored) = ([None; SLOTS], None);
     }
 }

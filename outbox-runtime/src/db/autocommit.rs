@@ -125,6 +125,19 @@ pub(crate) async fn check_enabled(db: &DatabaseConnection) -> Result<(), StoreEr
     Ok(())
 }
 
+/// Fails with [`StoreError::Setting`] if MySQL confirms commits that a crash can lose.
+pub(crate) async fn check_flush(db: &DatabaseConnection) -> Result<(), StoreError> {
+    // MariaDB also flushes every commit with 3.
+    let sql = "SELECT 1 FROM DUAL WHERE @@innodb_flush_log_at_trx_commit NOT IN (1, 3)";
+    if db.get_database_backend() == DbBackend::MySql
+        && Box::pin(query_one(db, &Statement::from_string(DbBackend::MySql, sql))).await?.is_some()
+    {
+        let problem = "the server does not flush every commit, so consumers could miss events after a crash".into();
+        return Err(StoreError::Setting { problem, remedy: "set `innodb_flush_log_at_trx_commit` to 1" });
+    }
+    Ok(())
+}
+
 /// Runs a statement on either a pool or a transaction and collects its result.
 trait Operation: Sync {
     type Output: Send;

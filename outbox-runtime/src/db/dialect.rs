@@ -200,6 +200,25 @@ impl Dialect {
         if self == Self::MySql { format!("VALUES({column})") } else { format!("excluded.{column}") }
     }
 
+    /// Wraps an SQL expression so that its transaction waits for the disk, even if the session normally does not.
+    pub(crate) fn durably(self, value: &str) -> String {
+        self.with_commit_mode("COALESCE(NULLIF(current_setting('synchronous_commit'), 'off'), 'on')", value)
+    }
+
+    /// Wraps an SQL expression so that its transaction does not wait for the disk, where the database allows that.
+    pub(crate) fn without_flush(self, value: &str) -> String {
+        self.with_commit_mode("'off'", value)
+    }
+
+    fn with_commit_mode(self, mode: &str, value: &str) -> String {
+        match self {
+            Self::Postgres => {
+                format!("CASE WHEN set_config('synchronous_commit', {mode}, true) <> '' THEN {value} END")
+            }
+            Self::MySql | Self::Sqlite => value.to_owned(),
+        }
+    }
+
     /// Returns a condition that `column` is in the [list](Self::list) bound to `placeholder`.
     ///
     /// MySQL evaluates this for every row, and a write locks each row it examines. Join [`mysql::uuid_table`] instead

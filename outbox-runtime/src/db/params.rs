@@ -27,12 +27,21 @@ pub(crate) struct Insert {
     table: &'static str,
     columns: Vec<&'static str>,
     row: Vec<String>,
+    /// The rows before the current one, each followed by a comma.
+    earlier_rows: String,
     params: Params,
 }
 
 impl Insert {
     pub(crate) fn new(dialect: Dialect, table: &'static str) -> Self {
-        Self { dialect, table, columns: Vec::new(), row: Vec::new(), params: Params::default() }
+        Self {
+            dialect,
+            table,
+            columns: Vec::new(),
+            row: Vec::new(),
+            earlier_rows: String::new(),
+            params: Params::default(),
+        }
     }
 
     pub(crate) fn value(self, column: &'static str, value: impl Into<Value>) -> Self {
@@ -57,8 +66,17 @@ impl Insert {
         self
     }
 
-    pub(crate) fn build(self, on_conflict: &str) -> Statement {
-        self.source(|row, _| format!("VALUES ({row}) {on_conflict}"))
+    /// Begins another row for [`build`](Self::build), unless the current one is empty. All need the same columns.
+    pub(crate) fn next_row(mut self) -> Self {
+        if !self.row.is_empty() {
+            self.earlier_rows.extend(["(", &self.row.join(", "), "), "]);
+        }
+        Self { columns: Vec::new(), row: Vec::new(), ..self }
+    }
+
+    pub(crate) fn build(mut self, on_conflict: &str) -> Statement {
+        let earlier = std::mem::take(&mut self.earlier_rows);
+        self.source(|row, _| format!("VALUES {earlier}({row}) {on_conflict}"))
     }
 
     /// Overwrites the other columns if a row with the same `key` exists.

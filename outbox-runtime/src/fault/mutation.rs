@@ -35,6 +35,18 @@ pub enum Mutation {
     CatchUpDropsEvents,
     /// Keeps a projection's inbox and positions in a rebuild.
     ResetKeepsProgress,
+    /// Moves a cursor past the events that the consumer is still processing.
+    CursorIgnoresDelivered,
+    /// Keeps the slots of an instance that has stopped taking work.
+    LeaveKeepsShare,
+    /// Keeps the suspended jobs of an instance that has stopped taking work.
+    LeaveKeepsWaits,
+    /// Continues with the previous term's buffer when an instance takes work again.
+    JoinKeepsTerm,
+    /// Processes queued events however long ago they were read.
+    NoBufferExpiry,
+    /// Keeps working while every job hangs.
+    NoStall,
 }
 
 #[cfg(test)]

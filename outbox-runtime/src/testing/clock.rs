@@ -36,8 +36,8 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 13] = [
 ///
 /// These depend on the database clock, which a test cannot set, so this moves the stored timestamps into the past
 /// instead. Leases are unchanged because their owners are still running. Relays in this process check their holds
-/// immediately, and consumers poll within a second. Do not call this during a catch-up or a replay, whose position in
-/// the log does not move.
+/// immediately, and consumers poll within two seconds. Do not call this during a catch-up or a replay, whose position
+/// in the log does not move.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));

@@ -8,6 +8,8 @@ mod destination;
 mod error;
 mod factory;
 mod publisher;
+#[cfg(feature = "_database")]
+pub(crate) mod share;
 mod source;
 mod timeout;
 
@@ -16,10 +18,10 @@ pub use destination::Destination;
 pub use error::{PublishError, SourceError};
 pub use factory::Transport;
 pub use publisher::{BoxPublisher, Publisher};
+#[cfg(feature = "_database")]
+pub(crate) use source::{AckFuture, Acknowledger, Subscription};
 pub use source::{ConsumerInfo, Incoming, Lag, LagFuture, Source, StartFrom};
 pub(crate) use timeout::publish_with_timeout;
 
 #[cfg(feature = "_database")]
 pub use crate::bus::{DatabaseBus, DatabaseSource};
-#[cfg(feature = "_database")]
-pub(crate) use source::{AckFuture, Acknowledger, Subscription};

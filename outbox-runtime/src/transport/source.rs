@@ -94,7 +94,7 @@ pub trait Source: Send {
     ///
     /// A consumer calls this when it stops, and waits a few seconds at most. A projection also calls it to stand by,
     /// and may then [`connect`](Self::connect) again. A source that keeps its share delays those events until then.
-    /// An instance that cannot take work disconnects too, and may acknowledge its earlier deliveries afterwards.
+    /// A stopping or stalled instance does not wait for its running handlers, and acknowledges their events afterwards.
     /// The default does nothing, so a wrapper must forward the call.
     fn disconnect(&mut self) -> impl Future<Output = ()> + Send {
         std::future::ready(())
@@ -164,6 +164,9 @@ pub struct ConsumerInfo {
     /// Whether this is the consumer's only active instance, which needs every event.
     #[cfg(feature = "_database")]
     pub(crate) is_exclusive: bool,
+    /// `None` if the source is read without a consumer.
+    #[cfg(feature = "_database")]
+    pub(crate) share: Option<Arc<super::share::Share>>,
     /// Cancelled once all sources of the consumer's service have connected.
     #[cfg(feature = "_database")]
     pub(crate) peers_connected: Option<tokio_util::sync::CancellationToken>,
@@ -175,8 +178,7 @@ pub struct ConsumerInfo {
 pub(crate) struct Subscription {
     pub(crate) log: sea_orm::DatabaseConnection,
     pub(crate) id: i64,
-    /// When the oldest event that was published before the call was recorded.
-    pub(crate) oldest_published: Option<DateTime<Utc>>,
+
     /// Whether the call has created the subscription, and no event can have been published before.
     pub(crate) is_complete: bool,
     /// After a return from a broker, the time before which the consumer had read everything.
@@ -226,8 +228,16 @@ impl ConsumerInfo {
             #[cfg(feature = "_database")]
             is_exclusive: false,
             #[cfg(feature = "_database")]
+            share: None,
+            #[cfg(feature = "_database")]
             peers_connected: None,
         }
+    }
+
+    /// Returns the current term of the consumer's share. A source without a consumer has one endless term.
+    #[cfg(feature = "_database")]
+    pub(crate) fn term(&self, now: tokio::time::Instant) -> Option<u64> {
+        self.share.as_ref().map_or(Some(0), |share| share.term(now))
     }
 }
 

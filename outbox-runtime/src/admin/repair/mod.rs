@@ -6,7 +6,7 @@
 //! - [`Target::Outbox`]: a relay picks up the repair immediately if it runs in the same process, and otherwise within
 //!   three seconds. The log keeps the original. If an attempt is in flight during the repair, the broker may receive
 //!   the original followed by the repaired event.
-//! - [`Target::Consumer`]: the consumer picks up the repair within a second. Other consumers are not affected.
+//! - [`Target::Consumer`]: the consumer picks up the repair within two seconds. Other consumers are not affected.
 //!   `consumer_repairs` keeps the original. A rebuild of a projection does not repeat the repair.
 //!
 //! ```

@@ -15,10 +15,12 @@ use uuid::Uuid;
 use super::error::{CallError, EffectError};
 use crate::{
     consumer::{
-        error::HandlerError,
-        instance::Instance,
-        retry::{rejection_backoff, try_with_retry},
-        types::{AttemptError, key_of},
+        api::error::HandlerError,
+        delivery::{
+            retry::{rejection_backoff, try_with_retry},
+            types::{AttemptError, key_of},
+        },
+        instance::shared::Instance,
     },
     db::{StoreError, is_invalid_data},
     event::{ERASED_TEXT, Envelope},
@@ -29,16 +31,18 @@ use crate::{
 /// How many times the database may reject a response before the success is recorded without it.
 const MAX_RESPONSE_REJECTIONS: u32 = 10;
 
-/// How long a call that allows overlap waits for a started one. Every instance retries the same parked events, but a
-/// crashed instance should not delay them for a whole timeout.
-const OVERLAP_DELAY: Duration = Duration::from_secs(3);
-const OVERLAP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a step checks on another instance's call while other steps of its event are running.
+const CALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Whether a call may start while another instance is making it.
+/// The evidence that a step needs before it takes over an unfinished call. The call's timeout always suffices.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Overlap {
-    Allow,
-    Forbid,
+pub(super) enum Takeover {
+    /// The caller's heartbeat has expired, even if a roll call has shortened it. A wrong guess repeats no effect.
+    OnExpiry,
+    /// The caller has stopped, or has sent no heartbeat for a whole lease.
+    AfterLease,
+    /// The request of a dead process can still be in flight, and a lookup would miss it.
+    AfterTimeout,
 }
 
 pub(super) enum StepStart {
@@ -54,9 +58,16 @@ pub(super) struct Claim {
     pub(super) is_in_doubt: bool,
 }
 
-/// Pauses the handler timeout until it is dropped.
+/// Counts a step until it is dropped. A running step pauses the handler timeout.
 #[must_use]
 pub(super) struct StepGuard<'a>(&'a watch::Sender<usize>);
+
+impl<'a> StepGuard<'a> {
+    fn new(steps: &'a watch::Sender<usize>) -> Self {
+        steps.send_modify(|steps| *steps += 1);
+        Self(steps)
+    }
+}
 
 impl Drop for StepGuard<'_> {
     fn drop(&mut self) {
@@ -66,7 +77,7 @@ impl Drop for StepGuard<'_> {
 
 /// The state shared by all steps during one attempt of an event.
 #[derive(derive_more::Debug)]
-pub(in crate::consumer) struct EffectContext {
+pub(crate) struct EffectContext {
     #[debug(skip)]
     instance: Arc<Instance>,
     #[debug(skip)]
@@ -74,21 +85,31 @@ pub(in crate::consumer) struct EffectContext {
     journal: EffectJournal,
     used_names: Mutex<HashSet<String>>,
     running_steps: watch::Sender<usize>,
+    /// The number of running steps that wait for another instance's call.
+    waiting_steps: watch::Sender<usize>,
     /// The cause of the first [`EffectError::Interrupted`].
     interruption: Mutex<Option<AttemptError>>,
 }
 
 impl EffectContext {
-    pub(in crate::consumer) fn new(instance: Arc<Instance>, event: Arc<Envelope>) -> Self {
+    pub(crate) fn new(instance: Arc<Instance>, event: Arc<Envelope>) -> Self {
         let journal = instance.store.effects(event.context.event_id);
         let running_steps = watch::Sender::new(0);
-        Self { instance, event, journal, used_names: Mutex::default(), running_steps, interruption: Mutex::default() }
+        Self {
+            instance,
+            event,
+            journal,
+            used_names: Mutex::default(),
+            running_steps,
+            waiting_steps: watch::Sender::new(0),
+            interruption: Mutex::default(),
+        }
     }
 
     /// Completes when the time spent outside steps reaches the handler timeout.
     ///
     /// A step has its own timeout. Cancelling it while it records a success would repeat the call.
-    pub(in crate::consumer) async fn expired(&self) {
+    pub(crate) async fn expired(&self) {
         let mut steps = self.running_steps.subscribe();
         let mut remaining = self.instance.config.handler_timeout;
         loop {
@@ -104,11 +125,10 @@ impl EffectContext {
     }
 
     pub(super) fn step_guard(&self) -> StepGuard<'_> {
-        self.running_steps.send_modify(|steps| *steps += 1);
-        StepGuard(&self.running_steps)
+        StepGuard::new(&self.running_steps)
     }
 
-    pub(in crate::consumer) fn take_interruption(&self) -> Option<AttemptError> {
+    pub(crate) fn take_interruption(&self) -> Option<AttemptError> {
         self.interruption.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
@@ -121,20 +141,20 @@ impl EffectContext {
         &self,
         step: &str,
         timeout: Duration,
-        overlap: Overlap,
+        takeover: Takeover,
     ) -> Result<StepStart, EffectError> {
         self.reserve_name(step)?;
         let call = NewCall { id: Uuid::now_v7(), timeout };
-        let start = Box::pin(self.claim(step, call, overlap)).await?;
+        let start = Box::pin(self.claim(step, call, takeover)).await?;
         // Releasing the connection may have woken a task that only this thread can run, and the call may block it.
         tokio::task::yield_now().await;
         Ok(start)
     }
 
-    async fn claim(&self, step: &str, call: NewCall, overlap: Overlap) -> Result<StepStart, EffectError> {
+    async fn claim(&self, step: &str, call: NewCall, takeover: Takeover) -> Result<StepStart, EffectError> {
         let (db, journal) = (&self.instance.db, &self.journal);
         let NewCall { id: call_id, timeout, .. } = call;
-        let arrived_at = Instant::now();
+        let mut waiting = None;
         // Each write computes a new deadline, because an outage may outlast the timeout. It does so before the database
         // reads its clock, so that the call is cancelled before other instances see the claim expire.
         loop {
@@ -155,17 +175,20 @@ impl EffectContext {
                 let deadline = queried_at + row.busy_for;
                 return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: row.attempts > 1 }));
             }
-            if row.state == EffectState::Started && !row.busy_for.is_zero() {
-                if overlap == Overlap::Forbid {
+            if row.state == EffectState::Started
+                && !row.busy_for.is_zero()
+                && !self.may_take_over(step, row.instance_id, takeover).await?
+            {
+                waiting.get_or_insert_with(|| StepGuard::new(&self.waiting_steps));
+                // An interruption frees the job's slot, but could cancel the call of a concurrent step.
+                if *self.waiting_steps.borrow() >= *self.running_steps.borrow() {
                     return Err(self.interrupt(step, AttemptError::Contended(row.busy_for)));
                 }
-                if timeout.saturating_sub(row.busy_for).max(arrived_at.elapsed()) < OVERLAP_DELAY {
-                    // An interruption could cancel a concurrent step, for which the next attempt would wait in turn.
-                    let slept = self.instance.sleep(OVERLAP_POLL_INTERVAL).await;
-                    slept.map_err(|halt| self.interrupt(step, AttemptError::Halt(halt)))?;
-                    continue;
-                }
+                let slept = self.instance.sleep(CALL_POLL_INTERVAL).await;
+                slept.map_err(|halt| self.interrupt(step, AttemptError::Halt(halt)))?;
+                continue;
             }
+            waiting = None;
             let restart = || async move {
                 let deadline = Instant::now() + timeout;
                 Ok(journal.restart(db, step, call, row.call_id).await?.then_some(deadline))
@@ -175,6 +198,18 @@ impl EffectContext {
                 return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt }));
             }
         }
+    }
+
+    /// Returns whether the instance that has started a call can no longer finish it.
+    async fn may_take_over(&self, step: &str, caller: Uuid, takeover: Takeover) -> Result<bool, EffectError> {
+        let Instance { db, config, store, presence, .. } = &*self.instance;
+        // This instance's own call belongs to an attempt that has been cancelled.
+        if takeover == Takeover::AfterTimeout || caller == store.heartbeat.id() {
+            return Ok(takeover == Takeover::OnExpiry);
+        }
+        let Some(caller) = self.with_retry(step, || store.heartbeat.caller(db, caller)).await? else { return Ok(true) };
+        let is_silent = caller.is_expired && (takeover == Takeover::OnExpiry || caller.silence >= config.lease);
+        Ok(caller.is_stopped || (is_silent && presence.is_steady(Instant::now())))
     }
 
     /// Records a successful call and returns the response as stored.
@@ -220,7 +255,7 @@ impl EffectContext {
 
     /// Returns whether the event can be applied although a closure has returned `error`: the closure needs a response
     /// that was erased, and no call is unfinished.
-    pub(in crate::consumer) async fn ends_at_erased_response(&self, error: &HandlerError) -> bool {
+    pub(crate) async fn ends_at_erased_response(&self, error: &HandlerError) -> bool {
         let Some(step) = erased_step(error) else { return false };
         let (db, journal) = (&self.instance.db, &self.journal);
         let is_complete = self.with_retry(step, || journal.is_complete(db)).await.unwrap_or(false);

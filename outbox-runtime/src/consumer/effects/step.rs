@@ -8,7 +8,7 @@ use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
-    context::{Claim, EffectContext, Overlap, StepStart},
+    context::{Claim, EffectContext, StepStart, Takeover},
     error::{CallError, EffectError},
 };
 use crate::{
@@ -64,7 +64,7 @@ pub struct Effects {
 }
 
 impl Effects {
-    pub(in crate::consumer) fn new(context: Arc<EffectContext>) -> Self {
+    pub(crate) fn new(context: Arc<EffectContext>) -> Self {
         Self { context, timeout: DEFAULT_TIMEOUT }
     }
 
@@ -87,7 +87,8 @@ impl Effects {
     /// The service must return the original response for a repeated key. It must retain keys through all retries,
     /// including the time that an event may spend in quarantine.
     ///
-    /// If another instance is making the call, this waits until that call ends or is three seconds old.
+    /// If another instance is making the call, the event waits until that call ends or times out, or until the
+    /// instance's heartbeat [expires](crate::consumer::ConsumerBuilder::lease).
     ///
     /// # Errors
     ///
@@ -98,7 +99,7 @@ impl Effects {
         C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
     {
         let _step = self.context.step_guard();
-        match self.context.start(step, self.timeout, Overlap::Allow).await? {
+        match self.context.start(step, self.timeout, Takeover::OnExpiry).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
             StepStart::Claimed(claim) => self.execute(step, &claim, call(self.key(step))).await,
         }
@@ -109,7 +110,8 @@ impl Effects {
     /// If an earlier call has an unknown outcome, `status` runs first. It must return that call's response, `None` if
     /// the service never received it, or an error if the outcome is still unknown. Only `None` repeats the call.
     ///
-    /// If another instance is making the call, the event waits until that call ends or times out.
+    /// If another instance is making the call, the event waits until that call ends or times out. It does so even if
+    /// that instance has died, because `status` could miss a request that is still in flight.
     ///
     /// ```
     /// use outbox_runtime::consumer::effects::{CallError, EffectError, Effects};
@@ -131,7 +133,7 @@ impl Effects {
         C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
     {
         let _step = self.context.step_guard();
-        let claim = match self.context.start(step, self.timeout, Overlap::Forbid).await? {
+        let claim = match self.context.start(step, self.timeout, Takeover::AfterTimeout).await? {
             StepStart::AlreadySucceeded(stored) => return decode_response(step, &stored),
             StepStart::Claimed(claim) => claim,
         };
@@ -153,7 +155,8 @@ impl Effects {
     /// The call is repeated unless its success was recorded. A crash, a timeout, a lost connection or a shutdown during
     /// a database outage can prevent that.
     ///
-    /// If another instance is making the call, the event waits until that call ends or times out.
+    /// If another instance is making the call, the event waits until that call ends or times out, or until the
+    /// instance has stopped or has sent no heartbeat for a whole [lease](crate::consumer::ConsumerBuilder::lease).
     ///
     /// # Errors
     ///
@@ -164,7 +167,7 @@ impl Effects {
         C: AsyncFnOnce() -> Result<T, CallError>,
     {
         let _step = self.context.step_guard();
-        match self.context.start(step, self.timeout, Overlap::Forbid).await? {
+        match self.context.start(step, self.timeout, Takeover::AfterLease).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
             StepStart::Claimed(claim) => self.execute(step, &claim, call()).await,
         }
@@ -202,10 +205,7 @@ fn encode_response(response: &impl Serialize) -> StoredResponse {
     Ok(json)
 }
 
-pub(in crate::consumer) fn decode_response<T: DeserializeOwned>(
-    step: &str,
-    stored: &StoredResponse,
-) -> Result<T, EffectError> {
+pub(crate) fn decode_response<T: DeserializeOwned>(step: &str, stored: &StoredResponse) -> Result<T, EffectError> {
     match stored {
         Ok(json) => {
             serde_json::from_str(json).map_err(|source| EffectError::InvalidResponse { step: step.to_owned(), source })

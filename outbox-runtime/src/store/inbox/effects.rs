@@ -36,6 +36,8 @@ pub(crate) struct EffectRow {
     pub(crate) state: EffectState,
     /// Identifies the latest call.
     pub(crate) call_id: Uuid,
+    /// The instance that has started the latest call.
+    pub(crate) instance_id: Uuid,
     pub(crate) attempts: i32,
     /// The time until the latest call times out, or zero if it has.
     pub(crate) busy_for: Duration,
@@ -57,11 +59,12 @@ pub(crate) struct NewCall {
 pub(crate) struct EffectJournal {
     scope: ConsumerScope,
     event_id: Uuid,
+    instance_id: Uuid,
 }
 
 impl EffectJournal {
-    pub(super) fn new(scope: ConsumerScope, event_id: Uuid) -> Self {
-        Self { scope, event_id }
+    pub(super) fn new(scope: ConsumerScope, event_id: Uuid, instance_id: Uuid) -> Self {
+        Self { scope, event_id, instance_id }
     }
 
     /// Records that a step's first call is about to be made. Returns `false` if the step was started before.
@@ -75,7 +78,8 @@ impl EffectJournal {
         let row = self.scope.event_row("consumer_effects", self.event_id);
         let insert = row
             .value("step", step)
-            .expr("state", "'started'")
+            .expr("state", &self.scope.dialect().durably("'started'"))
+            .value("instance_id", self.scope.dialect().uuid(self.instance_id))
             .value("call_id", self.scope.dialect().uuid(call.id))
             .after("busy_until", Some(call.timeout))
             .value("aggregate_key", aggregate_key_of(event))
@@ -95,13 +99,19 @@ impl EffectJournal {
     ) -> Result<bool, StoreError> {
         let dialect = self.scope.dialect();
         let until = dialect.after("$5");
+        let state = dialect.durably("'started'");
         let sql = format!(
             "UPDATE consumer_effects
-             SET state = 'started', attempt_count = attempt_count + 1, call_id = $4, busy_until = {until},
-               last_error = NULLIF(last_error, '{ERASED_TEXT}')
+             SET state = {state}, attempt_count = attempt_count + 1, call_id = $4, instance_id = $7,
+               busy_until = {until}, last_error = NULLIF(last_error, '{ERASED_TEXT}')
              WHERE {MATCH_STEP} AND call_id = $6 AND state <> 'succeeded'"
         );
-        let values = [dialect.uuid(call.id), millis(call.timeout).into(), dialect.uuid(previous_call_id)];
+        let values = [
+            dialect.uuid(call.id),
+            millis(call.timeout).into(),
+            dialect.uuid(previous_call_id),
+            dialect.uuid(self.instance_id),
+        ];
         Ok(autocommit::execute(db, &self.step_statement(sql, step, values)).await? == 1)
     }
 
@@ -114,8 +124,9 @@ impl EffectJournal {
         response: &StoredResponse,
     ) -> Result<(), StoreError> {
         let now = self.scope.dialect().now();
+        let state = self.scope.dialect().durably("'succeeded'");
         let sql = format!(
-            "UPDATE consumer_effects SET state = 'succeeded', ended_at = {now},
+            "UPDATE consumer_effects SET state = {state}, ended_at = {now},
                response = CASE WHEN last_error = '{ERASED_TEXT}' THEN NULL ELSE $4 END,
                last_error = CASE WHEN last_error = '{ERASED_TEXT}' THEN last_error ELSE $5 END
              WHERE {MATCH_STEP} AND state <> 'succeeded'"
@@ -150,7 +161,7 @@ impl EffectJournal {
         let dialect = self.scope.dialect();
         let remaining = dialect.millis_until("busy_until");
         let sql = format!(
-            "SELECT state, call_id, attempt_count, response, last_error, {remaining} AS busy_for
+            "SELECT state, call_id, instance_id, attempt_count, response, last_error, {remaining} AS busy_for
              FROM consumer_effects WHERE {MATCH_STEP}"
         );
         let Some(row) = autocommit::query_one(db, &self.step_statement(sql, step, [])).await? else { return Ok(None) };
@@ -158,6 +169,7 @@ impl EffectJournal {
         Ok(Some(EffectRow {
             state: state.parse().map_err(|_| StoreError::Corrupt { table: "consumer_effects", found: state })?,
             call_id: row.get("call_id")?,
+            instance_id: row.get::<Option<Uuid>>("instance_id")?.unwrap_or_default(),
             attempts: row.get("attempt_count")?,
             busy_for: row.get("busy_for")?,
             response: decode_response(&row)?,

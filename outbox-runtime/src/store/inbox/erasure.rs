@@ -237,6 +237,15 @@ impl Erasures {
         Ok(Some(copy))
     }
 
+    /// Returns whether a later event of the same aggregate is a known erasure.
+    pub(crate) async fn follows(&self, tx: &Tx, event: &Envelope) -> Result<bool, DbErr> {
+        let sql = format!(
+            "SELECT 1 FROM consumer_repairs WHERE {} AND aggregate_sequence > $3 AND kind = 'erase' LIMIT 1",
+            self.of_aggregate()
+        );
+        Ok(tx.query_one_raw(self.aggregate_statement(sql, event, [])).await?.is_some())
+    }
+
     /// Returns whether `event` is erased, or lies between an omitted event and a marker. Such an event may need a row
     /// that the omitted one would have inserted, and must not block the marker.
     pub(crate) async fn is_omittable(&self, db: &impl ConnectionTrait, event: &Envelope) -> Result<bool, DbErr> {

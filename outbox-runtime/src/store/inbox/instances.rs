@@ -3,17 +3,20 @@
 use std::{env, sync::LazyLock, time::Duration};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ColIdx, DatabaseConnection, QueryResult, TryGetError, Value};
+use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, TryGetError, Value};
 use uuid::Uuid;
 
 use super::scope::ConsumerScope;
-use crate::db::{Column, FromRow, Insert, StoreError, autocommit, dialect::millis};
+use crate::db::{Column, FromRow, Insert, Row as _, StoreError, autocommit, dialect::millis};
 
-/// An instance counts as stopped once its heartbeat is this old.
+const KEY: &str = "consumer_name, instance_id";
+/// Reports show an instance as stopped once its heartbeat is this old.
 pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a new instance has for its first heartbeat after registering, which is due after a second.
-pub(crate) const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest time between two heartbeats.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the other instances have for their next heartbeat after an instance has started.
+pub(crate) const ROLL_CALL: Duration = Duration::from_secs(3);
 
 /// The first half of this process's instance IDs. An instance that was dropped here has not crashed the process.
 static PROCESS: LazyLock<u64> = LazyLock::new(|| Uuid::now_v7().as_u64_pair().1);
@@ -44,6 +47,8 @@ pub enum ConsumerState {
     /// It is reading earlier events from its logs.
     #[strum(serialize = "catching up")]
     CatchingUp,
+    /// It is a call of [`rebuild`](crate::consumer::ConsumerBuilder::rebuild) that is reading the logs.
+    Rebuilding,
     /// Its broker has reported unread events for five minutes, during which it has made no progress.
     Stalled,
     /// It needs a start, a table or events that its logs lack, or its projection has stopped at an event. See
@@ -72,6 +77,9 @@ impl Column for ConsumerState {
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) state: ConsumerState,
+    /// How long other instances wait for the next heartbeat.
+    pub(crate) ttl: Duration,
+    pub(crate) is_withdrawn: bool,
     pub(crate) problem: Option<String>,
     pub(crate) last_error: Option<String>,
     pub(crate) lag: Option<u64>,
@@ -100,30 +108,36 @@ pub(crate) async fn drained_at(db: &DatabaseConnection, consumer: &str) -> Resul
 }
 
 /// An instance in another process that has not recorded a shutdown.
-#[derive(Debug, FromRow)]
+#[derive(Debug, Default, FromRow)]
 pub(crate) struct Peer {
     pub(crate) instance_id: Uuid,
     /// The time since its last heartbeat.
     pub(crate) silence: Duration,
     /// Its age at that heartbeat.
     pub(crate) lifetime: Duration,
+    /// Whether its heartbeat has expired.
+    pub(crate) has_crashed: bool,
     pub(crate) isolated_event: Option<Uuid>,
+    #[row(try_with = running_events)]
+    pub(crate) running_events: Vec<Uuid>,
 }
 
-impl Peer {
-    /// Returns whether its heartbeat is overdue. A young instance sends them more often.
-    pub(crate) fn has_crashed(&self) -> bool {
-        self.silence >= HEARTBEAT_TIMEOUT.min(FIRST_HEARTBEAT_TIMEOUT + 3 * self.lifetime)
-    }
+fn running_events(row: &QueryResult) -> Result<Vec<Uuid>, DbErr> {
+    let list: Option<String> = row.get("running_events")?;
+    Ok(list.unwrap_or_default().split(' ').filter_map(|id| id.parse().ok()).collect())
+}
 
-    /// Returns whether it has registered, and its first heartbeat is still expected.
-    pub(crate) fn is_starting(&self) -> bool {
-        self.lifetime < Duration::from_millis(500) && !self.has_crashed()
-    }
+/// The heartbeat of the instance that has started a call.
+#[derive(Clone, Copy, Debug, FromRow)]
+pub(crate) struct Caller {
+    pub(crate) is_stopped: bool,
+    pub(crate) is_expired: bool,
+    /// The time since its last heartbeat.
+    pub(crate) silence: Duration,
 }
 
 /// The row of one instance.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct InstanceRow {
     scope: ConsumerScope,
     id: Uuid,
@@ -134,22 +148,32 @@ impl InstanceRow {
         Self { scope, id: Uuid::from_u64_pair(*PROCESS, Uuid::now_v7().as_u64_pair().1) }
     }
 
-    pub(super) fn id(&self) -> Uuid {
+    pub(crate) fn id(&self) -> Uuid {
         self.id
     }
 
     /// Creates or updates the row.
     pub(crate) async fn write(&self, db: &DatabaseConnection, report: &Report) -> Result<(), StoreError> {
-        const UPDATED: [&str; 8] =
-            ["state", "problem", "last_error", "lag_events", "progress_at", "error_at", "loss_at", "drained_at"];
+        const UPDATED: [&str; 11] = [
+            "state",
+            "heartbeat_at",
+            "expires_at",
+            "is_withdrawn",
+            "problem",
+            "last_error",
+            "lag_events",
+            "progress_at",
+            "error_at",
+            "loss_at",
+            "drained_at",
+        ];
 
         let dialect = self.scope.dialect();
-        let (now, upsert) = (dialect.now(), dialect.upsert("consumer_name, instance_id", &UPDATED));
+
         let drained_at = dialect.timestamp(report.drained_at.unwrap_or_default());
-        let insert = Insert::new(dialect, "consumer_instances")
-            .value("consumer_name", self.scope.consumer())
-            .value("instance_id", dialect.uuid(self.id))
-            .value("state", report.state.to_string())
+        let insert = self
+            .row(report.state, report.ttl)
+            .sql("is_withdrawn", |params| dialect.without_flush(&params.bind(report.is_withdrawn)))
             .value("problem", report.problem.clone())
             .value("last_error", report.last_error.clone())
             .value("lag_events", report.lag.map(|lag| i64::try_from(lag).unwrap_or(i64::MAX)))
@@ -157,11 +181,80 @@ impl InstanceRow {
             .sql("error_at", |params| dialect.ago(&params.bind(report.error_age.map(millis))))
             .sql("loss_at", |params| dialect.ago(&params.bind(report.loss_age.map(millis))))
             .value("drained_at", if report.drained_at.is_some() { drained_at } else { drained_at.as_null() })
+            .build(&dialect.upsert(KEY, &UPDATED));
+        // Unlike `execute`, this retries after a lost connection.
+        autocommit::query_one(db, &insert).await.map(drop)
+    }
+
+    /// Extends the heartbeat. Creates the row in `state` if it does not exist.
+    pub(super) async fn renew(
+        &self,
+        tx: &impl ConnectionTrait,
+        state: ConsumerState,
+        ttl: Duration,
+    ) -> Result<(), DbErr> {
+        let upsert = self.scope.dialect().upsert(KEY, &["heartbeat_at", "expires_at", "is_withdrawn"]);
+        tx.execute_raw(self.row(state, ttl).value("is_withdrawn", false).build(&upsert)).await.map(drop)
+    }
+
+    fn row(&self, state: ConsumerState, ttl: Duration) -> Insert {
+        let dialect = self.scope.dialect();
+        Insert::new(dialect, "consumer_instances")
+            .value("consumer_name", self.scope.consumer())
+            .value("instance_id", dialect.uuid(self.id))
+            .value("state", state.to_string())
             .value("instance_label", LABEL.clone())
-            .expr("heartbeat_at", now)
-            .expr("started_at", now)
-            .build(&format!("{upsert}, heartbeat_at = {now}"));
-        autocommit::execute(db, &insert).await.map(drop)
+            .expr("heartbeat_at", dialect.now())
+            .expr("started_at", dialect.now())
+            .after("expires_at", Some(ttl))
+    }
+
+    /// Makes the heartbeats of other instances expire after [`ROLL_CALL`], unless they are renewed. A process that was
+    /// killed and restarted would otherwise wait for the whole lease of its predecessor.
+    ///
+    /// A rebuild is exempt, because its successor may have the handler that it is meant to correct.
+    pub(crate) async fn call_roll(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        let dialect = self.scope.dialect();
+        let deadline = dialect.after("$3");
+        let sql = format!(
+            "UPDATE consumer_instances SET expires_at = {deadline}
+             WHERE consumer_name = $1 AND instance_id <> $2 AND state <> 'rebuilding' AND expires_at > {deadline}"
+        );
+        autocommit::execute(db, &self.scope.statement(sql, [dialect.uuid(self.id), millis(ROLL_CALL).into()]))
+            .await
+            .map(drop)
+    }
+
+    /// Returns the heartbeat of another instance, or `None` if its row has been deleted.
+    pub(crate) async fn caller(&self, db: &DatabaseConnection, id: Uuid) -> Result<Option<Caller>, StoreError> {
+        let dialect = self.scope.dialect();
+        let sql = format!(
+            "SELECT state = 'stopped' AS is_stopped, {} AS is_expired, -{} AS silence
+             FROM consumer_instances WHERE consumer_name = $1 AND instance_id = $2",
+            self.expiry_condition(),
+            dialect.millis_until("heartbeat_at")
+        );
+        autocommit::fetch_optional(db, &self.scope.statement(sql, [dialect.uuid(id)])).await
+    }
+
+    fn expiry_condition(&self) -> String {
+        format!("(expires_at > {}) IS NOT TRUE", self.scope.dialect().now())
+    }
+
+    /// Stores [`Peer::running_events`].
+    pub(crate) async fn set_running(&self, db: &DatabaseConnection, events: &[Uuid]) -> Result<(), StoreError> {
+        let dialect = self.scope.dialect();
+        let sql = format!(
+            "UPDATE consumer_instances SET running_events = {} WHERE consumer_name = $1 AND instance_id = $2",
+            dialect.without_flush("$3")
+        );
+        let list = events.iter().map(Uuid::to_string).collect::<Vec<_>>().join(" ");
+        autocommit::execute(db, &self.scope.statement(sql, [dialect.uuid(self.id), list.into()])).await.map(drop)
+    }
+
+    pub(crate) async fn delete(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        let sql = "DELETE FROM consumer_instances WHERE consumer_name = $1 AND instance_id = $2";
+        autocommit::execute(db, &self.scope.statement(sql, [self.scope.dialect().uuid(self.id)])).await.map(drop)
     }
 
     /// Returns the peers with a heartbeat within [`INCIDENT_RETENTION`].
@@ -169,8 +262,10 @@ impl InstanceRow {
         let dialect = self.scope.dialect();
         let (heartbeat, started) = (dialect.millis_until("heartbeat_at"), dialect.millis_until("started_at"));
         let sql = format!(
-            "SELECT instance_id, isolated_event, -{heartbeat} AS silence, {heartbeat} - {started} AS lifetime
-             FROM consumer_instances WHERE consumer_name = $1 AND state <> 'stopped'"
+            "SELECT instance_id, isolated_event, -{heartbeat} AS silence, {heartbeat} - {started} AS lifetime,
+               running_events, {} AS has_crashed
+             FROM consumer_instances WHERE consumer_name = $1 AND state <> 'stopped'",
+            self.expiry_condition()
         );
         let mut peers: Vec<Peer> = autocommit::fetch_all(db, &self.scope.statement(sql, [])).await?;
         peers.retain(|peer| peer.silence < INCIDENT_RETENTION && peer.instance_id.as_u64_pair().0 != *PROCESS);

@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::{
     erasure::Erasures,
+    instances::InstanceRow,
     parked::{ParkReason, ParkState, ParkedEvents, RetryOrder},
     positions::Positions,
     processed::ProcessedEvents,
@@ -78,7 +79,7 @@ pub(crate) async fn enqueue(
 async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope, late: bool) -> Result<bool, DbErr> {
     scope.set_timeouts(tx).await?;
     if record.is_projection
-        && Registry::new(scope.clone())
+        && Registry::new(scope.clone(), InstanceRow::new(scope.clone()))
             .share_generation(tx)
             .await?
             .is_none_or(|fence| fence.generation != record.generation)
@@ -91,7 +92,7 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     let is_owed = match tx.query_one_raw(scope.event_statement(sql, context.event_id, [])).await? {
         Some(row) => late && row.get::<Option<String>>("missed_type")?.is_some(),
         None if late || (is_passed && record.policy.is_unordered) => {
-            !ProcessedEvents::new(scope.clone()).has_expired_since(tx, context.occurred_at).await?
+            !Positions::new(scope.clone()).evidence(tx, &key, context).await?.may_have_expired
         }
         None => !is_passed,
     };

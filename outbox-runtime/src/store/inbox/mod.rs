@@ -37,8 +37,8 @@ use self::{
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
-    positions::FastPath,
-    scope::{after_name, parse_key},
+    positions::{Evidence, FastPath},
+    scope::{after_name, aggregate_key_of, parse_key},
 };
 use crate::db::StoreError;
 
@@ -64,17 +64,18 @@ impl Inbox {
         consumer: &str,
         order: RetryOrder,
         handler_timeout: Duration,
+        release: i64,
     ) -> Result<Self, StoreError> {
         let scope = ConsumerScope::new(db, consumer)?.with_handler_timeout(handler_timeout);
         let heartbeat = InstanceRow::new(scope.clone());
         Ok(Self {
             positions: Positions::new(scope.clone()),
             processed: ProcessedEvents::new(scope.clone()),
-            parked: ParkedEvents::new(scope.clone(), order),
+            parked: ParkedEvents::new(scope.clone(), order).for_release(release),
             erasures: Erasures::new(scope.clone()),
             attempts: Attempts::new(scope.clone(), heartbeat.id()),
             batches: Batches::new(scope.clone()),
-            registry: Registry::new(scope.clone()),
+            registry: Registry::new(scope.clone(), heartbeat.clone()),
             repeats: Repeats::new(scope.clone()),
             tables: Tables::new(scope.clone()),
             heartbeat,
@@ -89,6 +90,6 @@ impl Inbox {
 
     /// Returns the journal of the external calls made for an event.
     pub(crate) fn effects(&self, event_id: Uuid) -> EffectJournal {
-        EffectJournal::new(self.scope.clone(), event_id)
+        EffectJournal::new(self.scope.clone(), event_id, self.heartbeat.id())
     }
 }

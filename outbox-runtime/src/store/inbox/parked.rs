@@ -1,6 +1,6 @@
 //! Events that a consumer has acknowledged but cannot apply yet (`consumer_parked`).
 
-use std::time::Duration;
+use std::{collections::HashSet, time::Duration};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
@@ -117,11 +117,28 @@ pub(crate) enum RetryOrder {
 pub(crate) struct ParkedEvents {
     scope: ConsumerScope,
     order: RetryOrder,
+    /// Identifies the event types and versions that this instance can apply.
+    release: Option<i64>,
 }
 
 impl ParkedEvents {
     pub(super) fn new(scope: ConsumerScope, order: RetryOrder) -> Self {
-        Self { scope, order }
+        Self { scope, order, release: None }
+    }
+
+    pub(super) fn for_release(self, release: i64) -> Self {
+        Self { release: Some(release), ..self }
+    }
+
+    /// Returns the condition that another release has declined an event, so that this one need not wait for its retry.
+    fn declined_by_another(&self) -> String {
+        // Unlike `<>`, two ranges can use the index.
+        self.release.map_or_else(|| "1 = 0".to_owned(), |own| format!("(declined_by < {own} OR declined_by > {own})"))
+    }
+
+    /// Returns this release if `state` means that it declines the event.
+    fn declining(&self, state: &ParkState) -> Option<i64> {
+        self.release.filter(|_| state.reason == ParkReason::NewerVersion)
     }
 
     /// Parks an event with its whole envelope, so that the delivery can be acknowledged. Returns `false` and changes
@@ -134,20 +151,65 @@ impl ParkedEvents {
         event: &Envelope,
         state: &ParkState,
     ) -> Result<bool, DbErr> {
+        let row = Self::with_event(self.row(event.context.event_id, state), event)?
+            .value("declined_by", self.declining(state));
+        Ok(tx.execute_raw(row.unless_present(&["consumer_name", "event_id"])).await?.rows_affected() == 1)
+    }
+
+    /// Parks new events behind the head of their aggregate.
+    pub(crate) async fn insert_blocked(
+        &self,
+        tx: &impl ConnectionTrait,
+        mut events: &[&Envelope],
+    ) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        // Each number of rows is another prepared statement, so only a few are used.
+        for size in [64, 8, 1] {
+            while let Some((chunk, rest)) = events.split_at_checked(size) {
+                let mut insert = Insert::new(dialect, "consumer_parked");
+                for event in chunk {
+                    let row = insert
+                        .next_row()
+                        .value("consumer_name", self.scope.consumer())
+                        .value("event_id", dialect.uuid(event.context.event_id))
+                        .expr("reason", "'behind_parked'")
+                        .expr("attempt_count", "0");
+                    insert = Self::with_event(row, event)?;
+                }
+                tx.execute_raw(insert.build("")).await?;
+                events = rest;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the IDs among `ids` of the events that are parked or processed.
+    pub(crate) async fn find_known(&self, tx: &impl ConnectionTrait, ids: &[Uuid]) -> Result<HashSet<Uuid>, DbErr> {
+        let dialect = self.scope.dialect();
+        let [parked, processed] = ["consumer_parked", "consumer_processed"].map(|table| {
+            format!("(SELECT 1 FROM {table} t WHERE t.consumer_name = $1 AND t.event_id = j.event_id) = 1")
+        });
+        let sql = format!("SELECT j.event_id FROM {} j WHERE {parked} OR {processed}", dialect.uuid_table("$2"));
+        Ok(tx
+            .query_all_raw(self.scope.statement(sql, [dialect.uuids(ids)]))
+            .await?
+            .decode::<Uuid>()?
+            .into_iter()
+            .collect())
+    }
+
+    fn with_event(row: Insert, event: &Envelope) -> Result<Insert, DbErr> {
         let context = &event.context;
         // No saga reads a type that the column cannot store.
         let is_storable = event.event_type.len() <= MAX_EVENT_TYPE && !event.event_type.contains('\0');
-        let insert = self
-            .row(context.event_id, state)
+        Ok(row
             .value("aggregate_type", &context.aggregate_type)
             .value("aggregate_id", &context.aggregate_id)
             .value("aggregate_sequence", context.aggregate_sequence)
             .value("envelope", envelope::encode(event)?)
             .value("ordering_key", context.ordering_key().to_string())
             .value("event_type", is_storable.then(|| event.event_type.clone()))
-            .value("reply_to", reply_to(&context.headers).map(|id| id.to_string()))
-            .unless_present(&["consumer_name", "event_id"]);
-        Ok(tx.execute_raw(insert).await?.rows_affected() == 1)
+            .value("reply_to", reply_to(&context.headers).map(|id| id.to_string())))
     }
 
     pub(crate) async fn update(
@@ -156,7 +218,11 @@ impl ParkedEvents {
         event_id: Uuid,
         state: &ParkState,
     ) -> Result<(), DbErr> {
-        let row = self.row(event_id, state).expr("changed_at", self.scope.dialect().now());
+        // If a second release declines the event, both wait for its retry instead of passing it back and forth.
+        let unless_second = |own| format!("CASE WHEN declined_by <> {own} THEN NULL ELSE {own} END");
+        let declined_by = self.declining(state).map_or_else(|| "NULL".to_owned(), unless_second);
+        let row =
+            self.row(event_id, state).expr("changed_at", self.scope.dialect().now()).expr("declined_by", &declined_by);
         tx.execute_raw(row.into_update(&["consumer_name", "event_id"])).await.map(drop)
     }
 
@@ -207,11 +273,12 @@ impl ParkedEvents {
         key: &str,
     ) -> Result<Option<ParkedEntry>, StoreError> {
         let now = self.scope.dialect().now();
-        self.first(tx, key, "envelope", &format!("AND retry_at <= {now} ORDER BY retry_at")).await
+        let declined = self.declined_by_another();
+        self.first(tx, key, "envelope", &format!("AND (retry_at <= {now} OR {declined}) ORDER BY retry_at")).await
     }
 
     /// Like [`head`](Self::head), but does not read the envelope.
-    pub(super) async fn head_without_envelope(
+    pub(crate) async fn head_without_envelope(
         &self,
         tx: &impl ConnectionTrait,
         key: &str,
@@ -234,9 +301,10 @@ impl ParkedEvents {
 
     fn select(&self, envelope: &str, filter: &str) -> String {
         let (now, since) = (self.scope.dialect().now(), self.scope.dialect().millis_until("since"));
+        let declined = self.declined_by_another();
         format!(
             "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, {envelope}, reason, attempt_count,
-               COALESCE(retry_at <= {now}, 1 = 0) AS is_due, -{since} AS age, late
+               COALESCE(retry_at <= {now} OR {declined}, 1 = 0) AS is_due, -{since} AS age, late
              FROM consumer_parked q WHERE {filter}"
         )
     }
@@ -273,13 +341,15 @@ impl ParkedEvents {
             RetryOrder::Sequence => "ORDER BY retry_at",
             RetryOrder::DueTime | RetryOrder::Mixed => "GROUP BY ordering_key ORDER BY min(retry_at)",
         };
+        let declined = self.select_declined();
         let sql = format!(
-            "SELECT ordering_key FROM consumer_parked p
-             WHERE consumer_name = $1 AND retry_at <= {now} AND {eligible} {order} LIMIT $2"
+            "SELECT * FROM ({declined} LIMIT $2) declined UNION ALL
+             SELECT * FROM (SELECT ordering_key FROM consumer_parked p
+               WHERE consumer_name = $1 AND retry_at <= {now} AND {eligible} {order} LIMIT $2) due"
         );
         let due: Vec<String> = autocommit::fetch_all(db, &self.scope.statement(sql, [i64::from(limit).into()])).await?;
         let mut keys: Vec<String> = Vec::new();
-        if u32::try_from(due.len()) == Ok(limit) {
+        if due.len() >= limit as usize {
             let sql = format!(
                 "SELECT ordering_key FROM (SELECT ordering_key, changed_at FROM consumer_parked
                    WHERE consumer_name = $1 AND retry_at <= {now} ORDER BY retry_at DESC LIMIT 1024) latest
@@ -294,8 +364,9 @@ impl ParkedEvents {
     /// Returns the next retry and whether the consumer is paused, so that an idle consumer needs only one query.
     pub(crate) async fn schedule(&self, db: &DatabaseConnection) -> Result<RetrySchedule, StoreError> {
         let (remaining, eligible) = (self.scope.dialect().millis_until("min(retry_at)"), self.eligible_for_retry());
+        let declined = self.select_declined();
         let sql = format!(
-            "SELECT {remaining} AS wait,
+            "SELECT CASE WHEN EXISTS ({declined}) THEN 0 ELSE {remaining} END AS wait,
                (SELECT count(s.paused_at) FROM consumer_registry s WHERE s.consumer_name = $1) AS pauses
              FROM (SELECT retry_at FROM consumer_parked p
                WHERE consumer_name = $1 AND retry_at IS NOT NULL AND {eligible} ORDER BY p.retry_at LIMIT 1) earliest"
@@ -303,6 +374,14 @@ impl ParkedEvents {
         let row = autocommit::fetch_optional::<(Option<Duration>, i64)>(db, &self.scope.statement(sql, [])).await?;
         let (next_due, pauses) = row.unwrap_or_default();
         Ok(RetrySchedule { next_due, is_paused: pauses > 0 })
+    }
+
+    fn select_declined(&self) -> String {
+        format!(
+            "SELECT ordering_key FROM consumer_parked p WHERE consumer_name = $1 AND {} AND {}",
+            self.declined_by_another(),
+            self.eligible_for_retry()
+        )
     }
 
     /// Returns the condition that the parked event `p` is not blocked by a pause or the retry order.

@@ -2,11 +2,18 @@
 //!
 //! The row lock on a position serializes work on the aggregate across all instances of a consumer.
 
+use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 use uuid::Uuid;
 
 use super::scope::{ConsumerScope, parked_for};
-use crate::db::{Decode as _, Dialect, Row as _, StoreError, autocommit};
+use crate::{
+    db::{Decode as _, Dialect, Row as _, StoreError, autocommit},
+    event::EventContext,
+};
+
+const SELECT_FIRST: &str =
+    "SELECT first_sequence FROM consumer_positions WHERE consumer_name = $1 AND ordering_key = $2";
 
 /// The result of [`Positions::try_fast_path`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +24,16 @@ pub(crate) enum FastPath {
     Duplicate,
     /// Nothing was written. The caller must fall back to separate statements.
     NotTaken,
+}
+
+/// The inbox's records that concern one delivered event.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Evidence {
+    /// The first number that the consumer owes, if it has decided where to join the sequence.
+    pub(crate) first_sequence: Option<i64>,
+    pub(crate) is_processed: bool,
+    /// Whether cleanup has deleted inbox rows that were newer than the event.
+    pub(crate) may_have_expired: bool,
 }
 
 /// The positions of one consumer.
@@ -76,23 +93,57 @@ impl Positions {
         tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
     }
 
-    /// Records that the consumer has joined a [locked](Self::lock) aggregate at `sequence`.
+    /// Stores the first number that the consumer owes in a [locked](Self::lock) sequence.
     pub(crate) async fn join(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
         let sql = "UPDATE consumer_positions SET first_sequence = $3
                    WHERE consumer_name = $1 AND ordering_key = $2";
         tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
     }
 
-    /// Returns whether the consumer has [joined](Self::join) an aggregate after `sequence`.
-    pub(crate) async fn has_joined_after(
+    /// Like [`join`](Self::join), but needs no lock, and does nothing if the consumer has joined the sequence.
+    pub(crate) async fn join_once(&self, db: &DatabaseConnection, key: &str, sequence: i64) -> Result<(), StoreError> {
+        let sql = format!(
+            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence, first_sequence)
+             VALUES ($1, $2, 0, $3) {} first_sequence =
+               COALESCE(consumer_positions.first_sequence, CASE WHEN consumer_positions.last_sequence = 0 THEN $3 END)",
+            self.scope.dialect().upsert("consumer_name, ordering_key", &[])
+        );
+        autocommit::execute(db, &self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
+    }
+
+    /// Lowers a [locked](Self::lock) position. The producer reuses the later numbers, so the consumer owes all of them.
+    pub(crate) async fn reset(&self, tx: &impl ConnectionTrait, key: &str, sequence: i64) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_positions SET last_sequence = $3, first_sequence =
+                     CASE WHEN $3 = 0 THEN NULL WHEN first_sequence > $3 THEN $3 + 1 ELSE first_sequence END
+                   WHERE consumer_name = $1 AND ordering_key = $2";
+        tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
+    }
+
+    /// Returns [`Evidence::first_sequence`].
+    pub(crate) async fn first(&self, tx: &impl ConnectionTrait, key: &str) -> Result<Option<i64>, DbErr> {
+        tx.query_one_raw(self.scope.key_statement(SELECT_FIRST, key, [])).await?.map_or(Ok(None), |row| row.get(0))
+    }
+
+    /// Reads the records about an event whose position is [locked](Self::lock).
+    pub(crate) async fn evidence(
         &self,
         tx: &impl ConnectionTrait,
         key: &str,
-        sequence: i64,
-    ) -> Result<bool, DbErr> {
-        let sql = "SELECT first_sequence FROM consumer_positions
-                   WHERE consumer_name = $1 AND ordering_key = $2 AND first_sequence > $3";
-        Ok(tx.query_one_raw(self.scope.key_statement(sql, key, [sequence.into()])).await?.is_some())
+        event: &EventContext,
+    ) -> Result<Evidence, DbErr> {
+        let dialect = self.scope.dialect();
+        let sql = format!(
+            "SELECT ({SELECT_FIRST}) AS first_sequence,
+               EXISTS (SELECT 1 FROM consumer_processed WHERE consumer_name = $1 AND event_id = $3) AS is_processed,
+               (SELECT expired_before FROM consumer_registry WHERE consumer_name = $1) AS expired_before"
+        );
+        let row = tx.query_one_raw(self.scope.key_statement(sql, key, [dialect.uuid(event.event_id)])).await?;
+        let row = row.ok_or_else(|| DbErr::Custom("query of `consumer_positions` returned no row".into()))?;
+        Ok(Evidence {
+            first_sequence: row.get("first_sequence")?,
+            is_processed: row.get("is_processed")?,
+            may_have_expired: row.get::<Option<DateTime<Utc>>>("expired_before")? > Some(event.occurred_at),
+        })
     }
 
     /// Returns a page of the keys that follow `after`, each with its highest applied or parked number.

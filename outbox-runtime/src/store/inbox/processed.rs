@@ -4,7 +4,6 @@
 //! replace it, because the ID of a foreign or replayed event says nothing about the age of its row. Every cleanup pass
 //! and throughput chart would have to read the whole inbox.
 
-use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DbErr};
 use uuid::Uuid;
 
@@ -20,16 +19,6 @@ pub(crate) struct ProcessedEvents {
 impl ProcessedEvents {
     pub(super) fn new(scope: ConsumerScope) -> Self {
         Self { scope }
-    }
-
-    /// Returns whether any instance's cleanup has deleted rows that were newer than `time`.
-    pub(crate) async fn has_expired_since(
-        &self,
-        tx: &impl ConnectionTrait,
-        time: DateTime<Utc>,
-    ) -> Result<bool, DbErr> {
-        let sql = "SELECT 1 FROM consumer_registry WHERE consumer_name = $1 AND expired_before > $2";
-        Ok(tx.query_one_raw(self.scope.statement(sql, [self.scope.dialect().timestamp(time)])).await?.is_some())
     }
 
     pub(crate) async fn contains(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {

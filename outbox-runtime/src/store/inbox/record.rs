@@ -254,7 +254,7 @@ impl Record {
         }
     }
 
-    /// Returns the time after which repairs apply. Those before its creation belong to a removed projection.
+    /// Returns the time after which repairs apply. Repairs from before its creation belong to a removed projection.
     pub(crate) fn repairs_since(&self) -> DateTime<Utc> {
         self.repairs_forgotten_at.unwrap_or(self.created_at)
     }

@@ -15,15 +15,18 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
+    instances::{ConsumerState, InstanceRow, ROLL_CALL},
     parked::HAS_OWN_PROBLEM,
     record::{ConsumerProgress, Record},
     scope::ConsumerScope,
 };
-use crate::db::{
-    Decode as _, Dialect, FromRow, Row as _, StoreError, TxError, autocommit, begin, dialect::millis, read_committed,
-};
+use crate::db::{Decode as _, Dialect, FromRow, Row as _, StoreError, TxError, autocommit, begin, read_committed};
 
 const TABLE: &str = "consumer_registry";
+const WITH_LEASE: &str = "(SELECT i.expires_at FROM consumer_instances i WHERE NOT i.is_withdrawn
+    AND i.consumer_name = consumer_registry.consumer_name AND i.instance_id = consumer_registry.reader_id)";
+/// For the transactions of applications, which may lack access to the heartbeats or conflict with them.
+const WITHOUT_LEASE: &str = "NULL";
 
 /// A consumer's row.
 #[derive(Clone, Debug)]
@@ -38,8 +41,9 @@ pub(crate) struct Entry {
     pub(crate) applied_until: Option<DateTime<Utc>>,
     pub(crate) is_paused: bool,
     /// The instance that has claimed the lease last, unless it has released it.
-    reader: Option<String>,
-    pub(crate) is_leased: bool,
+    reader: Option<Uuid>,
+    /// When the heartbeat of `reader` expires, unless it has withdrawn. Always `None` with [`WITHOUT_LEASE`].
+    leased_until: Option<DateTime<Utc>>,
     /// The database clock.
     pub(crate) now: DateTime<Utc>,
 }
@@ -57,15 +61,29 @@ impl Entry {
             applied_until: row.get("applied_until")?,
             is_paused: row.get("is_paused")?,
             reader: row.get("reader_id")?,
-            is_leased: row.get("is_leased")?,
+            leased_until: row.get("leased_until")?,
             now: row.get("clock")?,
         })
+    }
+
+    pub(crate) fn is_leased(&self) -> bool {
+        self.leased_until > Some(self.now)
+    }
+
+    /// Returns whether the heartbeat of the lease's holder has been expired for longer than a takeover needs.
+    pub(crate) fn has_lapsed_lease(&self) -> bool {
+        self.leased_until.is_some_and(|until| until + ROLL_CALL < self.now)
+    }
+
+    /// Returns the time until the heartbeat of the lease's holder expires, or `None` if the lease is free.
+    pub(crate) fn lease_left(&self) -> Option<Duration> {
+        (self.leased_until? - self.now).to_std().ok()
     }
 
     /// Returns the progress, apart from a [stop](super::stops).
     pub(crate) fn progress(&self) -> ConsumerProgress {
         let lag = self.applied_until.map(|time| (self.now - time).to_std().unwrap_or_default());
-        self.record.progress(self.is_leased && !self.is_paused, lag)
+        self.record.progress(self.is_leased() && !self.is_paused, lag)
     }
 
     /// Returns whether a projection has applied every event that was committed before `time`.
@@ -82,11 +100,11 @@ pub(crate) struct Fence {
     pub(crate) has_failure: bool,
 }
 
-fn select(dialect: Dialect, filter: &str) -> String {
+fn select(dialect: Dialect, lease: &str, filter: &str) -> String {
     let (now, server) = (dialect.now(), dialect.server());
     format!(
         "SELECT consumer_name, alias, record, applied_until, paused_at IS NOT NULL AS is_paused, reader_id,
-           COALESCE(reader_until > {now}, 1 = 0) AS is_leased, {now} AS clock, {server} AS server
+           {lease} AS leased_until, {now} AS clock, {server} AS server
          FROM {TABLE} {filter}"
     )
 }
@@ -94,14 +112,14 @@ fn select(dialect: Dialect, filter: &str) -> String {
 /// Returns all consumers, ordered by name.
 pub(crate) async fn list(db: &DatabaseConnection) -> Result<Vec<Entry>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let statement = dialect.statement(select(dialect, "ORDER BY consumer_name"), []);
+    let statement = dialect.statement(select(dialect, WITH_LEASE, "ORDER BY consumer_name"), []);
     autocommit::query_all(db, || statement.clone()).await?.iter().map(Entry::decode).collect()
 }
 
 /// Returns the consumer with this name, or else with this alias.
 pub(crate) async fn find(db: &DatabaseConnection, name: &str) -> Result<Option<Entry>, StoreError> {
     let dialect = Dialect::of(db)?;
-    autocommit::query_one(db, &select_named(dialect, name, "consumer_name <> $1"))
+    autocommit::query_one(db, &select_named(dialect, WITH_LEASE, name, "consumer_name <> $1"))
         .await?
         .as_ref()
         .map(Entry::decode)
@@ -113,28 +131,32 @@ pub(crate) async fn find(db: &DatabaseConnection, name: &str) -> Result<Option<E
 /// The alias takes precedence. A release that lacked `renamed_from` may have left a waiting consumer with that name.
 pub(crate) async fn find_in(db: &impl ConnectionTrait, name: &str) -> Result<Option<Entry>, StoreError> {
     let dialect = Dialect::of(db)?;
-    db.query_one_raw(select_named(dialect, name, "consumer_name = $1")).await?.as_ref().map(Entry::decode).transpose()
+    db.query_one_raw(select_named(dialect, WITHOUT_LEASE, name, "consumer_name = $1"))
+        .await?
+        .as_ref()
+        .map(Entry::decode)
+        .transpose()
 }
 
-fn select_named(dialect: Dialect, name: &str, order: &str) -> Statement {
+fn select_named(dialect: Dialect, lease: &str, name: &str, order: &str) -> Statement {
     let filter = format!("WHERE consumer_name = $1 OR alias = $1 ORDER BY {order} LIMIT 1");
-    dialect.statement(select(dialect, &filter), [name.into()])
+    dialect.statement(select(dialect, lease, &filter), [name.into()])
 }
 
 /// One instance's access to the row of its consumer.
 #[derive(Debug)]
 pub(crate) struct Registry {
     scope: ConsumerScope,
-    instance_id: String,
+    instance: InstanceRow,
 }
 
 impl Registry {
-    pub(super) fn new(scope: ConsumerScope) -> Self {
-        Self { scope, instance_id: Uuid::now_v7().to_string() }
+    pub(super) fn new(scope: ConsumerScope, instance: InstanceRow) -> Self {
+        Self { scope, instance }
     }
 
     pub(crate) fn of(db: &DatabaseConnection, consumer: &str) -> Result<Self, StoreError> {
-        ConsumerScope::new(db, consumer).map(Self::new)
+        ConsumerScope::new(db, consumer).map(|scope| Self::new(scope.clone(), InstanceRow::new(scope)))
     }
 
     /// Creates the row with an empty record, unless it exists.
@@ -145,11 +167,11 @@ impl Registry {
     }
 
     pub(crate) async fn get(&self, tx: &impl ConnectionTrait) -> Result<Entry, StoreError> {
-        Self::decode(tx.query_one_raw(self.select("")).await?)
+        Self::decode(tx.query_one_raw(self.select(WITHOUT_LEASE, "")).await?)
     }
 
     pub(crate) async fn load(&self, db: &DatabaseConnection) -> Result<Entry, StoreError> {
-        Self::decode(autocommit::query_one(db, &self.select("")).await?)
+        Self::decode(autocommit::query_one(db, &self.select(WITH_LEASE, "")).await?)
     }
 
     /// Like [`load`](Self::load), but waits for a transaction that is changing the row.
@@ -158,16 +180,16 @@ impl Registry {
         if dialect == Dialect::Sqlite {
             begin(db, read_committed(db)).await?.rollback().await?;
         }
-        Self::decode(autocommit::query_one(db, &self.select(dialect.for_update())).await?)
+        Self::decode(autocommit::query_one(db, &self.select(WITH_LEASE, dialect.for_update())).await?)
     }
 
     pub(crate) async fn lock(&self, tx: &impl ConnectionTrait) -> Result<Entry, StoreError> {
         self.scope.set_timeouts(tx).await?;
-        Self::decode(tx.query_one_raw(self.select(self.scope.dialect().for_update())).await?)
+        Self::decode(tx.query_one_raw(self.select(WITH_LEASE, self.scope.dialect().for_update())).await?)
     }
 
-    fn select(&self, lock: &str) -> Statement {
-        self.scope.statement(select(self.scope.dialect(), &format!("WHERE consumer_name = $1 {lock}")), [])
+    fn select(&self, lease: &str, lock: &str) -> Statement {
+        self.scope.statement(select(self.scope.dialect(), lease, &format!("WHERE consumer_name = $1 {lock}")), [])
     }
 
     fn decode(row: Option<QueryResult>) -> Result<Entry, StoreError> {
@@ -247,7 +269,7 @@ impl Registry {
 
     /// Returns whether this instance has the lease. An expired lease is valid until another instance claims it.
     pub(crate) fn is_reader(&self, entry: &Entry) -> bool {
-        entry.reader.as_ref() == Some(&self.instance_id)
+        entry.reader == Some(self.instance.id())
     }
 
     /// Claims the lease if it is free, and updates `entry`. Returns whether this instance has the lease.
@@ -257,14 +279,22 @@ impl Registry {
         entry: &mut Entry,
         ttl: Duration,
     ) -> Result<bool, StoreError> {
-        if !entry.is_leased && !self.is_reader(entry) {
+        if !entry.is_leased() && !self.is_reader(entry) {
             let tx = begin(db, read_committed(db)).await?;
             if entry.record.is_projection {
+                // A stopping or frozen instance can keep its transaction for a minute. Waiting for its lock would
+                // resemble an outage of the database.
+                if !self.try_lock_generation(&tx).await? {
+                    tx.rollback().await?;
+                    return Ok(false);
+                }
                 self.exclude(&tx).await?;
             }
-            *entry = self.lock(&tx).await?;
-            if !entry.is_leased {
-                self.take_over(&tx, entry, ttl).await?;
+            self.lock(&tx).await?;
+            // Only a new statement sees the heartbeat of an instance that has claimed the lease during the lock wait.
+            *entry = Self::decode(tx.query_one_raw(self.select(WITH_LEASE, "")).await?)?;
+            if !entry.is_leased() {
+                self.take_over(&tx, entry, ConsumerState::Running, ttl).await?;
             }
             tx.commit().await.map_err(TxError::from_commit)?;
         }
@@ -277,32 +307,27 @@ impl Registry {
         &self,
         tx: &impl ConnectionTrait,
         entry: &mut Entry,
+        state: ConsumerState,
         ttl: Duration,
     ) -> Result<(), DbErr> {
         if entry.record.is_projection {
             self.next_generation(tx, entry).await?;
         }
-        entry.reader = Some(self.instance_id.clone());
-        tx.execute_raw(self.extend_lease("", ttl)).await?;
+        entry.reader = Some(self.instance.id());
+        tx.execute_raw(self.as_instance("UPDATE consumer_registry SET reader_id = $2 WHERE consumer_name = $1"))
+            .await?;
+        // The transaction may have kept the heartbeat from being written.
+        self.instance.renew(tx, state, ttl).await?;
         self.write(tx, entry).await
     }
 
-    /// Returns `false` unless this instance has the lease.
-    pub(crate) async fn renew(&self, db: &DatabaseConnection, ttl: Duration) -> Result<bool, StoreError> {
-        Ok(autocommit::execute(db, &self.extend_lease("AND reader_id = $2", ttl)).await? > 0)
-    }
-
-    fn extend_lease(&self, condition: &str, ttl: Duration) -> Statement {
-        let until = self.scope.dialect().after("$3");
-        let sql =
-            format!("UPDATE {TABLE} SET reader_id = $2, reader_until = {until} WHERE consumer_name = $1 {condition}");
-        self.scope.statement(sql, [self.instance_id.as_str().into(), millis(ttl).into()])
-    }
-
     pub(crate) async fn release(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let sql = "UPDATE consumer_registry SET reader_id = NULL, reader_until = NULL
-                   WHERE consumer_name = $1 AND reader_id = $2";
-        autocommit::execute(db, &self.scope.statement(sql, [self.instance_id.as_str().into()])).await.map(drop)
+        let sql = "UPDATE consumer_registry SET reader_id = NULL WHERE consumer_name = $1 AND reader_id = $2";
+        autocommit::execute(db, &self.as_instance(sql)).await.map(drop)
+    }
+
+    fn as_instance(&self, sql: &str) -> Statement {
+        self.scope.statement(sql, [self.scope.dialect().uuid(self.instance.id())])
     }
 
     /// Waits for a projection's deliveries, and keeps new ones out until `tx` ends. Requires `READ COMMITTED`.
@@ -315,6 +340,23 @@ impl Registry {
         let upsert = dialect.upsert("consumer_name", &["consumer_name"]);
         let sql = format!("INSERT INTO consumer_generations (consumer_name, generation) VALUES ($1, 0) {upsert}");
         tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
+    }
+
+    /// Takes the lock of [`exclude`](Self::exclude). Returns `false` if that would have to wait.
+    async fn try_lock_generation(&self, tx: &impl ConnectionTrait) -> Result<bool, DbErr> {
+        match self.scope.dialect() {
+            Dialect::Postgres => {
+                let sql = format!("SELECT 1 WHERE pg_try_advisory_xact_lock({})", self.advisory_key());
+                Ok(tx.query_one_raw(Dialect::Postgres.statement(sql, [])).await?.is_some())
+            }
+            Dialect::MySql => {
+                let select = "SELECT 1 FROM consumer_generations WHERE consumer_name = $1";
+                let lock = self.scope.statement(format!("{select} FOR UPDATE SKIP LOCKED"), []);
+                Ok(tx.query_one_raw(lock).await?.is_some()
+                    || tx.query_one_raw(self.scope.statement(select, [])).await?.is_none())
+            }
+            Dialect::Sqlite => Ok(true),
+        }
     }
 
     /// Returns a projection's generation, which cannot change until `tx` ends. During an exclusion, returns `None` on

@@ -210,10 +210,7 @@ impl PositionReset {
             tx = repair.tx;
             discarded += 1;
         }
-        positions.advance(&tx, key, self.target).await?;
-        if positions.has_joined_after(&tx, key, self.target).await? {
-            positions.join(&tx, key, self.target.saturating_add(1)).await?;
-        }
+        positions.reset(&tx, key, self.target).await?;
         let (now, parked) = (dialect.now(), parked_for(dialect, "$2"));
         let sql = format!("UPDATE consumer_parked AS q SET retry_at = {now} WHERE {parked} AND reason = $3");
         tx.execute_raw(scope.key_statement(sql, key, ["sequence_conflict".into()])).await?;

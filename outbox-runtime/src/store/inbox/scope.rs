@@ -37,6 +37,8 @@ impl ConsumerScope {
     /// Returns a PostgreSQL expression that sets the transaction's timeouts, except those that the session already has.
     ///
     /// Otherwise a frozen instance, or the statement of a cancelled handler, could keep its locks for hours.
+    ///
+    /// The expression also makes the commit durable, because the delivery is acknowledged afterwards.
     pub(super) fn timeouts(&self) -> &str {
         &self.timeouts
     }
@@ -122,7 +124,7 @@ pub(super) fn aggregate_key(
     }
 }
 
-pub(super) fn aggregate_key_of(context: &EventContext) -> String {
+pub(crate) fn aggregate_key_of(context: &EventContext) -> String {
     let key = context.ordering_key().to_string();
     aggregate_key(&key, &context.aggregate_type, &context.aggregate_id, Some(&context.headers))
 }
@@ -132,10 +134,10 @@ fn timeouts_sql(limit: Option<Duration>) -> String {
         format!("set_config('{name}', COALESCE(NULLIF(current_setting('{name}'), '0'), '{}'), true)", limit.as_millis())
     };
     let idle = set("idle_in_transaction_session_timeout", limit.unwrap_or_default().max(MIN_IDLE_TIMEOUT));
-    match limit {
+    Dialect::Postgres.durably(&match limit {
         Some(limit) => format!("{idle} || {}", set("statement_timeout", limit.max(MIN_STATEMENT_TIMEOUT))),
         None => idle,
-    }
+    })
 }
 
 /// Returns the condition that row `q` of `consumer_parked` belongs to the consumer and has the ordering key `key`,

@@ -33,7 +33,8 @@ CREATE TABLE consumer_positions (
   consumer_name text COLLATE "C" NOT NULL,
   ordering_key text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
-  first_sequence bigint NOT NULL DEFAULT 1,
+  -- The first number that the consumer owes, once it has decided where to join the sequence.
+  first_sequence bigint,
   PRIMARY KEY (consumer_name, ordering_key)
 ) WITH (fillfactor = 70);
 
@@ -61,6 +62,8 @@ CREATE TABLE consumer_parked (
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type text,
   reply_to text,
+  -- A hash of the release that needs an upgrade for the event. The event is due for every other release.
+  declined_by bigint,
   PRIMARY KEY (consumer_name, event_id)
 );
 -- Lookups by aggregate use the same collation, so they cannot choose the primary key instead, or vice versa.
@@ -68,6 +71,7 @@ CREATE INDEX consumer_parked_order
   ON consumer_parked (consumer_name COLLATE "C", ordering_key, aggregate_sequence);
 CREATE INDEX consumer_parked_replies ON consumer_parked (event_type, reply_to);
 CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
+CREATE INDEX consumer_parked_declined ON consumer_parked (consumer_name, declined_by) WHERE declined_by IS NOT NULL;
 -- Finds the events that block an aggregate without scanning those queued behind them.
 CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
 
@@ -81,9 +85,8 @@ CREATE TABLE consumer_registry (
   paused_at timestamptz,
   -- A projection has applied every event that was committed before this time.
   applied_until timestamptz,
-  -- The lease of the instance that reads the logs, or runs a projection without concurrency.
-  reader_id text,
-  reader_until timestamptz,
+  -- The instance that reads the logs, or runs a projection without concurrency. Its heartbeat keeps this lease.
+  reader_id uuid,
   -- The lease and schedule of the inbox cleanup.
   owner text,
   lease_until timestamptz,
@@ -139,6 +142,10 @@ CREATE TABLE consumer_instances (
   lag_events bigint,
   started_at timestamptz NOT NULL,
   heartbeat_at timestamptz NOT NULL,
+  -- Other instances take over after this time.
+  expires_at timestamptz,
+  -- Whether it is stopping or stalled, and therefore gives up its lease.
+  is_withdrawn boolean NOT NULL DEFAULT false,
   progress_at timestamptz,
   error_at timestamptz,
   -- When the source last found that its broker had dropped unread messages.
@@ -147,6 +154,8 @@ CREATE TABLE consumer_instances (
   drained_at timestamptz,
   -- The event that is running alone in the process, or was when the process crashed.
   isolated_event uuid,
+  -- After a crash of another instance, the IDs of the older events that are running, separated by spaces.
+  running_events text,
   instance_label text,
   PRIMARY KEY (consumer_name, instance_id)
 );
@@ -163,6 +172,8 @@ CREATE TABLE consumer_effects (
   -- The latest attempt and its deadline.
   call_id uuid NOT NULL,
   busy_until timestamptz NOT NULL,
+  -- The instance that makes the call.
+  instance_id uuid,
   attempt_count integer NOT NULL DEFAULT 1,
   -- JSON text, or NULL if the response was not stored.
   response text,

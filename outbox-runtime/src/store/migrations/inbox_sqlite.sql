@@ -31,7 +31,8 @@ CREATE TABLE consumer_positions (
   consumer_name TEXT NOT NULL,
   ordering_key TEXT NOT NULL,
   last_sequence INTEGER NOT NULL,
-  first_sequence INTEGER NOT NULL DEFAULT 1,
+  -- The first number that the consumer owes, once it has decided where to join the sequence.
+  first_sequence INTEGER,
   PRIMARY KEY (consumer_name, ordering_key)
 );
 
@@ -58,6 +59,8 @@ CREATE TABLE consumer_parked (
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type TEXT,
   reply_to TEXT,
+  -- A hash of the release that needs an upgrade for the event. The event is due for every other release.
+  declined_by INTEGER,
   -- Comes last, because SQLite reads through a large value to reach the columns after it.
   envelope TEXT NOT NULL,
   PRIMARY KEY (consumer_name, event_id)
@@ -66,6 +69,7 @@ CREATE INDEX consumer_parked_order
   ON consumer_parked (consumer_name, ordering_key, aggregate_sequence);
 CREATE INDEX consumer_parked_replies ON consumer_parked (event_type, reply_to);
 CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
+CREATE INDEX consumer_parked_declined ON consumer_parked (consumer_name, declined_by) WHERE declined_by IS NOT NULL;
 -- Finds the events that block an aggregate without scanning those queued behind them.
 CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
 
@@ -79,9 +83,8 @@ CREATE TABLE consumer_registry (
   paused_at INTEGER,
   -- A projection has applied every event that was committed before this time.
   applied_until INTEGER,
-  -- The lease of the instance that reads the logs, or runs a projection without concurrency.
+  -- The instance that reads the logs, or runs a projection without concurrency. Its heartbeat keeps this lease.
   reader_id TEXT,
-  reader_until INTEGER,
   -- The lease and schedule of the inbox cleanup.
   owner TEXT,
   lease_until INTEGER,
@@ -137,6 +140,10 @@ CREATE TABLE consumer_instances (
   lag_events INTEGER,
   started_at INTEGER NOT NULL,
   heartbeat_at INTEGER NOT NULL,
+  -- Other instances take over after this time.
+  expires_at INTEGER,
+  -- Whether it is stopping or stalled, and therefore gives up its lease.
+  is_withdrawn INTEGER NOT NULL DEFAULT 0,
   progress_at INTEGER,
   error_at INTEGER,
   -- When the source last found that its broker had dropped unread messages.
@@ -145,6 +152,8 @@ CREATE TABLE consumer_instances (
   drained_at INTEGER,
   -- The event that is running alone in the process, or was when the process crashed.
   isolated_event TEXT,
+  -- After a crash of another instance, the IDs of the older events that are running, separated by spaces.
+  running_events TEXT,
   instance_label TEXT,
   PRIMARY KEY (consumer_name, instance_id)
 );
@@ -161,6 +170,8 @@ CREATE TABLE consumer_effects (
   -- The latest attempt and its deadline.
   call_id TEXT NOT NULL,
   busy_until INTEGER NOT NULL,
+  -- The instance that makes the call.
+  instance_id TEXT,
   attempt_count INTEGER NOT NULL DEFAULT 1,
   -- JSON text, or NULL if the response was not stored.
   response TEXT,

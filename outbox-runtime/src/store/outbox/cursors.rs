@@ -32,8 +32,27 @@ pub(crate) struct Progress {
     /// The position that every slot is known to have reached. Cleanup and reports use only this one.
     pub(crate) floor: i64,
     pub(crate) slots: [i64; SLOTS],
-    /// The instances with a current heartbeat. May contain duplicates.
+    /// The instances that have slots and a current heartbeat. May contain duplicates.
     pub(crate) instances: Vec<i64>,
+    /// The time until the first of their heartbeats expires.
+    pub(crate) next_expiry: Duration,
+}
+
+impl Progress {
+    pub(crate) fn new(floor: i64) -> Self {
+        Self { floor, slots: [floor; SLOTS], instances: Vec::new(), next_expiry: Duration::MAX }
+    }
+
+    /// Adds a stored cursor whose heartbeat lasts for another `ttl`.
+    pub(crate) fn add(&mut self, cursor: Cursor, ttl: Duration) {
+        if cursor.slots != 0 && !ttl.is_zero() {
+            self.instances.push(cursor.instance_id);
+            self.next_expiry = self.next_expiry.min(ttl);
+        }
+        for (_, position) in self.slots.iter_mut().enumerate().filter(|(slot, _)| cursor.slots >> slot & 1 == 1) {
+            *position = cursor.next_position.max(*position);
+        }
+    }
 }
 
 /// Returns a table `j` with these integer columns, from a JSON array of arrays in `$1`.
@@ -52,8 +71,7 @@ fn integer_table(dialect: Dialect, columns: &[&str]) -> String {
 
 /// Returns the condition of a cursor's write. Losing the write only causes duplicates, so it need not wait for the disk.
 fn write_condition(dialect: Dialect) -> String {
-    let is_asynchronous = " AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL";
-    BatchId::exists(dialect) + if dialect == Dialect::Postgres { is_asynchronous } else { "" }
+    format!("{} AND (SELECT {}) = 1", BatchId::exists(dialect), dialect.without_flush("1"))
 }
 
 /// Stores cursors with a heartbeat. Does nothing if the database has lost `last`, up to which they refer to the feed.
@@ -81,21 +99,18 @@ pub(crate) async fn store(
 /// Returns the progress of every subscription by its ID.
 pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, Progress>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let now = dialect.now();
+    let ttl = dialect.millis_until("m.heartbeat_until");
     let sql = format!(
         "SELECT s.subscription_id, s.next_position AS reached, m.instance_id, m.slots, m.next_position,
-           m.heartbeat_until > {now} AS is_live
+           {ttl} AS ttl
          FROM outbox_subscriptions s LEFT JOIN outbox_subscribers m ON m.subscription_id = s.subscription_id"
     );
     let mut all = HashMap::new();
     for row in autocommit::query_all(db, || dialect.statement(&sql, [])).await? {
         let (id, floor) = (row.get("subscription_id")?, row.get("reached")?);
-        let progress = all.entry(id).or_insert(Progress { floor, slots: [floor; SLOTS], instances: Vec::new() });
-        let Some(is_live) = row.get::<Option<bool>>("is_live")? else { continue };
-        let cursor = Cursor::from_row(&row)?;
-        progress.instances.extend(is_live.then_some(cursor.instance_id));
-        for (_, position) in progress.slots.iter_mut().enumerate().filter(|(slot, _)| cursor.slots >> slot & 1 == 1) {
-            *position = cursor.next_position.max(*position);
+        let progress = all.entry(id).or_insert_with(|| Progress::new(floor));
+        if let Some(ttl) = row.get("ttl")? {
+            progress.add(Cursor::from_row(&row)?, ttl);
         }
     }
     Ok(all)
@@ -126,6 +141,22 @@ pub(crate) async fn raise_floors(
     };
     let rows = json_list(floors.iter().map(|floor| json!(floor)));
     autocommit::query_one(db, &dialect.statement(sql, last.values(rows))).await.map(drop)
+}
+
+/// Makes the heartbeats of a subscription expire after `limit`, unless they are renewed. A process that was killed and
+/// restarted would otherwise leave half of the slots to its predecessor for a whole lease.
+pub(crate) async fn call_roll(
+    db: &DatabaseConnection,
+    subscription_id: i64,
+    limit: Duration,
+) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let deadline = dialect.after("$2");
+    let sql = format!(
+        "UPDATE outbox_subscribers SET heartbeat_until = {deadline}
+         WHERE subscription_id = $1 AND slots <> 0 AND heartbeat_until > {deadline}"
+    );
+    autocommit::execute(db, &dialect.statement(sql, [subscription_id.into(), millis(limit).into()])).await.map(drop)
 }
 
 /// Ends an instance's heartbeat, so that others take over its slots.

@@ -1,8 +1,11 @@
 //! Reads the log in the order in which events were recorded, for catch-ups and replays, or by sequence.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    time::Duration,
+};
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -18,10 +21,19 @@ use crate::{
         Dialect, Row as _, StoreError,
         autocommit::{self, Plan},
         dialect::mysql,
+        with_timeout, without_deadlines,
     },
     event::{Envelope, OrderingKey},
     store::cleanup::scan::Cursor,
 };
+
+/// Limits the queries that scan past all pending events, or past the events of other aggregates.
+pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_mins(10);
+/// A pending event of this age is history to a new consumer. Younger ones are usually from its own deployment.
+const MAX_PENDING_AGE: TimeDelta = TimeDelta::days(1);
+/// How far a producer's clock, by which a start selects events, may be ahead of its log's.
+pub(crate) const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(1);
+const IS_PUBLISHED: &str = "(SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL";
 
 /// The events that follow `after` and were recorded no later than `until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -313,11 +325,73 @@ pub(crate) async fn expired(
     Ok(autocommit::fetch_all::<(String, DateTime<Utc>)>(db, &select).await?.into_iter().collect())
 }
 
-/// Returns when the oldest published event was recorded, or the epoch if any event has expired.
-pub(crate) async fn oldest_published(db: &DatabaseConnection) -> Result<Option<DateTime<Utc>>, StoreError> {
-    let filter = "AND (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id) IS NULL ORDER BY e.recorded_at";
-    let oldest = first_time(db, filter, Vec::new()).await?;
-    Ok(if expired(db, DateTime::UNIX_EPOCH).await?.is_empty() { oldest } else { Some(DateTime::UNIX_EPOCH) })
+/// Returns whether any event has been published, even if it has expired since.
+pub(crate) async fn has_published(db: &DatabaseConnection) -> Result<bool, StoreError> {
+    Ok(scan(db, &format!("AND {IS_PUBLISHED} ORDER BY e.recorded_at"), Vec::new()).await?
+        || !expired(db, DateTime::UNIX_EPOCH).await?.is_empty())
+}
+
+/// Returns whether a consumer that was created at `time` has a history: selected events that were published, have
+/// expired or have been pending for long. `None` selects all events.
+pub(crate) async fn has_older(
+    db: &DatabaseConnection,
+    selection: Option<&Selection>,
+    time: DateTime<Utc>,
+) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let Filter { sql, values } = selection.map(|selection| selection.bind(dialect, ["$3", "$4"])).unwrap_or_default();
+    let filter = format!("{sql} AND e.recorded_at <= $1 AND (e.recorded_at < $2 OR {IS_PUBLISHED})");
+    let times = [time, time - MAX_PENDING_AGE].map(|time| dialect.timestamp(time));
+    if scan(db, &filter, times.into_iter().chain(values).collect()).await? {
+        return Ok(true);
+    }
+    let expired = expired(db, DateTime::UNIX_EPOCH).await?;
+    match selection {
+        _ if expired.is_empty() => Ok(false),
+        Some(selection) if !expired.keys().any(|name| selection.event_types.contains(name)) => {
+            let search = without_deadlines(Box::pin(lacks_first_event(db, &selection.sequence_names)));
+            Ok(StoreError::unless_denied(with_timeout(SCAN_TIMEOUT, search).await)?.unwrap_or(true))
+        }
+        _ => Ok(true),
+    }
+}
+
+/// Returns whether a sequence with one of these names has lost its first event.
+async fn lacks_first_event(db: &DatabaseConnection, names: &BTreeSet<String>) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "SELECT 1 FROM outbox_sequences s WHERE {} AND s.last_sequence > 0 AND NOT EXISTS (SELECT 1 FROM outbox_events e
+           WHERE e.sequence_name = s.sequence_name AND e.sequence_id = s.sequence_id AND e.aggregate_sequence = 1)
+         LIMIT 1", dialect.in_list("s.sequence_name", "$1"));
+    Ok(autocommit::query_one(db, &dialect.statement(sql, [dialect.list(names.iter().cloned())])).await?.is_some())
+}
+
+async fn scan(db: &DatabaseConnection, filter: &str, values: Vec<Value>) -> Result<bool, StoreError> {
+    Ok(with_timeout(SCAN_TIMEOUT, without_deadlines(Box::pin(first_time(db, filter, values)))).await?.is_some())
+}
+
+/// Returns the lowest number below `before` whose event belongs to a consumer with this start.
+pub(crate) async fn first_since(
+    db: &DatabaseConnection,
+    key: OrderingKey<'_>,
+    before: i64,
+    start: DateTime<Utc>,
+) -> Result<Option<i64>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    // `IS TRUE` keeps the planner from using the index by time.
+    let sql = "SELECT aggregate_sequence FROM outbox_events
+               WHERE sequence_name = $1 AND sequence_id = $2 AND aggregate_sequence < $3 AND producer_id = $4
+                 AND (occurred_at >= $5 AND recorded_at >= $6) IS TRUE
+               ORDER BY aggregate_sequence LIMIT 1";
+    let values = [
+        key.name.into(),
+        key.id.into(),
+        before.into(),
+        key.producer_id.into(),
+        dialect.timestamp(start),
+        dialect.timestamp(start - MAX_CLOCK_SKEW),
+    ];
+    autocommit::fetch_optional(db, &dialect.statement(sql, values)).await
 }
 
 /// Returns the ID of the newest published event, and when it was recorded. Scans past all pending events.

@@ -172,11 +172,5 @@ pub(crate) async fn check_settings(db: &DatabaseConnection) -> Result<(), StoreE
         let remedy = "ALTER TABLE outbox_pending ALTER position SET CACHE 1 SET INCREMENT 1";
         return Err(StoreError::Setting { problem, remedy });
     }
-    // MariaDB also flushes every commit with 3.
-    let sql = "SELECT 1 FROM DUAL WHERE @@innodb_flush_log_at_trx_commit NOT IN (1, 3)";
-    if dialect == Dialect::MySql && autocommit::query_one(db, &dialect.statement(sql, [])).await?.is_some() {
-        let problem = "the server does not flush every commit, so consumers could miss events after a crash".into();
-        return Err(StoreError::Setting { problem, remedy: "set `innodb_flush_log_at_trx_commit` to 1" });
-    }
-    Ok(())
+    autocommit::check_flush(db).await
 }

@@ -9,7 +9,7 @@ use super::query::millis_since;
 use crate::{
     db::{Dialect, FromRow, StoreError, autocommit},
     store::inbox::{
-        instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION},
+        instances::{ConsumerState, HEARTBEAT_TIMEOUT, INCIDENT_RETENTION, ROLL_CALL},
         record::{ConsumerProgress, Stage, Verification},
         registry::{self, Entry},
         stops,
@@ -18,7 +18,7 @@ use crate::{
 
 /// A consumer or projection that has run and has not been removed.
 ///
-/// Instances report every 10 seconds, and within about a second of a change of state. Ages use the database clock.
+/// Instances report every two seconds, and within about a second of a change of state. Ages use the database clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerHealth {
@@ -95,6 +95,7 @@ struct InstanceRow {
     error_ms: Option<Duration>,
     loss_ms: Option<Duration>,
     paused_ms: Option<Duration>,
+    is_expired: bool,
 }
 
 /// Reports the health of the consumers in this database, ordered by name.
@@ -110,10 +111,11 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
     let ages = ["started", "heartbeat", "progress", "error", "loss"]
         .map(|name| format!("{} AS {name}_ms", millis_since(dialect, &format!("{name}_at"))))
         .join(", ");
+    let now = dialect.now();
     let paused = millis_since(dialect, "p.paused_at");
     let sql = format!(
         "SELECT i.consumer_name, instance_id, instance_label, state, problem, last_error, lag_events,
-           {ages}, {paused} AS paused_ms
+           {ages}, {paused} AS paused_ms, (expires_at <= {now}) IS TRUE AS is_expired
          FROM consumer_instances i LEFT JOIN consumer_registry p ON p.consumer_name = i.consumer_name
          ORDER BY started_at, instance_id"
     );
@@ -127,7 +129,7 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
             is_projection: entry.is_some_and(|entry| entry.record.is_projection),
             progress: entry
                 .map_or(ConsumerProgress::CatchingUp { read: 0, total: 0, remaining: None }, Entry::progress),
-            lacks_reader: entry.is_some_and(|entry| entry.record.stage == Stage::Reading && !entry.is_leased),
+            lacks_reader: entry.is_some_and(|entry| entry.record.stage == Stage::Reading && !entry.is_leased()),
             state: ConsumerState::Stopped,
             instances: Vec::new(),
             stopped_for: Some(Duration::MAX),
@@ -170,6 +172,11 @@ fn add_instance(consumer: &mut ConsumerHealth, row: InstanceRow) {
         }
         return;
     }
+    let (state, problem) = if row.is_expired && silence >= ROLL_CALL {
+        (ConsumerState::NotReady, Some("its heartbeat has expired".to_owned()))
+    } else {
+        (state, problem)
+    };
     consumer.stopped_for = None;
     consumer.state = consumer.state.min(state);
     consumer.lag = consumer.lag.max(row.lag_events);

@@ -16,7 +16,7 @@ pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String,
         }
         Dialect::MySql => {
             "SHOW VARIABLES WHERE Variable_name IN ('log_bin', 'binlog_format',
-               'innodb_flush_log_at_trx_commit', 'read_only')"
+               'innodb_flush_log_at_trx_commit', 'read_only', 'idle_transaction_timeout', 'wait_timeout')"
         }
         Dialect::Sqlite => "SELECT 'journal_mode', journal_mode FROM pragma_journal_mode",
     };

@@ -246,7 +246,7 @@ pub(crate) async fn spans(
     keys: &[Numbered],
 ) -> Result<Vec<Option<(i64, i64)>>, StoreError> {
     let join = "consumer_positions c ON c.consumer_name = $1 AND c.ordering_key = j.k";
-    look_up(db, consumer, keys, "c.first_sequence, c.last_sequence", join).await
+    look_up(db, consumer, keys, "COALESCE(c.first_sequence, 1), c.last_sequence", join).await
 }
 
 /// Returns, for each event that is parked, whether it is late.

@@ -342,7 +342,8 @@ CREATE TABLE consumer_positions (
   consumer_name varchar(255) NOT NULL,
   ordering_key varchar(385) NOT NULL,
   last_sequence bigint NOT NULL,
-  first_sequence bigint NOT NULL DEFAULT 1,
+  -- The first number that the consumer owes, once it has decided where to join the sequence.
+  first_sequence bigint,
   PRIMARY KEY (consumer_name, ordering_key)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
@@ -371,10 +372,13 @@ CREATE TABLE consumer_parked (
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type varchar(128),
   reply_to varchar(36),
+  -- A hash of the release that needs an upgrade for the event. The event is due for every other release.
+  declined_by bigint,
   PRIMARY KEY (consumer_name, event_id),
   KEY consumer_parked_order (consumer_name, ordering_key, aggregate_sequence),
   KEY consumer_parked_replies (event_type, reply_to),
   KEY consumer_parked_due (consumer_name, retry_at),
+  KEY consumer_parked_declined (consumer_name, declined_by),
   -- Finds the events that block an aggregate without scanning those queued behind them.
   KEY consumer_parked_heads (reason, consumer_name, since)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
@@ -390,9 +394,8 @@ CREATE TABLE consumer_registry (
   paused_at datetime(6),
   -- A projection has applied every event that was committed before this time.
   applied_until datetime(6),
-  -- The lease of the instance that reads the logs, or runs a projection without concurrency.
-  reader_id varchar(255),
-  reader_until datetime(6),
+  -- The instance that reads the logs, or runs a projection without concurrency. Its heartbeat keeps this lease.
+  reader_id char(36) CHARACTER SET ascii COLLATE ascii_bin,
   -- The lease and schedule of the inbox cleanup.
   owner varchar(255),
   lease_until datetime(6),
@@ -453,6 +456,10 @@ CREATE TABLE consumer_instances (
   lag_events bigint,
   started_at datetime(6) NOT NULL,
   heartbeat_at datetime(6) NOT NULL,
+  -- Other instances take over after this time.
+  expires_at datetime(6),
+  -- Whether it is stopping or stalled, and therefore gives up its lease.
+  is_withdrawn boolean NOT NULL DEFAULT false,
   progress_at datetime(6),
   error_at datetime(6),
   -- When the source last found that its broker had dropped unread messages.
@@ -461,6 +468,8 @@ CREATE TABLE consumer_instances (
   drained_at datetime(6),
   -- The event that is running alone in the process, or was when the process crashed.
   isolated_event char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  -- After a crash of another instance, the IDs of the older events that are running, separated by spaces.
+  running_events mediumtext,
   instance_label text,
   PRIMARY KEY (consumer_name, instance_id)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
@@ -478,6 +487,8 @@ CREATE TABLE consumer_effects (
   -- The latest attempt and its deadline.
   call_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   busy_until datetime(6) NOT NULL,
+  -- The instance that makes the call.
+  instance_id char(36) CHARACTER SET ascii COLLATE ascii_bin,
   attempt_count integer NOT NULL DEFAULT 1,
   -- JSON text, or NULL if the response was not stored.
   response longtext,

@@ -18,7 +18,7 @@ async fn assert_resumes_without_loss(broker: &impl Broker, disconnect: bool) {
     let db = TestDb::new(Kind::Sqlite).await;
     make_ledger(&db.conn).await;
     // The rate limit keeps deliveries in the consumer's buffer when the pause begins.
-    let builder = Consumer::builder(db.conn.clone(), "billing").rate_limit(8).on(add::<1>);
+    let builder = Consumer::builder(db.conn.clone(), "billing").rate_limit(4).on(add::<1>);
     let consumer = within(builder.start(broker.source("billing").await.unwrap())).await.unwrap();
     let (mut status, publisher) = (consumer.status(), broker.publisher().await.unwrap());
     until(&mut status, |status| status.source_connected).await;

@@ -1,7 +1,6 @@
 //! The database transport.
 
 mod delivery;
-mod expiry;
 mod failover;
 mod feed;
 pub mod fixture;

@@ -48,7 +48,8 @@ pub async fn store_catch_up(db: &TestDb) {
     until_health(db, |_| true).await;
     projection.stop().await.unwrap();
     let patch = json!({ "stage": "reading", "catch_up": { "read": 250, "total": 1000, "micros_per_event": 120_000 } });
-    let lease = "reader_until = 9000000000000000";
+    db.run("UPDATE consumer_instances SET expires_at = 9000000000000000, is_withdrawn = false").await;
+    let lease = "reader_id = (SELECT instance_id FROM consumer_instances)";
     db.run(&format!("UPDATE consumer_registry SET record = json_patch(record, '{patch}'), {lease}")).await;
 }
 
@@ -69,7 +70,7 @@ async fn catch_up_is_shown_with_its_remaining_time(db: TestDb) {
     assert_refused(&db, "start revenue --from now --dry-run", "projection").await;
 
     // The reader has crashed.
-    db.run("UPDATE consumer_registry SET reader_until = 0").await;
+    db.run("UPDATE consumer_instances SET expires_at = 0").await;
     assert_eq!(list(&db).await[0]["progress"]["remaining_seconds"], Value::Null);
     let doctor = outbox(&db, &["doctor"]).await;
     assert!(doctor.stdout.contains("no instance is reading its logs"), "{doctor:?}");

@@ -13,11 +13,12 @@ use outbox_runtime::{
     retention::CleanupConfig,
     testing::advance_clock,
 };
+use sea_orm::TransactionTrait as _;
 
 use super::{fixture::*, heartbeat::AUDIT};
 use crate::support::TestDb;
 
-/// No parked event is retried until the test advances the clock.
+/// A release does not retry the events that it has parked until the test advances the clock.
 const INTERVAL: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -54,7 +55,10 @@ async fn old_instance_parks_events_for_an_added_handler(db: TestDb) {
     make_ledger(&db.conn).await;
     let (old, mut broker) = start(billing(&db)).await;
     broker.settle(&event_of("ledger.refunded", 1, "a", 1)).await;
-    let (new, _broker) = start(billing(&db).on(correct)).await;
+    let pool = db.connect_with(1).await;
+    let (new, _broker) = start(Consumer::builder(pool.clone(), "billing").on(add::<1>).on(correct)).await;
+    // Without its only connection, the new instance cannot take the parked events yet.
+    let frozen = pool.begin().await.unwrap();
     broker.settle(&event_of("ledger.unknown", 1, "a", 2)).await;
     broker.settle(&event_of("ledger.refunded", 1, "a", 3)).await;
     broker.settle(&event("a", 4)).await;
@@ -63,7 +67,7 @@ async fn old_instance_parks_events_for_an_added_handler(db: TestDb) {
     assert_eq!(parked(&db.conn, "b").await, ["1 newer_version 0"]);
 
     old.stop().await.unwrap();
-    advance_clock(&db.conn, INTERVAL).await.unwrap();
+    frozen.rollback().await.unwrap();
     until(&mut new.status(), |status| status.applied == 3).await;
     assert_eq!(effects(&db.conn, "a").await, [3, 4]);
     assert_eq!(effects(&db.conn, "b").await, [1]);
@@ -96,7 +100,8 @@ async fn stored_type_is_parked_after_a_rollback_until_it_is_dropped(db: TestDb) 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn batch_parks_unhandled_events_for_an_added_raw_handler(db: TestDb) {
     make_ledger(&db.conn).await;
-    let (_new, _broker) = start(billing(&db).on(async |_: Envelope, _: Delivery, _: &Tx| Ok(()))).await;
+    let (new, _broker) = start(billing(&db).on(async |_: Envelope, _: Delivery, _: &Tx| Ok(()))).await;
+    new.stop().await.unwrap();
     // The events are queued before the consumer starts, so that it reads them as one batch.
     let (broker, source) = Broker::new();
     for (sequence, event_type) in (1..).zip(["ledger.added", "ledger.unknown", "ledger.added"]) {

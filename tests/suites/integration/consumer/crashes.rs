@@ -80,7 +80,8 @@ async fn assert_only_fatal_event_is_quarantined(db: &TestDb, mode: &str) {
     move_all(db).await;
     let is_done = async || db.count(QUARANTINED).await > 0 && db.rows("applied").await == 78;
     let crashes = supervise(db, mode, 2, is_done).await;
-    assert!((4..=16).contains(&crashes), "{crashes} crashes");
+    // Two crashes make the event a suspect, and three more quarantine it.
+    assert!((5..=16).contains(&crashes), "{crashes} crashes");
     assert_eq!(db.count(QUARANTINED).await, 1);
     assert!(last_errors(&db.conn, "7").await[0].contains("the process crashed"));
 }

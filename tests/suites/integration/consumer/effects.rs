@@ -115,6 +115,8 @@ async fn interruption_at_any_point_charges_once(db: TestDb) {
         assert!(within(run).await.expect_err("aborted").is_cancelled());
         assert!(broker.no_more_acks());
         assert_eq!(states(&db).await.pop().as_deref(), Some(state), "{point:?}");
+        // The successor would otherwise wait for the heartbeat of the aborted instance to expire.
+        db.run("UPDATE consumer_instances SET expires_at = started_at").await;
 
         let (mut broker, source) = Broker::new();
         let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));

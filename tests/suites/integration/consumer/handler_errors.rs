@@ -136,7 +136,7 @@ async fn newer_version_is_parked_until_upgrade(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn newer_version_is_applied_by_running_upgraded_instance(db: TestDb) {
     make_ledger(&db.conn).await;
-    // The old instance stops before it rechecks the event.
+    // The upgraded instance must not wait for this interval.
     let hour = std::time::Duration::from_hours(1);
     let old = Consumer::builder(db.conn.clone(), "billing").upgrade_retry_interval(hour).on(add::<1>);
     let (old_status, (mut broker, source)) = (old.status(), Broker::new());
@@ -149,7 +149,6 @@ async fn newer_version_is_applied_by_running_upgraded_instance(db: TestDb) {
     broker.settle(&event("a", 2)).await;
     drop(broker);
     within(run).await.expect("task panicked").expect("consumer failed");
-    outbox_runtime::testing::advance_clock(&db.conn, hour).await.expect("advance clock");
     db.until("SELECT count(*) FROM ledger", 2).await;
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
     assert_eq!((old_status.borrow().parked_for_upgrade, old_status.borrow().failures), (1, 0));

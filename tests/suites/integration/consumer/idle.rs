@@ -7,10 +7,10 @@ use outbox_runtime::Consumer;
 use super::fixture::*;
 use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, proxy::Wiretap};
 
-/// Each poll for due retries takes one statement.
+/// A poll for due retries and a heartbeat each take one statement every two seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn idle_consumer_polls_once_per_second() {
+async fn idle_consumer_runs_one_statement_per_second() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let (tap, pool) = Wiretap::on(&db).await;

@@ -1,11 +1,13 @@
 //! Consumer tests: events are applied once and in order, and acknowledged only after they are stored.
 
 pub mod fixture;
+pub mod mailer;
 pub mod shop;
 
 pub mod added_handler;
 pub mod aggregate_key;
 pub mod batch;
+pub mod bursts;
 pub mod check_rebuild;
 pub mod combinations;
 pub mod concurrency;
@@ -14,12 +16,15 @@ pub mod deadlines;
 pub mod deliver_pending;
 pub mod delivery;
 pub mod direct_call;
+pub mod durability;
 pub mod effect_journal;
 pub mod effects;
 pub mod environment;
+pub mod first_start;
 pub mod foreign;
 pub mod handler_errors;
 pub mod handler_types;
+pub mod handover;
 pub mod health;
 pub mod heartbeat;
 pub mod idle;
@@ -36,7 +41,9 @@ pub mod procedures;
 pub mod producers;
 pub mod readiness;
 pub mod resources;
+pub mod restarts;
 pub mod retries;
+pub mod rollouts;
 pub mod runner;
 pub mod scheduling;
 pub mod settings;

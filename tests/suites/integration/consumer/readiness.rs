@@ -10,7 +10,7 @@ use super::fixture::*;
 use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 /// Spans two polls for parked events, which succeed and must not restore readiness.
-const TWO_POLLS: Duration = Duration::from_millis(2_500);
+const TWO_POLLS: Duration = Duration::from_millis(4_500);
 
 /// Checks that a consumer with a pending event is not ready between the statements `block` and `unblock`.
 async fn assert_not_ready_between(db: &TestDb, block: &str, unblock: &str) {

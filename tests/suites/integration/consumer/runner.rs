@@ -278,9 +278,6 @@ async fn parked_backlog_does_not_starve_other_aggregates() {
     const PARKED: i64 = 700;
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
-    // Speed up the many sequential commits. This test does not need durability.
-    let async_commit = "ALTER DATABASE %I SET synchronous_commit = off";
-    db.run(&format!("DO $$ BEGIN EXECUTE format('{async_commit}', current_database()); END $$")).await;
     let conn = db.connect().await;
     let old = Consumer::builder(conn.clone(), "billing").on(add::<1>);
     let (mut broker, source) = Broker::new();

@@ -124,6 +124,10 @@ impl Gate {
         self.permits.add_permits(1_000);
     }
 
+    pub fn arrivals(&self) -> usize {
+        *self.arrived.borrow()
+    }
+
     pub async fn wait_for_arrivals(&self, count: usize) {
         within(self.arrived.subscribe().wait_for(|arrived| *arrived >= count)).await.unwrap();
     }

@@ -33,7 +33,8 @@ const REPLAY_PAGE_SIZE: i64 = 200;
 const CATCH_UP_PAGE_SIZE: i64 = 512;
 
 const COUNT_LANE_OWNERS: &str = "SELECT count(DISTINCT claimed_by) FROM outbox_lanes";
-const COUNT_READERS: &str = "SELECT count(DISTINCT instance_id) FROM outbox_subscribers WHERE heartbeat_until > now()";
+const COUNT_READERS: &str =
+    "SELECT count(DISTINCT instance_id) FROM outbox_subscribers WHERE heartbeat_until > now() AND slots <> 0";
 const COUNT_MOVED: &str = "SELECT max(next_position) - 1 FROM outbox_feed";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -127,7 +127,7 @@ async fn overlap_with_live_events_is_applied_once(db: TestDb) {
 /// Aborts a catch-up at the last of 1,201 events, and resumes it. Returns the progress before the abort.
 async fn abort_and_resume(db: &TestDb) -> ConsumerProgress {
     let gate = Gate::new(|delivery| delivery.aggregate_sequence() == 2);
-    // The lease must outlast a handler that blocks SQLite's renewals.
+    // The lease must outlast a handler that blocks SQLite's heartbeats.
     let first = start(db, gated(db, &gate)).await;
     gate.wait_for_arrivals(1).await;
     let progress = until_progress(db, |now| matches!(now, ConsumerProgress::CatchingUp { read: 1.., .. })).await;
@@ -135,7 +135,7 @@ async fn abort_and_resume(db: &TestDb) -> ConsumerProgress {
     let status = *first.status().borrow();
     assert!(read <= 1_200 && status.catching_up && !status.caught_up, "{progress}: {status:?}");
     drop(first);
-    age(db, "consumer_registry", "reader_until", 1, "1 = 1").await;
+    age(db, "consumer_instances", "expires_at", 1, "1 = 1").await;
 
     let status = catch_up(db, totals(&db.conn)).await;
     assert!(status.applied + status.duplicates <= 1_201 - read, "{progress}: {status:?}");

@@ -255,15 +255,20 @@ async fn seed_rare_order(db: &TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn catch_up_saves_its_progress_past_pages_of_other_aggregates(db: TestDb) {
     make_ledger(&db.conn).await;
-    let orders = || without_handlers(&db).on(record::<Ordered>);
-    catch_up(&db, orders()).await;
     seed_rare_order(&db).await;
-    // The new subscription needs a catch-up, which the pause holds at its first delivery.
-    admin::unsubscribe(&db.conn, "journal", AUDIT).await.unwrap();
-    admin::pause_consumer(&db.conn, "journal", AUDIT).await.unwrap();
-    let instance = start(&db, orders()).await;
+    // An effect holds the first delivery without taking SQLite's write lock, which a checkpoint needs.
+    let gate = Gate::new(|_| true);
+    let effect_gate = gate.clone();
+    let orders = Consumer::builder(db.conn.clone(), "journal")
+        .start_from(StartFrom::Beginning)
+        .effects(async move |_: Ordered, delivery: Delivery, _: Effects| {
+            effect_gate.pass(&delivery).await;
+            Ok(())
+        })
+        .on(record::<Ordered>);
+    let instance = start(&db, orders).await;
     until_progress(&db, |progress| matches!(progress, ConsumerProgress::CatchingUp { read: 1_000.., .. })).await;
-    admin::resume_consumer(&db.conn, "journal", AUDIT).await.unwrap();
+    gate.open();
     assert_eq!(caught_up(&instance).await.ignored, 0);
     assert_eq!(applied(&db).await, "7");
 }

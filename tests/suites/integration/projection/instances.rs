@@ -39,7 +39,7 @@ async fn stale_instance_applies_nothing_after_a_takeover(db: TestDb) {
     order(&db, 1..=1).await;
     let live = shop::publish(&db).await;
 
-    // Without its only connection, the instance can neither renew its lease nor notice the takeover.
+    // Without its only connection, the instance can neither send a heartbeat nor notice the takeover.
     let frozen = pool.begin().await.unwrap();
     broker.deliver(&live[0]).await;
     let (successor, mut redelivery) = start_on_broker(totals(&db.conn).log(db.conn.clone())).await;

@@ -22,7 +22,7 @@ const LAYERS: [&[&str]; 13] = [
     &["schema"],
     &["admin"],
     &["service"],
-    &["testing", "prelude", "__private"],
+    &["testing", "prelude", "__private", "simulation"],
 ];
 
 /// Calls `inspect` with the path and text of each Rust file below `directory`.

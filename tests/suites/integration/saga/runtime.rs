@@ -158,9 +158,8 @@ async fn release_without_the_saga_parks_its_start_event(db: TestDb) {
     let old = shop().on(async |_: Charged, _: Delivery, _: &Tx| Ok(())).start(source).await.unwrap();
     let new = shop().saga(saga()).start(idle).await.unwrap();
     broker.settle(&envelope(&placed(1))).await;
-    assert_eq!(db.rows("consumer_parked").await, 1);
+    assert_eq!(old.status().borrow().parked, 1);
     old.stop().await.unwrap();
-    advance_clock(&db.conn, HOUR).await.unwrap();
     until(&mut new.status(), |status| status.applied == 1).await;
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE]);
 }

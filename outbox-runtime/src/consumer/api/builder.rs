@@ -1,0 +1,1058 @@
+//! Configures, starts and stops a consumer.
+
+use std::{
+    future::pending,
+    marker::PhantomData,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use sea_orm::{ConnectionTrait, DatabaseConnection, EntityName};
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use super::{
+    config::{Config, MAX_BATCH_SIZE, MAX_CONCURRENCY, OrderPolicy},
+    control::{ConsumerControl, ConsumerTask},
+    delivery::Delivery,
+    error::{ConsumerError, HandlerError},
+    handler::{BatchHandler, Handled, Handler, Handlers, Next},
+    settings::ConsumerSettings,
+    status::{ConsumerStatus, StatusReporter},
+};
+use crate::{
+    backoff::RetryPolicy,
+    consumer::{
+        delivery::{processor::Processor, saga::SagaRunner},
+        effects::Effects,
+        instance::{lifecycle, presence::Presence, shared::Instance},
+        projection::{
+            progress,
+            rebuild::{self, RebuildError, RebuildReport},
+        },
+        scheduling::memory::MemoryBudget,
+    },
+    db::{PoolShare, StoreError, Tx},
+    event::{EventContext, EventSet},
+    retention::CleanupConfig,
+    saga::Saga,
+    settings::apply_settings,
+    store::inbox::{Inbox, RetryOrder, record::ConsumerProgress, registry, tables::Table},
+    telemetry::chain,
+    transport::{Source, StartFrom},
+};
+
+/// A handle to a background task that applies events to a database, exactly once and in order per aggregate.
+///
+/// Handlers run in the transaction that records the event as processed, and must make all their writes through it.
+/// Duplicates do not reach a handler. If a handler fails or panics, its changes are rolled back and the event is
+/// *parked*: stored, acknowledged and retried later. A parked event blocks only the later events of its own aggregate.
+///
+/// Call [`stop`](Self::stop) for a graceful shutdown. Dropping the handle aborts the task. That loses no events,
+/// because unacknowledged ones are redelivered.
+///
+/// ```
+/// use std::time::Duration;
+/// use outbox_runtime::{Consumer, RetryPolicy, prelude::*};
+/// use sea_orm::{ConnectionTrait as _, sea_query::Query};
+///
+/// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+/// #[event(type = "order.paid", version = 1)]
+/// struct OrderPaid {
+///     cents: i64,
+/// }
+/// #[derive(Debug, EventSet)]
+/// enum OrderEvent {
+///     Paid(OrderPaid),
+/// }
+///
+/// async fn bill(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), outbox_runtime::HandlerError> {
+///     let OrderEvent::Paid(paid) = event;
+///     let bill = [delivery.aggregate_id().into(), paid.cents.into()];
+///     tx.execute(Query::insert().into_table("bills").columns(["order_id", "cents"]).values(bill)?).await?;
+///     Ok(())
+/// }
+///
+/// async fn start(db: sea_orm::DatabaseConnection, bus: DatabaseBus) -> Result<(), Box<dyn std::error::Error>> {
+///     let consumer = Consumer::builder(db, "billing")
+///         .retries(RetryPolicy::default().max_attempts(5))
+///         .handler_timeout(Duration::from_secs(10))
+///         .on(bill)
+///         .start(bus.source())
+///         .await?;
+///     consumer.status().wait_for(|status| status.applied >= 10).await?;
+///     consumer.stop().await?;
+///     Ok(())
+/// }
+/// ```
+///
+/// # Multiple instances
+///
+/// Instances with the same name can run concurrently, in one process or several. Their [`Source`]s must deliver the
+/// events of an aggregate to one instance at a time.
+///
+/// # Idle transactions
+///
+/// An aggregate is locked while its handler runs, so a frozen instance could block it for hours. On PostgreSQL, the
+/// consumer therefore sets `idle_in_transaction_session_timeout` to twice the
+/// [`handler_timeout`](ConsumerBuilder::handler_timeout) and at least one minute, unless the connection already has a
+/// limit. Set `idle_transaction_timeout` on MariaDB, or `wait_timeout` on MySQL, for the same protection. Exceeding the
+/// limit counts as a failed attempt after at most three occurrences.
+#[derive(Debug)]
+#[must_use = "dropping a consumer aborts it: keep the handle and call `run_until` or `stop`"]
+#[doc(alias("inbox", "subscriber", "idempotent consumer", "event processor"))]
+pub struct Consumer {
+    control: ConsumerControl,
+    /// `None` once the task's result has been returned.
+    task: Option<AbortOnDropHandle<Result<(), ConsumerError>>>,
+}
+
+impl Consumer {
+    /// Returns a builder for a consumer without handlers.
+    ///
+    /// The name identifies the consumer's inbox in `db` and its group in the broker. It must be unique among the
+    /// consumers of a broker. To change it, use [`ConsumerBuilder::renamed_from`].
+    pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> ConsumerBuilder {
+        ConsumerBuilder::new(db, name.into().into(), Config::default())
+    }
+
+    /// Subscribes to the consumer's status. The receiver keeps the last value after the consumer ends.
+    pub fn status(&self) -> watch::Receiver<ConsumerStatus> {
+        self.control.status()
+    }
+
+    /// Awaits `shutdown`, [stops](Self::stop) the consumer and returns the output of `shutdown`. Dropping the future
+    /// aborts the consumer.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`stop`](Self::stop), or with [`ConsumerError::SourceClosed`]. If the consumer ends first, `shutdown`
+    /// is dropped.
+    #[doc(alias("graceful shutdown", "with_graceful_shutdown"))]
+    pub async fn run_until<F: IntoFuture>(mut self, shutdown: F) -> Result<F::Output, ConsumerError> {
+        let output = tokio::select! {
+            output = shutdown.into_future() => output,
+            result = self.join() => return Err(result.err().unwrap_or(ConsumerError::SourceClosed)),
+        };
+        self.stop().await?;
+        Ok(output)
+    }
+
+    /// Shuts down gracefully. Dropping the future aborts the consumer.
+    ///
+    /// Running transactions have until the [`shutdown_timeout`](ConsumerBuilder::shutdown_timeout) to finish.
+    /// Deliveries that are queued or waiting for a retry are left unacknowledged, for other instances.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the task panicked, the pool was closed or the source failed permanently, for example because
+    /// its group belongs to another consumer.
+    #[doc(alias = "shutdown")]
+    pub async fn stop(mut self) -> Result<(), ConsumerError> {
+        self.control.stop();
+        self.join().await
+    }
+
+    /// Waits until the task has ended. Cancel safe.
+    async fn join(&mut self) -> Result<(), ConsumerError> {
+        let Some(task) = &mut self.task else { return Ok(()) };
+        let result = task.await;
+        self.task = None;
+        result.map_err(ConsumerError::Ended)?
+    }
+}
+
+/// A consumer that only derives tables from events, and can therefore do so again.
+///
+/// A projection applies every event in the order of the [database transport](crate::transport::DatabaseBus)'s feed,
+/// whether it is catching up, running live or being rebuilt. One instance applies one transaction at a time, and the
+/// others stand by. Its handlers cannot emit events, change timers or erase aggregates.
+///
+/// **A failure stops the projection** until that event succeeds or is [repaired](crate::admin::repair). Its tables
+/// become stale meanwhile, but never reflect another order. See
+/// [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate) for the alternative, which brokers require.
+///
+/// It must declare its tables with [`entity`](ConsumerBuilder::entity), [`table`](ConsumerBuilder::table) or
+/// [`unmanaged_tables`](ConsumerBuilder::unmanaged_tables).
+///
+/// ```
+/// use outbox_runtime::{Envelope, prelude::*};
+/// # async fn update_totals(_: Envelope, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
+///
+/// async fn start(db: sea_orm::DatabaseConnection) -> Result<Service, BoxError> {
+///     let service = Service::builder(db.clone(), DatabaseBus::new(db));
+///     let service = service.projection("order-totals", |projection| projection.table("totals").on(update_totals));
+///     Ok(service.start().await?)
+/// }
+/// ```
+#[derive(Debug)]
+#[non_exhaustive]
+#[doc(alias("read model", "materialized view"))]
+pub struct Projection;
+
+impl Projection {
+    /// Returns a builder for a projection without handlers. See [`Consumer::builder`] for the requirements on `name`.
+    pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> ProjectionBuilder {
+        let config = Config { is_projection: true, start_from: Some(StartFrom::Beginning), ..Config::default() };
+        ConsumerBuilder::new(db, name.into().into(), config)
+    }
+
+    /// Returns whether the projection has applied every event that was committed more than `max_lag` ago, by the clock
+    /// of its database. Returns `false` for an unknown name, and while it waits, catches up, needs a rebuild or lacks a
+    /// log.
+    ///
+    /// A running instance records its progress about once per second, even while it is idle. Allow at least 5 seconds
+    /// on the database transport, and 15 with a broker. A broker that reports no
+    /// [partitions](crate::transport::Lag::partitions) is trusted with its estimate of the backlog.
+    ///
+    /// A rebuild in place makes this `false` in the transaction that clears the tables. To never see a partial model,
+    /// call it and read the tables in one `REPEATABLE READ` transaction.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the query fails.
+    pub async fn is_caught_up(db: &impl ConnectionTrait, name: &str, max_lag: Duration) -> Result<bool, StoreError> {
+        let progress = registry::find_in(db, name).await?.map(|entry| entry.progress());
+        Ok(matches!(progress, Some(ConsumerProgress::Live { lag: Some(lag) }) if lag <= max_lag))
+    }
+
+    /// Waits until the projection has applied every event that was committed before this call. Returns `false` if that
+    /// has not happened within `timeout`. Cancel safe.
+    ///
+    /// This polls the same record as [`is_caught_up`](Self::is_caught_up), so it takes up to a few seconds even without
+    /// a backlog. To wait for a single event, [`wait_for_consumer`](crate::admin::wait_for_consumer) is faster.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a query fails.
+    pub async fn wait_until_caught_up(
+        db: &DatabaseConnection,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<bool, StoreError> {
+        let waited = tokio::time::timeout(timeout, Box::pin(progress::wait_until_now(db, name))).await;
+        waited.map_or(Ok(false), |result| result.map(|()| true))
+    }
+}
+
+/// Configures and starts a [`Projection`].
+///
+/// It has no `effects` or `saga`, because a rebuild would repeat them:
+///
+/// ```compile_fail,E0599
+/// # use outbox_runtime::prelude::*;
+/// fn add_effects(projection: ProjectionBuilder) -> ProjectionBuilder {
+///     projection.effects(|_: Envelope, _: Delivery, _: Effects| async { Ok(()) })
+/// }
+/// ```
+pub type ProjectionBuilder = ConsumerBuilder<Projection>;
+
+/// Configures and starts a [`Consumer`] or a [`Projection`], as selected by `K`.
+#[must_use = "a consumer runs after `start(source).await`"]
+#[derive(derive_more::Debug)]
+#[debug("ConsumerBuilder {{ name: {name:?}, config: {config:?}, .. }}")]
+pub struct ConsumerBuilder<K = Consumer> {
+    db: DatabaseConnection,
+    /// The first name, under which everything is stored.
+    name: Arc<str>,
+    config: Config,
+    status: StatusReporter,
+    handlers: Handlers,
+    kind: PhantomData<fn() -> K>,
+}
+
+/// Lets both kinds share a list. The result is still a projection, and fails to start with the options of a consumer.
+impl From<ProjectionBuilder> for ConsumerBuilder {
+    fn from(projection: ProjectionBuilder) -> Self {
+        let ConsumerBuilder { db, name, config, status, handlers, .. } = projection;
+        Self { db, name, config, status, handlers, kind: PhantomData }
+    }
+}
+
+impl ConsumerBuilder<Projection> {
+    /// Declares a table that only this projection writes, as `name` or `schema.name` without quotes. Call this for each
+    /// one.
+    ///
+    /// The projection [waits](ConsumerStatus::waiting) while another one owns the table, or if the table has rows at
+    /// the projection's first start. It fails to start if it cannot read a new table. A [rebuild](Self::rebuild)
+    /// empties the declared tables and releases all others. Removing the projection with `outbox consumers remove`
+    /// releases them all.
+    ///
+    /// If a later release adds an empty table but no event type, the projection reports that it needs a rebuild.
+    pub fn table(mut self, name: &str) -> Self {
+        self.config.tables.push(Table::parse(name));
+        self
+    }
+
+    /// Declares the table of a SeaORM entity, like [`table`](Self::table).
+    pub fn entity(mut self, entity: impl EntityName) -> Self {
+        let schema = entity.schema_name().map(str::to_owned);
+        self.config.tables.push(Table { schema, name: entity.table_name().to_owned() });
+        self
+    }
+
+    /// Declares that the projection writes to a target that is seeded, shared with other writers, or not a table.
+    ///
+    /// Nothing then detects that the target already contains the result of the events, as after a rename without
+    /// [`renamed_from`](Self::renamed_from). A rebuild needs [`rebuild_with`](Self::rebuild_with). Any
+    /// [declared tables](Self::table) are still checked.
+    pub fn unmanaged_tables(mut self) -> Self {
+        self.config.has_unmanaged_tables = true;
+        self
+    }
+
+    /// Keeps only the order within each aggregate, so that a failure delays one aggregate instead of stopping the
+    /// projection. **The handlers must give the same result for any order between aggregates.**
+    ///
+    /// Without this, startup refuses a broker, a [`concurrency`](Self::concurrency) above 1, a second [log](Self::log),
+    /// and an inbox outside the database of the transport. After you remove the call, the projection needs a rebuild.
+    pub fn order_by_aggregate(mut self) -> Self {
+        self.config.orders_by_aggregate = true;
+        self
+    }
+
+    /// Makes a [rebuild](Self::rebuild) apply the events that were skipped or replaced for this projection in their
+    /// original form. The projection forgets those repairs permanently, and also which events an operator
+    /// has dismissed.
+    pub fn forget_repairs(mut self) -> Self {
+        self.config.forgets_repairs = true;
+        self
+    }
+
+    /// Sets whether to catch up or rebuild although the logs lack events, for example after retention or a failover.
+    /// Defaults to `false`. The projection then counts as caught up without them.
+    pub fn accept_partial_history(mut self, accept: bool) -> Self {
+        self.config.accept_partial_history = accept;
+        self
+    }
+
+    /// Clears the projection and applies its logs again, with this builder's handlers. Its tables are incomplete
+    /// meanwhile, so prefer a new name and new tables if reads must continue.
+    ///
+    /// One transaction waits for running deliveries, and clears the inbox and the [declared tables](Self::table). It
+    /// refuses if a foreign key would change another table. On PostgreSQL it sets `row_security = off`, so that a
+    /// policy causes an error instead of hiding rows. Events that an operator has skipped or replaced for this
+    /// projection are skipped or replaced again, unless you call [`forget_repairs`](Self::forget_repairs).
+    ///
+    /// Running instances stand by and stay ready. The call returns once the logs are read. The instances then apply the
+    /// live events and report that the projection has [caught up](Projection::is_caught_up).
+    ///
+    /// ```
+    /// use outbox_runtime::{consumer::RebuildError, prelude::*};
+    ///
+    /// async fn rebuild(totals: ProjectionBuilder) -> Result<(), RebuildError> {
+    ///     let report = totals.rebuild().await?;
+    ///     println!("skipped {:?} and replaced {:?} again", report.skipped, report.replaced);
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped after the reset, an instance continues the catch-up when the lease has expired.
+    ///
+    /// # Errors
+    ///
+    /// Fails before it clears anything if the logs lack events that the projection needs. Returns
+    /// [`RebuildError::Stopped`] if an event cannot be applied.
+    pub async fn rebuild(self) -> Result<RebuildReport, RebuildError> {
+        let tables = self.tables_to_reset()?;
+        self.rebuild_with(async move |tx: &Tx| rebuild::clear_tables(tx, &tables).await).await
+    }
+
+    pub(crate) fn tables_to_reset(&self) -> Result<Vec<Table>, RebuildError> {
+        if self.config.has_unmanaged_tables { Err(RebuildError::NoReset) } else { Ok(self.config.tables.clone()) }
+    }
+
+    /// Like [`rebuild`](Self::rebuild), but calls `reset` to undo everything that the handlers have written.
+    ///
+    /// ```
+    /// use outbox_runtime::{consumer::{RebuildError, RebuildReport}, prelude::*};
+    /// use sea_orm::ConnectionTrait as _;
+    ///
+    /// async fn rebuild(stock: ProjectionBuilder) -> Result<RebuildReport, RebuildError> {
+    ///     let reset = async |tx: &Tx| {
+    ///         tx.execute_unprepared("UPDATE products SET sold = 0").await?;
+    ///         Ok(())
+    ///     };
+    ///     stock.rebuild_with(reset).await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails like `rebuild`, and with [`RebuildError::Reset`] if `reset` fails or leaves rows in a declared table.
+    pub async fn rebuild_with<R>(self, reset: R) -> Result<RebuildReport, RebuildError>
+    where
+        R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
+    {
+        Box::pin(rebuild::run(self.into_processor()?, reset)).await
+    }
+}
+
+impl ConsumerBuilder {
+    /// Sets where a new consumer starts. It runs the handlers **and their effects** for every later event, and never
+    /// for an earlier one. The first start is stored, and can only change while the consumer is waiting.
+    ///
+    /// There is no default. If older events exist when the consumer first runs, it subscribes and
+    /// [waits](ConsumerStatus::waiting) until this option or [an operator](crate::admin::start_consumer) gives it a
+    /// start. Otherwise it processes every event. Older events are any backlog in its broker, and the events of its
+    /// [aggregates](Self::aggregates) that were published, have expired or have been pending for over a day.
+    ///
+    /// Earlier events come from the consumer's [logs](Self::log), or else from what its broker retains. Any start other
+    /// than the beginning enables [`join_mid_stream`](Self::join_mid_stream), and needs synchronized clocks.
+    pub fn start_from(mut self, start: StartFrom) -> Self {
+        self.config.start_from = Some(start);
+        self
+    }
+
+    /// Sets the policy for events that arrive out of order. Defaults to [`OrderPolicy::Ordered`].
+    pub fn order(mut self, order: OrderPolicy) -> Self {
+        self.config.order = order;
+        self
+    }
+
+    /// Sets whether an aggregate starts at the first event that the consumer receives for it. Defaults to `false`:
+    /// sequences start at 1, and any other first event follows a gap.
+    ///
+    /// Enable this for a consumer that subscribes to an existing stream and does not need its history. The consumer
+    /// then **cannot detect that an aggregate's first events are late or lost**, for example after its database is
+    /// restored. If a replay delivers them later, they are [omitted](ConsumerStatus::omitted). If they arrive live,
+    /// they are sequence conflicts, except with [`StartFrom::Now`]. Other gaps follow the [order policy](Self::order).
+    ///
+    /// At startup, this also releases the events that are waiting for the start of their sequence. Stop all instances
+    /// without the option first. Each aggregate is counted in [`ConsumerStatus::joined_mid_stream`].
+    pub fn join_mid_stream(mut self, enabled: bool) -> Self {
+        self.config.join_mid_stream = Some(enabled);
+        self
+    }
+
+    /// Adds a closure that makes external calls, such as payments or emails, for the event set `E`.
+    ///
+    /// The closure runs before the handlers and outside any transaction, once the event is ready to be applied. It does
+    /// not run for duplicates or blocked events. Make each call through
+    /// [`Effects`], and read its response in a handler with [`Delivery::response`].
+    ///
+    /// An error is treated like a handler error. After an error or a crash, the closure runs again from the start, and
+    /// steps that have succeeded return their stored responses. Startup fails if two closures list the same type.
+    ///
+    /// ```
+    /// use outbox_runtime::{HandlerError, consumer::effects::CallError, prelude::*};
+    /// # #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+    /// # #[event(type = "order.paid", version = 1)]
+    /// # struct OrderPaid { cents: i64 }
+    /// # #[derive(Debug, EventSet)]
+    /// # enum OrderEvent { Paid(OrderPaid) }
+    /// # #[derive(Clone)]
+    /// # struct Gateway;
+    /// # impl Gateway {
+    /// #     async fn charge(&self, key: uuid::Uuid, cents: i64) -> Result<Receipt, CallError> {
+    /// #         Ok(Receipt { number: format!("{key} {cents}") })
+    /// #     }
+    /// # }
+    ///
+    /// #[derive(Serialize, Deserialize)]
+    /// struct Receipt {
+    ///     number: String,
+    /// }
+    ///
+    /// fn billing(consumer: ConsumerBuilder, gateway: Gateway) -> ConsumerBuilder {
+    ///     consumer
+    ///         .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
+    ///             let OrderEvent::Paid(paid) = event;
+    ///             effects.idempotent("charge", async |key| gateway.charge(key, paid.cents).await).await?;
+    ///             Ok(())
+    ///         })
+    ///         .on(async |_: OrderEvent, delivery: Delivery, _: &Tx| {
+    ///             let receipt: Option<Receipt> = delivery.response("charge")?;
+    ///             // Store the receipt through the transaction.
+    /// #           drop(receipt);
+    ///             Ok(())
+    ///         })
+    /// }
+    /// ```
+    pub fn effects<E, F, Fut>(mut self, closure: F) -> Self
+    where
+        E: EventSet + Send + 'static,
+        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        self.handlers.add_effects(closure);
+        self
+    }
+
+    /// Runs [effects](Self::effects) and starts [sagas](Self::saga) for [erased events](Delivery::is_erased) too.
+    ///
+    /// By default they are omitted and reported, because they would pass blank values to other systems.
+    pub fn effects_for_erased_events(mut self) -> Self {
+        self.config.effects_for_erased_events = true;
+        self
+    }
+
+    /// Runs a [saga](crate::saga). Its start events and replies must arrive through this consumer's source.
+    ///
+    /// Each transition commits the instance's state, its deadline and its next command in the event's transaction,
+    /// after all handlers. The database therefore needs the outbox tables too.
+    ///
+    /// Deadlines and repairs are handled only while the consumer is [ready](ConsumerStatus::health). After a start or
+    /// an outage, they wait until it has been idle for 2 seconds, or for at most 30, so that queued replies come first.
+    pub fn saga(mut self, saga: Saga) -> Self {
+        self.config.sagas.push(saga);
+        self
+    }
+}
+
+impl<K: 'static> ConsumerBuilder<K> {
+    fn new(db: DatabaseConnection, name: Arc<str>, config: Config) -> Self {
+        let status = StatusReporter::new(Arc::clone(&name));
+        Self { db, name, config, status, handlers: Handlers::default(), kind: PhantomData }
+    }
+
+    /// Returns the name with which the builder was created.
+    pub fn name(&self) -> &str {
+        self.config.alias.as_deref().unwrap_or(&self.name)
+    }
+
+    /// Returns the database, first name and logs.
+    pub(crate) fn verification_target(&self) -> (DatabaseConnection, String, Vec<DatabaseConnection>) {
+        (self.db.clone(), self.name.to_string(), self.config.logs.clone())
+    }
+
+    pub(crate) fn first_name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn in_service(mut self) -> Self {
+        self.config.is_in_service = true;
+        self
+    }
+
+    /// Continues the consumer that first ran as `name`. Keep this call, with the same name, after any further rename.
+    ///
+    /// The inbox, subscription, idempotency keys, logs and metrics keep the first name, so releases with either name can
+    /// run together. The CLI and the dashboard show both.
+    #[doc(alias = "rename")]
+    pub fn renamed_from(mut self, name: &str) -> Self {
+        self.config.alias = Some(self.name().to_owned());
+        self.name = name.into();
+        self.status = StatusReporter::new(Arc::clone(&self.name));
+        self
+    }
+
+    /// Adds the database of an outbox from which to read earlier events. Call this for each shard or service whose
+    /// events the source delivers. The database transport adds its own.
+    ///
+    /// These logs are only read, and are merged by time. `db` must be the primary, because a replica may lack published
+    /// events. A projection without a log reads what its broker retains, never counts as caught up and cannot be rebuilt.
+    #[doc(alias("backfill", "catch up"))]
+    pub fn log(mut self, db: DatabaseConnection) -> Self {
+        self.config.logs.push(db);
+        self
+    }
+
+    /// Sets the time without a heartbeat after which an instance counts as crashed. Defaults to 10 seconds, and is
+    /// limited to between 100 milliseconds and a day.
+    ///
+    /// Another instance then takes over its catch-up, its projection without concurrency and its unfinished
+    /// [calls](crate::consumer::effects::Effects). A starting instance waits at most three seconds for the heartbeats
+    /// of the others, except for a rebuild's, so a restart is faster than a takeover.
+    pub fn lease(mut self, ttl: Duration) -> Self {
+        self.config.lease = ttl.clamp(Duration::from_millis(100), Duration::from_hours(24));
+        self
+    }
+
+    /// Declares that the handler of `event_type` was removed on purpose. Otherwise its events are parked for a release
+    /// that handles them. `"*"` stands for a handler of [`Envelope`](crate::Envelope).
+    pub fn drop_event_type(mut self, event_type: impl Into<String>) -> Self {
+        self.config.dropped_types.insert(event_type.into());
+        self
+    }
+
+    /// Sets the options that are present in `settings`, as if by calling their methods here. Other options keep their
+    /// values. Limits are checked at startup, as usual.
+    pub fn settings(mut self, settings: ConsumerSettings) -> Self {
+        apply_settings!(
+            self,
+            settings,
+            [
+                park_unknown_types,
+                skip_older_versions,
+                upgrade_retry_interval,
+                concurrency,
+                rate_limit,
+                handler_timeout,
+                shutdown_timeout,
+                max_buffer_bytes,
+                batch_size,
+                lease,
+                accept_foreign_events,
+                accept_producers,
+                inbox_retention
+            ]
+        );
+        let config = &mut self.config;
+        config.order = settings.order.unwrap_or(config.order);
+        config.start_from = settings.start_from.or(config.start_from);
+        config.join_mid_stream = settings.join_mid_stream.or(config.join_mid_stream);
+        config.accept_partial_history = settings.accept_partial_history.unwrap_or(config.accept_partial_history);
+        if let Some(retries) = settings.retries {
+            self.config.retries = retries.apply_to(self.config.retries);
+        }
+        if let Some(cleanup) = settings.cleanup_config {
+            self.config.retention.cleanup = cleanup.apply_to(self.config.retention.cleanup);
+        }
+        self
+    }
+
+    /// Sets how a failed event is retried before it is quarantined. Defaults to 8 attempts, with delays from 1 second
+    /// to 5 minutes.
+    ///
+    /// A [`Projection`] that stops at a failure has no limit on attempts. It waits at most 30 seconds between them, or
+    /// the minimum delay if that is longer.
+    pub fn retries(mut self, retries: RetryPolicy) -> Self {
+        self.config.retries = retries;
+        self
+    }
+
+    /// Sets whether to park an event whose type is in none of the event sets. It then blocks its aggregate until an
+    /// instance that handles the type is deployed. Use this if the consumer must handle every event from its source.
+    ///
+    /// Defaults to `false`, which skips the event and counts it in [`ConsumerStatus::ignored`]. A handler that is added
+    /// later receives it only through a [verification](crate::admin::verify).
+    ///
+    /// The event is always parked if another release of the consumer has handled its type, as in a rollout or after a
+    /// rollback, until the type is [dropped](Self::drop_event_type). This does not cover the types of a manual
+    /// [`EventSet`] implementation.
+    pub fn park_unknown_types(mut self, enabled: bool) -> Self {
+        self.config.parks_unknown_types = enabled;
+        self
+    }
+
+    /// Sets whether to skip the handlers whose `#[event(since = …)]` excludes an event's version. If that leaves none,
+    /// the event is counted in [`ConsumerStatus::ignored`].
+    ///
+    /// Defaults to `false`, which quarantines the event until it is [repaired](crate::admin::repair).
+    pub fn skip_older_versions(mut self, enabled: bool) -> Self {
+        self.config.skips_older_versions = enabled;
+        self
+    }
+
+    /// Sets how often to retry an event that was parked because it needs a newer consumer. Defaults to 1 minute.
+    ///
+    /// Every instance also retries such events at startup, and a running instance of another release does so within
+    /// seconds. These retries do not count as attempts.
+    pub fn upgrade_retry_interval(mut self, interval: Duration) -> Self {
+        self.config.upgrade_retry_interval = interval;
+        self
+    }
+
+    /// Sets the maximum number of deliveries or batches processed concurrently. Events of one aggregate run
+    /// sequentially. Defaults to 16 and must not exceed 65,536; 0 is treated as 1.
+    ///
+    /// A [`Projection`] defaults to 1. More requires [`order_by_aggregate`](ConsumerBuilder::order_by_aggregate), and
+    /// makes all of its instances active.
+    ///
+    /// Each transaction uses one pooled connection. The consumers that share a pool leave one connection free, and each
+    /// has one for itself if the pool is large enough. They also leave up to three for consumers that start later. A
+    /// small pool therefore lowers the effective limit: a single consumer uses at most 7 of 10 connections.
+    pub fn concurrency(mut self, deliveries: usize) -> Self {
+        self.config.concurrency = Some(deliveries.max(1));
+        self
+    }
+
+    /// Limits how many events **each instance** passes to its handlers and effects per second, including retries.
+    /// Unlimited by default; 0 is treated as 1.
+    ///
+    /// The attempts are spaced evenly. Duplicates, events without a handler and events that are parked without an
+    /// attempt do not count. A limit disables batching. It also applies to a catch-up.
+    #[doc(alias = "throttle")]
+    pub fn rate_limit(mut self, events_per_second: u32) -> Self {
+        self.config.rate_limit = Some(events_per_second.max(1));
+        self
+    }
+
+    /// Sets how long the handlers of one event may run. Defaults to 30 seconds, must not be zero, and is capped at one
+    /// day.
+    ///
+    /// A handler that exceeds the limit is cancelled at its current `await`, which counts as a failed attempt. The
+    /// limit applies separately to the time that [`effects`](Self::effects) closures spend outside their steps. Except
+    /// on SQLite, the connection of a handler that was cancelled or panicked is closed, because it may still hold a
+    /// session lock.
+    ///
+    /// The transaction cannot roll back until its running statement ends. On PostgreSQL, the consumer therefore sets
+    /// `statement_timeout` to twice this limit and at least 3 seconds, unless the connection already has one. Other
+    /// databases apply only their own limits. Except on SQLite, the consumer waits 20 seconds for that statement and
+    /// then discards the connection.
+    pub fn handler_timeout(mut self, timeout: Duration) -> Self {
+        self.config.handler_timeout = timeout.min(Duration::from_hours(24));
+        self
+    }
+
+    /// Sets how long the consumer waits for running deliveries after the [shutdown signal](Consumer::stop) or a fatal
+    /// error. Defaults to 30 seconds.
+    ///
+    /// Unfinished deliveries are then rolled back and left unacknowledged, without counting an attempt. This is logged
+    /// as a warning and is not an error. An interrupted external call has an unknown outcome.
+    pub fn shutdown_timeout(mut self, timeout: Duration) -> Self {
+        self.config.shutdown_timeout = timeout;
+        self
+    }
+
+    /// Sets the estimated memory of queued and running events at which the consumer stops reading its source. Defaults
+    /// to 64 MiB.
+    ///
+    /// The last event read and the parked events being retried can exceed the limit, so events of any size are
+    /// processed. One event counts as at most half of the limit. The prefetch buffer of the broker's client is not
+    /// included.
+    pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.config.max_buffer_bytes = bytes;
+        self
+    }
+
+    /// Lets up to this many deliveries share a transaction, so that fast handlers process a backlog sooner. Defaults to
+    /// 1, a transaction per handled event, or to 256 with a [batch handler](Self::on_batch). Clamped to `1..=256`.
+    ///
+    /// **Batched handlers share a transaction**, including its row locks, deferred constraints, PostgreSQL's `now()`
+    /// and `SET LOCAL` settings. See [`batch_key`](Self::batch_key) if a setting depends on the event. On MySQL, a
+    /// batch can make another transaction the victim of a deadlock that single events would not cause.
+    ///
+    /// An idle consumer starts a delivery immediately, so test the handlers with a backlog. While a transaction is
+    /// running, deliveries wait up to 50 milliseconds to share the next one. Batches start at 16 deliveries and grow
+    /// while they are fast. Slow handlers get small batches, and use the whole [`concurrency`](Self::concurrency).
+    ///
+    /// If a handler fails, the batch is rolled back and its events run again in separate transactions, without counting
+    /// an attempt. The same happens if the handlers take longer in total than half of `deadlock_timeout` on PostgreSQL
+    /// (500 milliseconds by default) or 2 seconds on MySQL. After such a timeout or a failed statement, the consumer
+    /// logs a warning, closes the connection except on SQLite, and shrinks batches for 10 seconds: to a quarter after a
+    /// timeout, and otherwise to single events.
+    ///
+    /// Events that are out of order, follow a parked event or have [`effects`](Self::effects) are never batched.
+    pub fn batch_size(mut self, deliveries: usize) -> Self {
+        self.config.batch_size = Some(deliveries.clamp(1, MAX_BATCH_SIZE));
+        self
+    }
+
+    /// Lets events share a [batch](Self::batch_size) only if `key` returns the same value for them. `None` gives an
+    /// event its own transaction, as does a panic. Without a key, a batch can contain any events. This does not enable
+    /// batching.
+    ///
+    /// This example batches the events of each tenant. Events that were saved outside
+    /// [`with_tenant`](crate::aggregate::with_tenant) have no such header, so they are not batched.
+    ///
+    /// ```
+    /// # fn build(db: sea_orm::DatabaseConnection) {
+    /// use outbox_runtime::{Consumer, event::TENANT_HEADER};
+    ///
+    /// let consumer = Consumer::builder(db, "billing")
+    ///     .batch_size(64)
+    ///     .batch_key(|event| event.headers.get(TENANT_HEADER).cloned());
+    /// # drop(consumer);
+    /// # }
+    /// ```
+    pub fn batch_key(mut self, key: impl Fn(&EventContext) -> Option<String> + Send + Sync + 'static) -> Self {
+        self.config.batch_key = Some(Arc::new(key));
+        self
+    }
+
+    /// Sets whether to apply [foreign](crate::EventContext::is_foreign) events: CloudEvents that no outbox produced.
+    /// Defaults to `false`, which quarantines them. They can be retried after enabling this option.
+    ///
+    /// Foreign events are deduplicated by `source` and `id`, which are in [`Delivery::headers`]. They have no sequence,
+    /// so they are processed as with [`OrderPolicy::Ignore`], while other events still follow the
+    /// [order policy](Self::order). They are in no log, so a rebuild cannot restore them.
+    #[doc(alias = "CloudEvents")]
+    pub fn accept_foreign_events(mut self, enabled: bool) -> Self {
+        self.config.accept_foreign_events = enabled;
+        self
+    }
+
+    /// Names the aggregates that emit the handled events, for a program that does not contain their `#[aggregate]`. Use
+    /// the [name in their ordering key](crate::event::OrderingKey::name).
+    ///
+    /// A consumer that first starts on the [database transport](crate::transport::DatabaseBus) writes nothing for the
+    /// events of other aggregates. By default it finds its aggregates in the program, and records every event if none
+    /// of them emits one of its types.
+    ///
+    /// The list only affects speed. If another aggregate emits a handled type, the consumer reads that one too,
+    /// starting with this event. It never stops reading an aggregate.
+    pub fn aggregates(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.config.aggregates = Some(names.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Keeps the database transport from moving its first events until `connected` is cancelled.
+    pub(crate) fn move_after(mut self, connected: CancellationToken) -> Self {
+        self.config.peers_connected = Some(connected);
+        self
+    }
+
+    /// Quarantines the events of every outbox whose [producer ID](crate::admin::producer_id) is not in `ids`, without
+    /// calling a handler. They can be skipped, or retried after adding their producer. By default, all are accepted.
+    ///
+    /// This detects mistakes, such as a staging service that publishes to the production broker. It does not
+    /// authenticate producers, and does not apply to [foreign events](Self::accept_foreign_events).
+    pub fn accept_producers(mut self, ids: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.config.accepted_producers = Some(ids.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Sets how long the IDs of processed events are kept, by the database clock. By default they are kept forever.
+    /// Choose a time after which no duplicate can arrive, through redelivery or a replay. It should exceed the broker's
+    /// retention.
+    ///
+    /// One instance at a time deletes expired rows, using one pooled connection. Positions and the rows of parked
+    /// events never expire, so an ordered consumer does not apply a late duplicate again. However, it parks the
+    /// duplicate as a [sequence conflict](ConsumerStatus::conflicts), which blocks the aggregate until it is repaired.
+    #[doc(alias("deduplication window", "redelivery window"))]
+    pub fn inbox_retention(mut self, retention: Duration) -> Self {
+        self.config.retention.duration = Some(retention);
+        self
+    }
+
+    /// Sets how often and how fast expired inbox rows are deleted. See [`CleanupConfig`] for the defaults.
+    pub fn cleanup_config(mut self, config: CleanupConfig) -> Self {
+        self.config.retention.cleanup = config;
+        self
+    }
+
+    /// Adds a handler for `E`, which is an enum of events, a single event, or [`Envelope`](crate::Envelope) for all
+    /// events. The handler returns `anyhow::Result<()>`, and is retried unless its error is
+    /// [`permanent`](crate::consumer::permanent).
+    ///
+    /// Startup fails with [`ConsumerError::InvalidConfig`] if two handlers list the same type. One handler of
+    /// `Envelope` may accompany the others; they run in one transaction, in the order in which they were added.
+    /// The handler is cloned for each call.
+    ///
+    /// ```
+    /// use outbox_runtime::{Envelope, prelude::*};
+    ///
+    /// fn audit(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
+    ///     Consumer::builder(db, "audit").on(async |event: Envelope, delivery: Delivery, _: &Tx| {
+    ///         tracing::info!(event.event_type, aggregate = delivery.aggregate_id(), "received an event");
+    ///         Ok(())
+    ///     })
+    /// }
+    /// ```
+    #[doc(alias("subscribe", "event handler", "event listener"))]
+    pub fn on<E: EventSet + Send + 'static>(mut self, handler: impl Handler<E>) -> Self {
+        self.handlers.add(handler);
+        self
+    }
+
+    /// Adds a handler that receives the events of a [batch](Self::batch_size) together, so that a projection can write
+    /// them with one statement. Enables batches of up to 256 deliveries, unless `batch_size` is set.
+    ///
+    /// The list is never empty. It can contain several events of an aggregate, which are in order. If the handler fails
+    /// or panics, the batch is rolled back and the handler is called for each event separately, so that only the event
+    /// at fault is parked. The [`handler_timeout`](Self::handler_timeout) applies to each call.
+    ///
+    /// The handler also receives an event separately if it is not batched, as in a retry. The parts of a split event
+    /// are always passed together.
+    ///
+    /// An emitted event needs one cause. If the handler saves an event during a batch, the batch is therefore treated
+    /// as failed and batching pauses for 10 seconds. Use [`on`](Self::on) for a handler that usually emits events.
+    ///
+    /// The consumer fails at startup with [`ConsumerError::InvalidConfig`] if it has another handler, a saga or
+    /// [`middleware`](Self::middleware).
+    ///
+    /// ```
+    /// use outbox_runtime::{Envelope, prelude::*};
+    /// use sea_orm::{ConnectionTrait as _, sea_query::Query};
+    ///
+    /// async fn audit(events: Vec<(Envelope, Delivery)>, tx: &Tx) -> Result<(), HandlerError> {
+    ///     let mut insert = Query::insert();
+    ///     insert.into_table("audit").columns(["aggregate_id", "event_type"]);
+    ///     for (event, delivery) in events {
+    ///         insert.values([delivery.aggregate_id().into(), event.event_type.into()])?;
+    ///     }
+    ///     tx.execute(&insert).await?;
+    ///     Ok(())
+    /// }
+    ///
+    /// fn build(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
+    ///     Consumer::builder(db, "audit").on_batch(audit)
+    /// }
+    /// ```
+    #[doc(alias = "bulk")]
+    pub fn on_batch<E: EventSet + Send + 'static>(mut self, handler: impl BatchHandler<E>) -> Self {
+        self.config.batch_size.get_or_insert(MAX_BATCH_SIZE);
+        self.handlers.add_batch(handler);
+        self
+    }
+
+    /// Wraps all [handlers](Self::on), whether they are added before or after it. The first middleware is the outermost.
+    ///
+    /// It runs once for each attempt of an event that a handler accepts, in the event's transaction and within the
+    /// [`handler_timeout`](Self::handler_timeout). Its errors count as handler errors. It does not wrap decoding,
+    /// [`effects`](Self::effects) closures or sagas, and does not resume after a panic or timeout.
+    ///
+    /// ```
+    /// use std::time::Instant;
+    /// use outbox_runtime::{consumer::Next, prelude::*};
+    ///
+    /// fn timed(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
+    ///     Consumer::builder(db, "billing").middleware(async |next: Next, delivery: Delivery, tx: &Tx| {
+    ///         let started = Instant::now();
+    ///         let result = next.run(tx).await;
+    ///         tracing::info!(event = delivery.event_type(), elapsed = ?started.elapsed(), ok = result.is_ok());
+    ///         result
+    ///     })
+    /// }
+    /// ```
+    #[doc(alias("layer", "interceptor"))]
+    pub fn middleware(mut self, middleware: impl Handler<Next, Handled>) -> Self {
+        self.handlers.add_middleware(middleware);
+        self
+    }
+
+    /// Spawns the consumer on the current Tokio runtime and waits until it has passed its startup checks.
+    ///
+    /// It does not wait for the broker, but retries the checks while the database is unavailable. Dropping the future
+    /// aborts the consumer.
+    ///
+    /// # Database failures
+    ///
+    /// While the database is unreachable, read-only or full, the consumer retries with backoff and acknowledges nothing
+    /// that it cannot commit.
+    ///
+    /// An event that the database [rejects](ConsumerStatus::write_errors), such as one with U+0000 in its aggregate ID
+    /// on PostgreSQL, is also retried without being acknowledged. Other aggregates continue until 256 deliveries are
+    /// waiting (1,024 with batching), excluding duplicates, until they reach
+    /// [`max_buffer_bytes`](Self::max_buffer_bytes), or until the broker stops delivering. NATS stops the event's
+    /// partition, and RabbitMQ stops at the prefetch limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the configuration is invalid, or the tables are unusable or hidden.
+    pub async fn start<S: Source + 'static>(self, source: S) -> Result<Consumer, ConsumerError> {
+        let (control, task) = self.into_task(source);
+        let mut consumer = Consumer { control, task: Some(AbortOnDropHandle::new(tokio::spawn(task))) };
+        let is_running = consumer.control.wait_for_startup().await;
+        if !is_running {
+            consumer.join().await?;
+        }
+        Ok(consumer)
+    }
+
+    /// Processes a finite source, such as an import. Handlers run in spawned tasks. Completes when the source is closed
+    /// and all received deliveries are committed.
+    ///
+    /// Dropping the future loses no events, because unacknowledged ones are redelivered.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`start`](Self::start) and [`Consumer::stop`].
+    pub fn run<S: Source>(self, source: S) -> impl Future<Output = Result<(), ConsumerError>> + Unpin {
+        Box::pin(self.process(source, pending::<()>()))
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<ConsumerStatus> {
+        self.status.subscribe()
+    }
+
+    /// Returns the future to spawn, and the handle that observes and stops it.
+    pub(crate) fn into_task<S: Source + 'static>(self, source: S) -> (ConsumerControl, ConsumerTask) {
+        let shutdown = CancellationToken::new();
+        let control = ConsumerControl::new(self.name().into(), self.subscribe(), shutdown.clone());
+        let task: ConsumerTask = Box::pin(self.process(source, shutdown.cancelled_owned()));
+        (control, task)
+    }
+
+    pub(crate) async fn process<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumerError> {
+        let _ended = self.status.end_guard();
+        let name = Arc::clone(&self.name);
+        let result = match self.into_processor() {
+            Ok(processor) => lifecycle::run(processor, source, shutdown).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = &result {
+            // The result of a spawned task is often discarded.
+            let (consumer, error) = (&*name, chain(error));
+            tracing::error!(consumer, error, "consumer terminated with an error");
+        }
+        result
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn into_direct(self) -> Result<super::direct::DirectConsumer, ConsumerError> {
+        self.into_processor().map(|processor| super::direct::DirectConsumer { processor })
+    }
+
+    fn into_processor(self) -> Result<Processor, ConsumerError> {
+        let Self { db, name, mut config, status, mut handlers, .. } = self;
+        handlers.skips_older_versions = config.skips_older_versions;
+        let acts = handlers.has_effects() || !config.sagas.is_empty();
+        let may_skip = config.order != OrderPolicy::Ordered || config.join_mid_stream.is_some();
+        if config.is_projection && (acts || may_skip || config.start_from != Some(StartFrom::Beginning)) {
+            let problem = "a projection cannot have `effects`, `saga`, `order`, `start_from` or `join_mid_stream`";
+            return Err(ConsumerError::InvalidConfig(format!("{problem}; use a consumer")));
+        }
+        if config.is_projection && config.tables.is_empty() && !config.has_unmanaged_tables {
+            let problem = "the projection declares no tables; call `entity` or `table` for each table that it writes";
+            return Err(ConsumerError::InvalidConfig(format!(
+                "{problem}, or `unmanaged_tables` if they are seeded or shared"
+            )));
+        }
+        if config.keeps_feed_order() && !config.is_serial() {
+            return Err(ConsumerError::lacks_feed_order("a `concurrency` above 1"));
+        }
+        if config.handler_timeout.is_zero() {
+            return Err(ConsumerError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
+        }
+        if let Some(concurrency) = config.concurrency.filter(|concurrency| *concurrency > MAX_CONCURRENCY) {
+            let problem = format!("`concurrency` is {concurrency}, but must not exceed {MAX_CONCURRENCY}");
+            return Err(ConsumerError::InvalidConfig(problem));
+        }
+        if handlers.is_empty() && config.sagas.is_empty() {
+            // It would acknowledge every event.
+            return Err(ConsumerError::InvalidConfig("the consumer has no handlers; add one with `on`".into()));
+        }
+        handlers.validate(!config.sagas.is_empty())?;
+        let mut steps = handlers.external_steps().to_vec();
+        let mut types = handlers.event_types();
+        let mut sagas = Vec::new();
+        for saga in &config.sagas {
+            if config.sagas.iter().filter(|other| other.name() == saga.name()).count() > 1 {
+                return Err(ConsumerError::InvalidConfig(format!("saga `{}` was added twice", saga.name())));
+            }
+            steps.extend(saga.external_steps());
+            types.extend(saga.event_types());
+            sagas.push(SagaRunner::new(&db, &name, saga.clone(), &config).map_err(ConsumerError::Tables)?);
+        }
+        if let Some(name) = types.iter().find(|name| config.dropped_types.contains(**name)) {
+            return Err(ConsumerError::InvalidConfig(format!("`{name}` has a handler; remove `drop_event_type`")));
+        }
+        config.event_types.extend(types);
+        config.has_unlisted_types = handlers.has_unlisted_types;
+        config.aggregates = config.resolve_aggregates();
+        steps.iter().try_for_each(|step| step.upcaster().map(drop))?;
+        let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));
+        let retry_order = match (config.is_ordered(), config.accept_foreign_events) {
+            (true, false) => RetryOrder::Sequence,
+            (true, true) => RetryOrder::Mixed,
+            (false, _) => RetryOrder::DueTime,
+        };
+        let release = config.release(&handlers.set_names);
+        let store =
+            Inbox::new(&db, &name, retry_order, config.handler_timeout, release).map_err(ConsumerError::Tables)?;
+        let (schemas, turn, suspects, tracked_version, shutdown) = Default::default();
+        let instance = Instance {
+            presence: Presence::new(config.lease),
+            name,
+            config,
+            db,
+            quota,
+            memory,
+            schemas,
+            store,
+            turn,
+            last_failed: Mutex::default(),
+            suspects,
+            tracked_version,
+            sagas,
+            status,
+            shutdown,
+        };
+        Ok(Processor::new(instance, handlers))
+    }
+}

@@ -1,0 +1,221 @@
+//! Consumer settings and policies.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use sea_orm::DatabaseConnection;
+use serde::Deserialize;
+use tokio_util::sync::CancellationToken;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::retention::InboxRetention;
+use crate::{
+    backoff::RetryPolicy,
+    event::{ANY_EVENT_TYPE, AggregateDescriptor, Envelope, EventContext, EventDescriptor, FOREIGN_PRODUCER, emitters},
+    saga::Saga,
+    store::inbox::{record::Record, tables::Table},
+    transport::StartFrom,
+};
+
+const DEFAULT_CONCURRENCY: usize = 16;
+pub(crate) const MAX_CONCURRENCY: usize = 65_536;
+pub(crate) const MAX_BATCH_SIZE: usize = 256;
+
+pub(crate) type BatchKeyFn = Arc<dyn Fn(&EventContext) -> Option<String> + Send + Sync>;
+
+/// The settings of a consumer, documented on its builder methods.
+#[derive(derive_more::Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
+pub(crate) struct Config {
+    pub(crate) is_projection: bool,
+    pub(crate) orders_by_aggregate: bool,
+    pub(crate) tables: Vec<Table>,
+    pub(crate) has_unmanaged_tables: bool,
+    pub(crate) forgets_repairs: bool,
+    /// Whether the consumer uses the database and transport of a service.
+    pub(crate) is_in_service: bool,
+    /// The current name of a renamed consumer.
+    pub(crate) alias: Option<String>,
+    pub(crate) logs: Vec<DatabaseConnection>,
+    pub(crate) lease: Duration,
+    /// The types of all handlers, effects and sagas. Set at startup.
+    pub(crate) event_types: BTreeSet<&'static str>,
+    /// Whether a manual `EventSet` lists no types, so that it may accept any event. Set at startup.
+    pub(crate) has_unlisted_types: bool,
+    pub(crate) dropped_types: BTreeSet<String>,
+    /// The sequence names that this release reads, or `None` for all. Completed at startup.
+    pub(crate) aggregates: Option<BTreeSet<String>>,
+    /// Cancelled once all sources of the consumer's service have connected.
+    pub(crate) peers_connected: Option<CancellationToken>,
+    pub(crate) retries: RetryPolicy,
+    pub(crate) upgrade_retry_interval: Duration,
+    pub(crate) parks_unknown_types: bool,
+    pub(crate) skips_older_versions: bool,
+    pub(crate) order: OrderPolicy,
+    pub(crate) start_from: Option<StartFrom>,
+    pub(crate) join_mid_stream: Option<bool>,
+    pub(crate) accept_foreign_events: bool,
+    pub(crate) effects_for_erased_events: bool,
+    /// `None` accepts every producer.
+    pub(crate) accepted_producers: Option<Vec<String>>,
+    pub(crate) accept_partial_history: bool,
+    pub(crate) concurrency: Option<usize>,
+    pub(crate) rate_limit: Option<u32>,
+    pub(crate) handler_timeout: Duration,
+    pub(crate) shutdown_timeout: Duration,
+    pub(crate) max_buffer_bytes: usize,
+    /// `None` until it is set or a batch handler is added.
+    pub(crate) batch_size: Option<usize>,
+    #[debug(skip)]
+    pub(crate) batch_key: Option<BatchKeyFn>,
+    pub(crate) retention: InboxRetention,
+    pub(crate) sagas: Vec<Saga>,
+}
+
+impl Config {
+    pub(crate) fn max_concurrency(&self) -> usize {
+        self.concurrency.unwrap_or(if self.is_projection { 1 } else { DEFAULT_CONCURRENCY })
+    }
+
+    /// Returns whether one instance applies all events, in the order in which it receives them.
+    pub(crate) fn is_serial(&self) -> bool {
+        self.is_projection && self.max_concurrency() == 1
+    }
+
+    /// Returns whether a failure stops all later events, so that the tables reflect a prefix of the feed.
+    pub(crate) fn keeps_feed_order(&self) -> bool {
+        self.is_projection && !self.orders_by_aggregate
+    }
+
+    pub(crate) fn joins_mid_stream(&self, record: &Record) -> bool {
+        self.join_mid_stream.unwrap_or(record.joins_mid_stream)
+    }
+
+    /// Returns whether this release handles the type, or has dropped it explicitly.
+    pub(crate) fn knows_event_type(&self, name: &str) -> bool {
+        self.event_types.contains(name)
+            || self.event_types.contains(ANY_EVENT_TYPE)
+            || self.dropped_types.contains(name)
+    }
+
+    /// Returns the sequence names of the listed aggregates and of those that emit a handled type, or `None` if a type
+    /// could belong to any.
+    pub(crate) fn resolve_aggregates(&self) -> Option<BTreeSet<String>> {
+        let emitters: Vec<_> = self.event_types.iter().map(|name| emitters(name)).collect();
+        let is_unknown = emitters.is_empty() || emitters.iter().any(Vec::is_empty);
+        if self.parks_unknown_types || (is_unknown && self.aggregates.is_none()) {
+            return None;
+        }
+        let mut names = self.aggregates.clone().unwrap_or_default();
+        let is_read = |name: &str| names.contains(name) || emitters.iter().flatten().any(|other| *other == name);
+        let linked: Vec<_> = AggregateDescriptor::all().filter(|aggregate| is_read(aggregate.name)).collect();
+        names.extend(linked.iter().map(|aggregate| aggregate.sequence_name.to_owned()));
+        Some(names)
+    }
+
+    /// Returns a hash that differs between releases that can apply different events. A needless difference costs one
+    /// more attempt of each event that waits for an upgrade.
+    pub(crate) fn release(&self, set_names: &[&str]) -> i64 {
+        let versions: BTreeSet<_> =
+            inventory::iter::<EventDescriptor>().map(|event| (event.event_type, event.latest_version)).collect();
+        let abilities =
+            (set_names, versions, &self.event_types, &self.dropped_types, &self.sagas, self.parks_unknown_types);
+        (xxh3_64(format!("{abilities:?}").as_bytes()) >> 1).cast_signed()
+    }
+
+    /// Returns whether the event must neither run effects nor start a saga.
+    pub(crate) fn omits_effects(&self, event: &Envelope) -> bool {
+        event.is_erased() && !self.effects_for_erased_events
+    }
+
+    pub(crate) fn is_ordered(&self) -> bool {
+        self.order != OrderPolicy::Ignore
+    }
+
+    /// Returns the configured batch size, or 1 if another option disables batching.
+    pub(crate) fn max_batch_size(&self) -> usize {
+        if self.is_ordered() && self.rate_limit.is_none() { self.batch_size.unwrap_or(1) } else { 1 }
+    }
+
+    /// Returns the number of queued tasks and suspended jobs at which reading pauses. Reading ahead keeps a busy
+    /// aggregate from delaying the others, and lets the next batches fill while others run.
+    pub(crate) fn read_ahead(&self) -> usize {
+        if self.max_batch_size() > 1 { 4 * MAX_BATCH_SIZE } else { 256 }
+    }
+
+    /// Returns whether the events of a producer may reach the handlers. Foreign events have their own option.
+    pub(crate) fn accepts_producer(&self, id: &str) -> bool {
+        self.accepted_producers.as_ref().is_none_or(|ids| id == FOREIGN_PRODUCER || ids.iter().any(|own| own == id))
+    }
+
+    /// Returns whether the events with this ordering key are applied in sequence. Foreign events have none.
+    pub(crate) fn is_key_ordered(&self, key: &str) -> bool {
+        self.is_ordered() && key.split('/').next() != Some(FOREIGN_PRODUCER)
+    }
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            is_projection: false,
+            orders_by_aggregate: false,
+            tables: Vec::new(),
+            has_unmanaged_tables: false,
+            forgets_repairs: false,
+            is_in_service: false,
+            alias: None,
+            logs: Vec::new(),
+            lease: Duration::from_secs(10),
+            event_types: BTreeSet::new(),
+            has_unlisted_types: false,
+            dropped_types: BTreeSet::new(),
+            aggregates: None,
+            peers_connected: None,
+            retries: RetryPolicy::default(),
+            upgrade_retry_interval: Duration::from_mins(1),
+            parks_unknown_types: false,
+            skips_older_versions: false,
+            order: OrderPolicy::default(),
+            start_from: None,
+            join_mid_stream: None,
+            accept_foreign_events: false,
+            effects_for_erased_events: false,
+            accepted_producers: None,
+            accept_partial_history: false,
+            concurrency: None,
+            rate_limit: None,
+            handler_timeout: Duration::from_secs(30),
+            shutdown_timeout: Duration::from_secs(30),
+            max_buffer_bytes: 64 * 1024 * 1024,
+            batch_size: None,
+            batch_key: None,
+            retention: InboxRetention::default(),
+            sagas: Vec::new(),
+        }
+    }
+}
+
+/// How a consumer treats events that arrive out of order.
+///
+/// This happens when a producer or broker loses events, or when several instances receive events of one aggregate.
+///
+/// Sequences start at 1, so any other first event follows a gap, unless
+/// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream) is set. All policies except
+/// `Ignore` park an unknown event at or below the position as a sequence conflict.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum OrderPolicy {
+    /// Parks an event that follows a gap, and all later events of its aggregate, until the missing events arrive.
+    #[default]
+    Ordered,
+    /// Quarantines an event that follows a gap, which blocks later events of its aggregate. Missing events are still
+    /// applied if they arrive, but the quarantined event needs a [repair](crate::admin::repair).
+    Reject,
+    /// Applies events as they arrive, with **no ordering guarantee**. A failed event does not block later ones. Use
+    /// this only for commutative handlers, such as counters.
+    ///
+    /// Duplicates are detected by event ID alone, so a duplicate that arrives after the
+    /// [`inbox_retention`](crate::consumer::ConsumerBuilder::inbox_retention) **is applied again**. Batching is
+    /// disabled. After a switch to another policy, parked events that were overtaken become sequence conflicts.
+    Ignore,
+}

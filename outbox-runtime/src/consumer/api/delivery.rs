@@ -1,0 +1,154 @@
+//! The event metadata passed to handlers.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use serde::de::DeserializeOwned;
+use uuid::Uuid;
+
+use super::key::{FromAggregateId, KeyError};
+use crate::{
+    consumer::effects::{EffectError, decode_response},
+    event::{COMMAND_HEADER, ERASED_TEXT, Envelope, Headers, OrderingKey},
+    store::inbox::effects::StoredResponse,
+};
+
+/// Metadata about the event that a handler is processing. Cheap to clone.
+///
+/// A handler may run several times for an event, but only one of its transactions commits. External calls cannot be
+/// rolled back, so make them in [`ConsumerBuilder::effects`](crate::consumer::ConsumerBuilder::effects), or use
+/// [`Delivery::event_id`] as their idempotency key.
+///
+/// Tests create one with `testing::DeliveryBuilder`.
+#[derive(Clone, Debug)]
+#[doc(alias("message context", "ConsumeContext"))]
+pub struct Delivery {
+    event: Arc<Envelope>,
+    consumer: Arc<str>,
+    attempt: u32,
+    /// The step name and response of each successful effect.
+    responses: Arc<[(String, StoredResponse)]>,
+}
+
+impl Delivery {
+    pub(crate) fn new(event: Arc<Envelope>, consumer: Arc<str>, attempt: u32) -> Self {
+        Self { event, consumer, attempt, responses: Arc::default() }
+    }
+
+    pub(crate) fn set_responses(&mut self, responses: Vec<(String, StoredResponse)>) {
+        self.responses = responses.into();
+    }
+
+    /// Returns the event without upcasting, so that [middleware](crate::consumer::ConsumerBuilder::middleware) can
+    /// decode it.
+    pub fn envelope(&self) -> &Envelope {
+        &self.event
+    }
+
+    pub(crate) fn event(&self) -> &Arc<Envelope> {
+        &self.event
+    }
+
+    /// Returns the response of an [effect](crate::consumer::ConsumerBuilder::effects) of this event, or `None` if no
+    /// step with this name has succeeded.
+    /// After an [erasure](crate::event::Erased), the responses of earlier events are `None`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EffectError::InvalidResponse`] if the response cannot be deserialized as `T`, and
+    /// [`EffectError::ResponseNotStored`] if the call succeeded but its response was discarded.
+    pub fn response<T: DeserializeOwned>(&self, step: &str) -> Result<Option<T>, EffectError> {
+        let entry = self.responses.iter().find(|(name, _)| name == step);
+        let entry = entry.filter(|(_, stored)| !stored.as_ref().is_err_and(|reason| reason == ERASED_TEXT));
+        entry.map(|(_, stored)| decode_response(step, stored)).transpose()
+    }
+
+    /// Returns whether an [erasure](crate::event::Erased) has cleared a value in the payload.
+    ///
+    /// If a handler rejects such an event, the consumer omits it instead of quarantining it. Its effects only run with
+    /// [`effects_for_erased_events`](crate::consumer::ConsumerBuilder::effects_for_erased_events).
+    pub fn is_erased(&self) -> bool {
+        self.event.is_erased()
+    }
+
+    /// Returns the event's ID, which is the same for every delivery and attempt.
+    pub fn event_id(&self) -> Uuid {
+        self.event.context.event_id
+    }
+
+    /// Returns the `name` of the aggregate that emitted the event.
+    pub fn aggregate_type(&self) -> &str {
+        &self.event.context.aggregate_type
+    }
+
+    /// Returns the aggregate's encoded primary key.
+    pub fn aggregate_id(&self) -> &str {
+        &self.event.context.aggregate_id
+    }
+
+    /// Decodes the aggregate's primary key. A composite key is a tuple. The aggregate's entity is not required.
+    ///
+    /// ```
+    /// fn seat(delivery: &outbox_runtime::Delivery) -> Result<String, outbox_runtime::consumer::KeyError> {
+    ///     let (show, number): (String, i32) = delivery.aggregate_key()?;
+    ///     Ok(format!("seat {number} for {show}"))
+    /// }
+    /// ```
+    ///
+    /// With a turbofish, write `aggregate_key::<i64, _>()`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`KeyError`] if [`Delivery::aggregate_id`] is not the encoding of a `K`.
+    pub fn aggregate_key<K: FromAggregateId<Shape>, Shape>(&self) -> Result<K, KeyError> {
+        K::from_aggregate_id(self.aggregate_id())
+    }
+
+    /// Returns the key of the event's sequence, which includes the ID of its producer.
+    pub fn ordering_key(&self) -> OrderingKey<'_> {
+        self.event.context.ordering_key()
+    }
+
+    /// Returns the event's sequence within its aggregate, starting at 1.
+    pub fn aggregate_sequence(&self) -> i64 {
+        self.event.context.aggregate_sequence
+    }
+
+    /// Returns the event's type as published, such as `order.paid`.
+    pub fn event_type(&self) -> &str {
+        &self.event.event_type
+    }
+
+    /// Returns the event's schema version before upcasting.
+    pub fn schema_version(&self) -> u16 {
+        self.event.schema_version
+    }
+
+    /// Returns the time of `emit`, by the producer's clock.
+    pub fn occurred_at(&self) -> DateTime<Utc> {
+        self.event.context.occurred_at
+    }
+
+    /// Returns the event's headers. For a [foreign event](crate::consumer::ConsumerBuilder::accept_foreign_events),
+    /// these are its CloudEvents attributes, including the original `id` and `source`.
+    pub fn headers(&self) -> &Headers {
+        &self.event.context.headers
+    }
+
+    /// Returns the ID of the [saga](crate::saga) command that this event is, or results from.
+    ///
+    /// Store it to reply from another transaction with [`in_reply_to`](crate::in_reply_to).
+    pub fn saga_command(&self) -> Option<Uuid> {
+        self.headers().get(COMMAND_HEADER)?.parse().ok()
+    }
+
+    /// Returns the attempt number, starting at 1. Retries after a deadlock or serialization failure do not count.
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Returns the consumer's name.
+    pub fn consumer(&self) -> &str {
+        &self.consumer
+    }
+}

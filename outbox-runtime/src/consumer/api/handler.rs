@@ -1,0 +1,481 @@
+//! Decodes events and calls the application's handlers and middleware.
+//!
+//! Handlers return `anyhow::Error`. With a generic error type, every closure that ends in `Ok(())` would need an
+//! annotation.
+//!
+//! Handlers are boxed. `Consumer` has no type parameters, so its processing code is compiled once. A handler is bound
+//! by `AsyncFnOnce`, for inference, and by `FnOnce`, whose future can be required to be `Send`. Middleware must return
+//! a value that only the handlers' success produces, so it cannot drop an event.
+
+use std::{
+    collections::BTreeSet,
+    mem,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
+
+use futures_util::{FutureExt as _, future::BoxFuture};
+use tracing::{Instrument as _, Span};
+
+use super::{
+    delivery::Delivery,
+    error::{ConsumerError, HandlerError, permanent},
+};
+use crate::{
+    consumer::{
+        delivery::types::{Failure, Handling},
+        effects::{EffectContext, Effects},
+        instance::shared::Instance,
+    },
+    db::{Scope, Tx},
+    event::{DecodeError, Envelope, EventSet, ExternalStep, UNREADABLE_EVENT},
+    telemetry::{propagation::caused_by, span},
+};
+
+const SPLIT_EFFECTS: &str = "`effects` cannot take an `EventSet` that splits events, because the parts would share \
+                             their idempotency keys; give it a set that has the stored event as a variant";
+
+/// An async function or closure that takes `(E, Delivery, &Tx)` and returns `anyhow::Result<T>`, with a `Send` future.
+///
+/// Use this trait to write a function that takes or returns a handler. To wrap all handlers of a consumer, use
+/// [`ConsumerBuilder::middleware`](crate::consumer::ConsumerBuilder::middleware).
+///
+/// ```
+/// use outbox_runtime::{consumer::Handler, prelude::*};
+///
+/// fn unless_test<E: Send + 'static>(handler: impl Handler<E>) -> impl Handler<E> {
+///     async move |event: E, delivery: Delivery, tx: &Tx| {
+///         if delivery.headers().contains_key("test") { Ok(()) } else { handler.handle(event, delivery, tx).await }
+///     }
+/// }
+/// ```
+// The `AsyncFnOnce` supertrait lets the compiler infer the signature of a closure.
+pub trait Handler<E, T = ()>:
+    AsyncFnOnce(E, Delivery, &Tx) -> Result<T, HandlerError> + Clone + Send + Sync + 'static
+{
+    /// Calls a clone of the handler. Unlike a direct call, this returns a future that generic code knows to be `Send`.
+    fn handle<'t>(&self, event: E, delivery: Delivery, tx: &'t Tx) -> BoxFuture<'t, Result<T, HandlerError>>;
+}
+
+impl<E, T, F> Handler<E, T> for F
+where
+    F: AsyncFnOnce(E, Delivery, &Tx) -> Result<T, HandlerError> + Clone + Send + Sync + 'static,
+    F: for<'t> SendFn<'t, E, T>,
+{
+    fn handle<'t>(&self, event: E, delivery: Delivery, tx: &'t Tx) -> BoxFuture<'t, Result<T, HandlerError>> {
+        self.clone().call_boxed(event, delivery, tx)
+    }
+}
+
+/// Requires a handler's future to be `Send`, which a bound on `AsyncFnOnce` cannot express.
+#[allow(unreachable_pub, reason = "appears in the bounds of a public impl")]
+pub trait SendFn<'t, E, T> {
+    fn call_boxed(self, event: E, delivery: Delivery, tx: &'t Tx) -> BoxFuture<'t, Result<T, HandlerError>>;
+}
+
+impl<'t, E, T, F, Fut> SendFn<'t, E, T> for F
+where
+    F: FnOnce(E, Delivery, &'t Tx) -> Fut,
+    Fut: Future<Output = Result<T, HandlerError>> + Send + 't,
+{
+    fn call_boxed(self, event: E, delivery: Delivery, tx: &'t Tx) -> BoxFuture<'t, Result<T, HandlerError>> {
+        Box::pin(self(event, delivery, tx))
+    }
+}
+
+/// An async function or closure that takes `(Vec<(E, Delivery)>, &Tx)` and returns `anyhow::Result<()>`, with a `Send`
+/// future. See [`ConsumerBuilder::on_batch`](crate::consumer::ConsumerBuilder::on_batch).
+pub trait BatchHandler<E>:
+    AsyncFnOnce(Vec<(E, Delivery)>, &Tx) -> Result<(), HandlerError> + Clone + Send + Sync + 'static
+{
+    /// Calls a clone of the handler, like [`Handler::handle`].
+    fn handle_batch<'t>(&self, events: Vec<(E, Delivery)>, tx: &'t Tx) -> BoxFuture<'t, Result<(), HandlerError>>;
+}
+
+impl<E, F> BatchHandler<E> for F
+where
+    F: AsyncFnOnce(Vec<(E, Delivery)>, &Tx) -> Result<(), HandlerError> + Clone + Send + Sync + 'static,
+    F: for<'t> SendBatchFn<'t, E>,
+{
+    fn handle_batch<'t>(&self, events: Vec<(E, Delivery)>, tx: &'t Tx) -> BoxFuture<'t, Result<(), HandlerError>> {
+        self.clone().call_batch_boxed(events, tx)
+    }
+}
+
+/// Like [`SendFn`], for a batch handler.
+#[allow(unreachable_pub, reason = "appears in the bounds of a public impl")]
+pub trait SendBatchFn<'t, E> {
+    fn call_batch_boxed(self, events: Vec<(E, Delivery)>, tx: &'t Tx) -> BoxFuture<'t, Result<(), HandlerError>>;
+}
+
+impl<'t, E, F, Fut> SendBatchFn<'t, E> for F
+where
+    F: FnOnce(Vec<(E, Delivery)>, &'t Tx) -> Fut,
+    Fut: Future<Output = Result<(), HandlerError>> + Send + 't,
+{
+    fn call_batch_boxed(self, events: Vec<(E, Delivery)>, tx: &'t Tx) -> BoxFuture<'t, Result<(), HandlerError>> {
+        Box::pin(self(events, tx))
+    }
+}
+
+type Output<'a, T = ()> = BoxFuture<'a, Result<T, HandlerError>>;
+
+/// A handler with its decoded event.
+type HandlerCall = Box<dyn for<'t> FnOnce(Delivery, &'t Tx) -> Output<'t> + Send>;
+
+/// An effects closure with its decoded event.
+type EffectsCall = Box<dyn FnOnce(Delivery, Effects) -> Output<'static> + Send>;
+
+/// Decodes an event for one closure, and returns a call for each of its parts.
+type Prepare<C> = Box<dyn Fn(&Envelope) -> Result<Vec<C>, DecodeError> + Send + Sync>;
+
+type Middleware = Arc<dyn for<'t> Fn(Next, Delivery, &'t Tx) -> Output<'t, Handled> + Send + Sync>;
+
+type NewBatchCall = Box<dyn Fn() -> BatchCall + Send + Sync>;
+
+/// Hides the types of a batch handler and its events.
+pub(crate) trait Collect: Send {
+    fn push(&mut self, delivery: &Delivery) -> Result<(), DecodeError>;
+    fn count(&self) -> usize;
+    /// Creates the span for a call with the collected events.
+    fn span(&self, consumer: &str) -> Span;
+    fn call<'t>(&mut self, tx: &'t Tx) -> Output<'t>;
+}
+
+struct Collected<E, H> {
+    handler: Arc<H>,
+    events: Vec<(E, Delivery)>,
+}
+
+impl<E: EventSet + Send + 'static, H: BatchHandler<E>> Collect for Collected<E, H> {
+    fn push(&mut self, delivery: &Delivery) -> Result<(), DecodeError> {
+        self.events.extend(with_deliveries(E::decode(delivery.event())?, delivery));
+        Ok(())
+    }
+
+    fn count(&self) -> usize {
+        self.events.len()
+    }
+
+    fn span(&self, consumer: &str) -> Span {
+        // The parts of a split event are one message.
+        let messages = self.events.chunk_by(|(_, left), (_, right)| Arc::ptr_eq(left.event(), right.event()));
+        let contexts = messages.filter_map(<[_]>::first).map(|(_, delivery)| &delivery.event().context);
+        span::handle_batch(consumer, self.events.len(), contexts)
+    }
+
+    fn call<'t>(&mut self, tx: &'t Tx) -> Output<'t> {
+        H::handle_batch(&self.handler, mem::take(&mut self.events), tx)
+    }
+}
+
+/// The events that wait for the call of the batch handler.
+pub(crate) type BatchCall = Box<dyn Collect>;
+
+impl dyn Collect {
+    /// Passes the collected events to the handler. Converts a panic to a failure.
+    pub(crate) async fn run(&mut self, tx: &Tx) -> Result<(), Failure> {
+        let future = async {
+            let interrupted = tx.discard_on_interrupt();
+            let result = tx.locks().enclose(self.call(tx)).await;
+            interrupted.disarm();
+            result.map_err(Failure::from_handler)
+        };
+        AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+    }
+}
+
+/// The remaining [middleware](crate::consumer::ConsumerBuilder::middleware) and the handlers of one event.
+#[derive(derive_more::Debug)]
+#[debug("Next {{ .. }}")]
+pub struct Next {
+    middleware: std::vec::IntoIter<Middleware>,
+    delivery: Delivery,
+    scope: Scope,
+    calls: Vec<HandlerCall>,
+}
+
+impl Next {
+    /// Runs the remaining middleware and the handlers.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of a handler or middleware, or a permanent error if `tx` is not the transaction that
+    /// the middleware received. The event would count as applied even if another transaction were rolled back.
+    pub async fn run(mut self, tx: &Tx) -> Result<Handled, HandlerError> {
+        if !tx.scope().is_same(&self.scope) {
+            return Err(permanent("middleware must pass the transaction that it received to `next.run`"));
+        }
+        if let Some(middleware) = self.middleware.next() {
+            let delivery = self.delivery.clone();
+            return middleware(self, delivery, tx).await;
+        }
+        for call in self.calls {
+            call(self.delivery.clone(), tx).await?;
+        }
+        Ok(Handled(()))
+    }
+}
+
+/// Proof that the handlers have succeeded. Only [`Next::run`] returns it, so middleware cannot drop an event by mistake.
+#[derive(Debug)]
+pub struct Handled(());
+
+/// The application code of a consumer, in the order in which it was added.
+#[derive(Default, derive_more::Debug)]
+#[debug("Handlers {{ .. }}")]
+pub(crate) struct Handlers {
+    /// Includes the batch handler, for the events that it receives separately.
+    on_event: Vec<Prepare<HandlerCall>>,
+    on_batch: Option<NewBatchCall>,
+    effects: Vec<Prepare<EffectsCall>>,
+    has_split_effects: bool,
+    middleware: Vec<Middleware>,
+    external_steps: Vec<ExternalStep>,
+    handler_types: Vec<&'static str>,
+    effect_types: Vec<&'static str>,
+    pub(crate) has_unlisted_types: bool,
+    /// The Rust names of the event sets.
+    pub(crate) set_names: Vec<&'static str>,
+    /// Copied from the configuration at startup.
+    pub(crate) skips_older_versions: bool,
+}
+
+impl Handlers {
+    pub(crate) fn add<E: EventSet + Send + 'static>(&mut self, handler: impl Handler<E>) {
+        self.handler_types.extend(types_of::<E>());
+        self.add_set::<E>();
+        let handler = Arc::new(handler);
+        self.on_event.push(prepare(move |event: E| -> HandlerCall {
+            let handler = Arc::clone(&handler);
+            Box::new(move |delivery, tx| handler.handle(event, delivery, tx))
+        }));
+    }
+
+    pub(crate) fn add_batch<E: EventSet + Send + 'static, H: BatchHandler<E>>(&mut self, handler: H) {
+        self.handler_types.extend(types_of::<E>());
+        self.add_set::<E>();
+        let handler = Arc::new(handler);
+        let shared = Arc::clone(&handler);
+        self.on_batch =
+            Some(Box::new(move || Box::new(Collected::<E, H> { handler: Arc::clone(&shared), events: Vec::new() })));
+        let bind = move |parts: Vec<E>| -> HandlerCall {
+            let handler = Arc::clone(&handler);
+            Box::new(move |delivery, tx| H::handle_batch(&handler, with_deliveries(parts, &delivery), tx))
+        };
+        self.on_event.push(prepare_together(bind));
+    }
+
+    pub(crate) fn add_effects<E, F, Fut>(&mut self, closure: F)
+    where
+        E: EventSet + Send + 'static,
+        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        self.effect_types.extend(types_of::<E>());
+        self.add_set::<E>();
+        let closure = Arc::new(closure);
+        let prepare = prepare(move |event: E| -> EffectsCall {
+            let closure = Arc::clone(&closure);
+            Box::new(move |delivery, effects| Box::pin(F::clone(&closure)(event, delivery, effects)))
+        });
+        self.effects.push(prepare);
+        self.has_split_effects |= E::__HAS_SPLIT;
+    }
+
+    pub(crate) fn add_middleware(&mut self, middleware: impl Handler<Next, Handled>) {
+        self.middleware.push(Arc::new(move |next, delivery, tx| middleware.handle(next, delivery, tx)));
+    }
+
+    /// Refuses overlapping sets, and the combinations in which a batch handler could not receive events together.
+    pub(crate) fn validate(&self, has_sagas: bool) -> Result<(), ConsumerError> {
+        if self.has_split_effects {
+            return Err(ConsumerError::InvalidConfig(SPLIT_EFFECTS.into()));
+        }
+        if self.on_batch.is_some() && (self.on_event.len() > 1 || !self.middleware.is_empty() || has_sagas) {
+            let problem = "`on_batch` cannot be combined with another handler, `middleware` or `saga`";
+            return Err(ConsumerError::InvalidConfig(format!("{problem}; use one `EventSet`, or separate consumers")));
+        }
+        check_distinct(&self.handler_types, "handlers")?;
+        check_distinct(&self.effect_types, "`effects` closures")
+    }
+
+    /// Returns an empty call of the batch handler, if there is one.
+    pub(crate) fn batch_call(&self) -> Option<BatchCall> {
+        self.on_batch.as_ref().map(|new| new())
+    }
+
+    /// Adds the event to `call` if the batch handler's set accepts it. Converts a panic of an upcast to a failure.
+    pub(crate) fn collect(&self, call: &mut BatchCall, delivery: &Delivery) -> Result<Handling, Failure> {
+        let pushed = catch_unwind(AssertUnwindSafe(|| call.push(delivery)));
+        Ok(self.classify(pushed.map_err(|panic| Failure::from_panic(&*panic))?)?.0)
+    }
+
+    /// Separates the events that a set does not accept, which have no parts, from those that it fails to decode.
+    fn classify<T: Default>(&self, decoded: Result<T, DecodeError>) -> Result<(Handling, T), Failure> {
+        match decoded {
+            Ok(parts) => Ok((Handling::Accepted, parts)),
+            Err(DecodeError::UnknownType { .. }) => Ok((Handling::UnknownType, T::default())),
+            Err(DecodeError::OlderVersion { .. }) if self.skips_older_versions => Ok((Handling::Skipped, T::default())),
+            Err(error) => Err(Failure::Decode(error)),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.on_event.is_empty() && self.effects.is_empty()
+    }
+
+    pub(crate) fn has_effects(&self) -> bool {
+        !self.effects.is_empty()
+    }
+
+    /// Returns the `external` steps of all event sets.
+    pub(crate) fn external_steps(&self) -> &[ExternalStep] {
+        &self.external_steps
+    }
+
+    fn add_set<E: EventSet>(&mut self) {
+        E::required_upcasters(&mut self.external_steps);
+        self.has_unlisted_types |= types_of::<E>().is_empty();
+        self.set_names.push(std::any::type_name::<E>());
+    }
+
+    /// Returns the types of all event sets. A manual implementation of [`EventSet`] may list none.
+    pub(crate) fn event_types(&self) -> Vec<&'static str> {
+        self.handler_types.iter().chain(&self.effect_types).copied().collect()
+    }
+
+    /// Returns whether the event's type is in none of the sets. A set that fails or panics counts as containing it.
+    pub(crate) fn is_unknown(&self, event: &Envelope) -> bool {
+        let check = || {
+            self.on_event.iter().all(|prepare| matches!(prepare(event), Err(DecodeError::UnknownType { .. })))
+                && self.effects.iter().all(|prepare| matches!(prepare(event), Err(DecodeError::UnknownType { .. })))
+        };
+        catch_unwind(AssertUnwindSafe(check)).unwrap_or(false)
+    }
+
+    /// Returns whether effects must precede [`dispatch`](Self::dispatch). Converts a panic of an upcast to a failure.
+    ///
+    /// Also fails for the placeholder of an unreadable message, which must not reach a handler.
+    pub(crate) fn has_effects_for(&self, event: &Envelope) -> Result<bool, Failure> {
+        if event.event_type == UNREADABLE_EVENT {
+            let problem = event.payload.get("problem").and_then(|problem| problem.as_str()).unwrap_or_default();
+            return Err(Failure::Unreadable(problem.to_owned()));
+        }
+        let find = || {
+            let mut has_effects = false;
+            for prepare in &self.effects {
+                let (_, calls) = self.classify(prepare(event))?;
+                // A manual `EventSet` can split an event without declaring it.
+                if calls.len() > 1 {
+                    return Err(Failure::from_handler(permanent(SPLIT_EFFECTS)));
+                }
+                has_effects |= !calls.is_empty();
+            }
+            Ok(has_effects)
+        };
+        catch_unwind(AssertUnwindSafe(find)).unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+    }
+
+    /// Calls each effects closure whose set contains the event, and converts a panic to a failure.
+    pub(crate) async fn run_effects(&self, delivery: &Delivery, context: &Arc<EffectContext>) -> Result<(), Failure> {
+        let event: &Envelope = delivery.event();
+        let future = async {
+            for prepare in &self.effects {
+                let (_, calls) = self.classify(prepare(event))?;
+                for call in calls {
+                    let effects = Effects::new(Arc::clone(context));
+                    let Err(error) = call(delivery.clone(), effects).await else { continue };
+                    if !Box::pin(context.ends_at_erased_response(&error)).await {
+                        return Err(Failure::from_handler(error));
+                    }
+                }
+            }
+            Ok::<(), Failure>(())
+        };
+        AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+    }
+
+    /// Calls the handlers and then the sagas. Converts a panic to a failure. Events that
+    /// they emit name the delivered event as their cause.
+    pub(crate) async fn dispatch(
+        &self,
+        instance: &Instance,
+        delivery: &Delivery,
+        tx: &Tx,
+    ) -> Result<Handling, Failure> {
+        let event: &Envelope = delivery.event();
+        let context = &event.context;
+        let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
+        let future = async {
+            let interrupted = tx.discard_on_interrupt();
+            let result = tx.locks().enclose(self.call_handlers(delivery, tx)).await;
+            interrupted.disarm();
+            let mut handling = result?;
+            for saga in &instance.sagas {
+                let is_omitted = instance.config.omits_effects(event) && saga.is_started_by(event);
+                let own = if is_omitted { Handling::Skipped } else { saga.handle(event, tx, &instance.status).await? };
+                handling = handling.max(own);
+            }
+            Ok(handling)
+        };
+        let future = AssertUnwindSafe(future).catch_unwind();
+        let result = caused_by(context.event_id, &context.headers, future).instrument(span).await;
+        result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+    }
+
+    /// Calls each handler whose set contains the event. Returns the greatest result of any set.
+    async fn call_handlers(&self, delivery: &Delivery, tx: &Tx) -> Result<Handling, Failure> {
+        let (mut handling, mut calls) = (Handling::UnknownType, Vec::new());
+        for prepare in &self.on_event {
+            let (result, parts) = self.classify(prepare(delivery.event()))?;
+            handling = handling.max(result);
+            calls.extend(parts);
+        }
+        // An event that only has effects still counts as handled.
+        for prepare in &self.effects {
+            if handling != Handling::Accepted {
+                handling = handling.max(self.classify(prepare(delivery.event()))?.0);
+            }
+        }
+        if !calls.is_empty() {
+            let middleware = self.middleware.clone().into_iter();
+            let next = Next { middleware, delivery: delivery.clone(), scope: tx.scope().clone(), calls };
+            next.run(tx).await.map_err(Failure::from_handler)?;
+        }
+        Ok(handling)
+    }
+}
+
+fn types_of<E: EventSet>() -> BTreeSet<&'static str> {
+    let mut types = Vec::new();
+    E::event_types(&mut types);
+    types.into_iter().collect()
+}
+
+/// Refuses a type that is listed twice. The inbox has one row per event, so it could not tell that an older release
+/// has run only one of the closures.
+fn check_distinct(types: &[&str], closures: &str) -> Result<(), ConsumerError> {
+    let mut seen = BTreeSet::new();
+    let Some(name) = types.iter().find(|name| !seen.insert(**name)) else { return Ok(()) };
+    Err(ConsumerError::InvalidConfig(format!(
+        "two {closures} accept `{name}`; move one to its own consumer, or use `middleware` to wrap a handler"
+    )))
+}
+
+fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Prepare<C> {
+    Box::new(move |event| Ok(E::decode(event)?.into_iter().map(&bind).collect()))
+}
+
+/// Like [`prepare`], but with one call for all parts of an event.
+fn prepare_together<E: EventSet, C>(bind: impl Fn(Vec<E>) -> C + Send + Sync + 'static) -> Prepare<C> {
+    Box::new(move |event| {
+        let parts = E::decode(event)?;
+        Ok(if parts.is_empty() { Vec::new() } else { vec![bind(parts)] })
+    })
+}
+
+/// Pairs each part of an event with its delivery.
+fn with_deliveries<E>(parts: Vec<E>, delivery: &Delivery) -> Vec<(E, Delivery)> {
+    parts.into_iter().map(|event| (event, delivery.clone())).collect()
+}

@@ -1,0 +1,14 @@
+//! The types that applications use to configure, handle, observe and stop a consumer. Start with `builder`.
+
+pub(crate) mod builder;
+pub(crate) mod config;
+pub(crate) mod control;
+pub(crate) mod delivery;
+#[cfg(feature = "testing")]
+pub(crate) mod direct;
+pub(crate) mod error;
+pub(crate) mod handler;
+pub(crate) mod key;
+pub(crate) mod retention;
+pub(crate) mod settings;
+pub(crate) mod status;

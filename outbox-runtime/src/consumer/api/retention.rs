@@ -1,0 +1,47 @@
+//! Retention settings of a consumer's inbox.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use futures_util::future::{BoxFuture, FutureExt as _};
+use sea_orm::DatabaseConnection;
+use tokio_util::sync::CancellationToken;
+
+use super::{error::ConsumerError, status::StatusReporter};
+use crate::{
+    retention::{CleanupConfig, CleanupRunner, CleanupStatus, policy::retention_millis},
+    store::cleanup::lease::CleanupTask,
+};
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct InboxRetention {
+    /// How long inbox rows are kept. `None` disables cleanup.
+    pub(crate) duration: Option<Duration>,
+    pub(crate) cleanup: CleanupConfig,
+}
+
+impl InboxRetention {
+    /// Returns whether cleanup may have deleted the row of an event, which cannot be older than the event itself.
+    pub(crate) fn may_have_expired(&self, occurred_at: DateTime<Utc>) -> bool {
+        let age = Utc::now().signed_duration_since(occurred_at).to_std().unwrap_or_default();
+        self.duration.is_some_and(|retention| age >= retention)
+    }
+
+    /// Returns a future that deletes expired rows until `shutdown` is cancelled, or `None` if cleanup is disabled.
+    pub(crate) fn cleanup_future(
+        &self,
+        db: &DatabaseConnection,
+        consumer: &str,
+        reporter: StatusReporter,
+        shutdown: CancellationToken,
+    ) -> Result<Option<BoxFuture<'static, ()>>, ConsumerError> {
+        let Some(retention_ms) = self.duration.map(retention_millis) else { return Ok(None) };
+        let task = CleanupTask::inbox(db, consumer).map_err(ConsumerError::Tables)?;
+        let mut previous = 0_u64;
+        let on_status = move |status: &CleanupStatus| {
+            reporter.record_cleanup(status.deleted - previous);
+            previous = status.deleted;
+        };
+        Ok(Some(CleanupRunner::new(task, retention_ms, self.cleanup).run(shutdown, on_status).boxed()))
+    }
+}

@@ -1,0 +1,578 @@
+//! Status, metrics and log output of a consumer.
+
+use std::{
+    collections::BTreeSet,
+    mem,
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use tokio::{sync::watch, time::Instant};
+use uuid::Uuid;
+
+use crate::{
+    consumer::delivery::types::{AttemptInfo, Continuity, Outcome},
+    db::StoreError,
+    event::FOREIGN_PRODUCER,
+    store::{
+        inbox::{
+            ParkReason, effects::EffectState, instances::ConsumerState, record::ConsumerProgress, registry::Entry,
+        },
+        quarantine::redacted_error,
+    },
+    telemetry::{Health, chain, metrics},
+    transport::Lag,
+};
+
+const MAX_PRODUCERS: usize = 10_000;
+const MAX_ERROR_CHARS: usize = 1_000;
+
+/// The state and counters of one consumer instance. See [`Consumer::status`](crate::Consumer::status).
+///
+/// Counters start at zero and never decrease. Use the [`admin`](crate::admin) API to list the events that are
+/// currently parked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub struct ConsumerStatus {
+    /// The instance has passed its startup checks and has not ended.
+    pub running: bool,
+    /// The instance has stopped, failed or been cancelled.
+    pub ended: bool,
+    /// Parked events cannot be queried, or an operation is being retried because the database is unreachable,
+    /// read-only or full. An idle consumer detects the last two once its heartbeats have failed for 30 seconds.
+    pub database_unavailable: bool,
+    /// The source has [connected](crate::transport::Source::connect). Stays `true` during later outages.
+    pub source_connected: bool,
+    /// A handler has blocked its thread for longer than its timeout, the statement of a timed-out handler is still
+    /// running, or slow handlers leave this consumer no connection.
+    pub blocked_by_handler: bool,
+    /// The source cannot reach its broker.
+    pub source_unavailable: bool,
+    /// An operator has [paused](crate::admin::pause_consumer) the consumer. The instance stays ready.
+    pub paused: bool,
+    /// The instance is reading earlier events from its logs. It stays ready.
+    pub catching_up: bool,
+    /// Another instance, or a rebuild, holds the [lease](crate::consumer::ConsumerBuilder::lease). This one stays ready.
+    pub standby: bool,
+    /// The consumer needs a start, a table, or events that its logs lack. It stays ready, and logs the reason.
+    pub waiting: bool,
+    /// A consumer has finished its catch-up. A projection has applied every event that was committed before this
+    /// instance started, and has not stopped. For its current lag, call
+    /// [`Projection::is_caught_up`](crate::Projection::is_caught_up).
+    pub caught_up: bool,
+    /// The parked event at which the projection has stopped. The instance stands by between retries, and stays ready.
+    pub stopped_at: Option<Uuid>,
+    /// The latest measurement of [`Lag::events`], which covers all instances. `None` if the source does not know it.
+    pub lag: Option<u64>,
+    /// Events that were handled and committed.
+    pub applied: u64,
+    /// Applied events that were not next in sequence, as with
+    /// [`OrderPolicy::Ignore`](crate::consumer::OrderPolicy::Ignore).
+    pub out_of_order: u64,
+    /// Aggregates whose first events were skipped because of
+    /// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream).
+    pub joined_mid_stream: u64,
+    /// Deliveries that were dropped because they precede the start or a join, or repeat an event whose inbox row
+    /// may have expired.
+    pub omitted: u64,
+    /// Deliveries of events that were already processed or parked.
+    pub duplicates: u64,
+    /// Events that were skipped because no handler accepts their type or version, or because a saga does not need them.
+    pub ignored: u64,
+    /// Events that were parked, for any reason.
+    pub parked: u64,
+    /// Events that were parked for their newer schema version or unknown type.
+    pub parked_for_upgrade: u64,
+    /// Failed attempts that counted towards an event's retry limit.
+    pub failures: u64,
+    /// Events that were quarantined and need a repair.
+    pub quarantined: u64,
+    /// Unknown events whose sequence was already taken, typically after a producer was restored from a backup.
+    pub conflicts: u64,
+    /// Writes for an event that the database rejected although it was available. The consumer logs each error and
+    /// retries without acknowledging the event. Only that event's aggregate is blocked.
+    pub write_errors: u64,
+    /// Expired inbox rows that this instance deleted.
+    pub cleaned: u64,
+}
+
+impl ConsumerStatus {
+    pub(crate) fn processed(&self) -> u64 {
+        self.applied + self.ignored + self.duplicates + self.omitted
+    }
+
+    /// Returns the result for liveness and readiness probes.
+    ///
+    /// A consumer is live until it ends. It is ready while it is running, its database and source are available and no
+    /// handler blocks it.
+    pub fn health(&self) -> Health {
+        if self.ended {
+            Health::terminated("the consumer has stopped", None)
+        } else if !self.running {
+            Health::not_ready("the consumer has not completed startup", None)
+        } else if self.database_unavailable {
+            Health::not_ready("the database is unreachable, read-only or full", None)
+        } else if self.blocked_by_handler {
+            Health::not_ready("a handler or its statement is blocking a database connection or a thread", None)
+        } else if self.source_unavailable && !(self.paused && self.source_connected) {
+            // A paused instance does not read, so it would not notice a recovery.
+            Health::not_ready("the source is unavailable", None)
+        } else if !self.source_connected && !self.standby {
+            Health::not_ready("the source has not connected yet", None)
+        } else {
+            Health::healthy()
+        }
+    }
+}
+
+/// The latest problems of an instance, for its heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Incidents {
+    pub(crate) error: Option<(Instant, String)>,
+    /// When the broker began to show dropped messages.
+    pub(crate) loss: Option<Instant>,
+    shows_loss: bool,
+}
+
+/// The progress and problems that this instance has recorded.
+#[derive(Debug, Default)]
+struct Observed {
+    /// The first reading of the database clock.
+    started_at: Option<DateTime<Utc>>,
+    /// Like `drained_at`, but inferred from an estimated lag. This instance has processed that many events, and was
+    /// then idle.
+    idle_at: Option<DateTime<Utc>>,
+    /// The value of [`Incidents::loss`] that the projection's record reflects.
+    stored_loss: Option<Instant>,
+    /// A reading of the database clock, and an instant after its reply.
+    clock: Option<(DateTime<Utc>, Instant)>,
+    drained_at: Option<DateTime<Utc>>,
+    producers: BTreeSet<String>,
+    /// The problem that was logged last.
+    problem: Option<String>,
+    incidents: Incidents,
+}
+
+/// Publishes a consumer's status and emits the corresponding metrics and log events.
+#[derive(Clone, Debug)]
+pub(crate) struct StatusReporter {
+    consumer: Arc<str>,
+    /// The `database` label of metrics, which is queried at startup.
+    database: Arc<OnceLock<Arc<str>>>,
+    status: watch::Sender<ConsumerStatus>,
+    /// The number of [`OutageGuard`]s. Changed only under the lock of `status`, so that it agrees with the flag.
+    outages: Arc<AtomicUsize>,
+    /// Like `outages`, for `blocked_by_handler`.
+    stalls: Arc<AtomicUsize>,
+    observed: Arc<Mutex<Observed>>,
+}
+
+impl StatusReporter {
+    pub(crate) fn new(consumer: Arc<str>) -> Self {
+        let status = watch::Sender::new(ConsumerStatus::default());
+        Self {
+            consumer,
+            database: Arc::default(),
+            status,
+            outages: Arc::default(),
+            stalls: Arc::default(),
+            observed: Arc::default(),
+        }
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<ConsumerStatus> {
+        self.status.subscribe()
+    }
+
+    pub(crate) fn consumer(&self) -> &str {
+        &self.consumer
+    }
+
+    pub(crate) fn set_database(&self, label: Arc<str>) {
+        self.database.get_or_init(|| label);
+    }
+
+    pub(crate) fn database(&self) -> Arc<str> {
+        self.database.get().map_or_else(|| Arc::from(""), Arc::clone)
+    }
+
+    pub(crate) fn current(&self) -> ConsumerStatus {
+        *self.status.borrow()
+    }
+
+    pub(crate) fn incidents(&self) -> Incidents {
+        self.observed().incidents.clone()
+    }
+
+    /// Keeps an error for the heartbeat. Do not pass one that may quote an event, because no repair would remove it.
+    pub(crate) fn record_error(&self, error: &str) {
+        let text: String = error.chars().filter(|c| *c != '\0').take(MAX_ERROR_CHARS).collect();
+        self.observed().incidents.error = Some((Instant::now(), text));
+    }
+
+    pub(crate) fn set_lag(&self, lag: Option<&Lag>) {
+        let events = lag.map(|lag| lag.events);
+        self.status.send_if_modified(|status| mem::replace(&mut status.lag, events) != events);
+        let Some(&Lag { has_lost_messages, .. }) = lag else { return };
+        let showed_loss = mem::replace(&mut self.observed().incidents.shows_loss, has_lost_messages);
+        if has_lost_messages && !showed_loss {
+            self.observed().incidents.loss = Some(Instant::now());
+            tracing::warn!(
+                consumer = &*self.consumer,
+                "the broker has dropped messages that this consumer had not read; find them with \
+                 `outbox verify --consumer NAME`"
+            );
+        }
+    }
+
+    /// Reports the consumer as running until the guard is dropped.
+    pub(crate) fn running_guard(&self) -> RunningGuard<'_> {
+        self.set_running(true);
+        RunningGuard(self)
+    }
+
+    fn set_running(&self, running: bool) {
+        self.status.send_modify(|status| status.running = running);
+        tracing::info!(consumer = &*self.consumer, running, "consumer state changed");
+    }
+
+    /// Reports the consumer as ended when the guard is dropped.
+    pub(crate) fn end_guard(&self) -> EndGuard {
+        EndGuard(self.status.clone())
+    }
+
+    /// Reports the database as unavailable until all such guards are dropped.
+    ///
+    /// Each failing operation holds its own guard, because a successful read does not show that writes work again.
+    pub(crate) fn outage_guard(&self) -> OutageGuard<'_> {
+        self.flag_guard(&self.outages, |status, value| status.database_unavailable = value)
+    }
+
+    /// Reports the consumer as blocked by a handler until all such guards are dropped.
+    pub(crate) fn stall_guard(&self) -> OutageGuard<'_> {
+        self.flag_guard(&self.stalls, |status, value| status.blocked_by_handler = value)
+    }
+
+    fn flag_guard<'a>(&'a self, count: &'a AtomicUsize, set_flag: fn(&mut ConsumerStatus, bool)) -> OutageGuard<'a> {
+        self.status.send_if_modified(|status| {
+            set_flag(status, true);
+            count.fetch_add(1, Ordering::Relaxed) == 0
+        });
+        OutageGuard { status: &self.status, count, set_flag }
+    }
+
+    pub(crate) fn set_source_connected(&self) {
+        self.status.send_modify(|status| (status.source_connected, status.source_unavailable) = (true, false));
+    }
+
+    pub(crate) fn set_source_unavailable(&self, unavailable: bool) {
+        self.status.send_if_modified(|status| mem::replace(&mut status.source_unavailable, unavailable) != unavailable);
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.status.borrow().paused
+    }
+
+    /// Returns whether this changed the status.
+    pub(crate) fn set_paused(&self, paused: bool) -> bool {
+        let is_changed = self.status.send_if_modified(|status| mem::replace(&mut status.paused, paused) != paused);
+        if is_changed {
+            tracing::info!(consumer = &*self.consumer, paused, "consumer was paused or resumed");
+        }
+        is_changed
+    }
+
+    fn observed(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn unstored_loss(&self) -> Option<Instant> {
+        let observed = self.observed();
+        observed.incidents.loss.filter(|loss| Some(*loss) != observed.stored_loss)
+    }
+
+    pub(crate) fn set_stored_loss(&self, loss: Instant) {
+        self.observed().stored_loss = Some(loss);
+    }
+
+    pub(crate) fn idle_at(&self) -> Option<DateTime<Utc>> {
+        self.observed().idle_at
+    }
+
+    pub(crate) fn set_idle_at(&self, time: Option<DateTime<Utc>>) {
+        if !self.current().source_unavailable {
+            self.observed().idle_at = time;
+        }
+    }
+
+    pub(crate) fn set_stopped_at(&self, event_id: Option<Uuid>) {
+        let is_changed = self.status.send_if_modified(|status| {
+            status.caught_up &= event_id.is_none();
+            mem::replace(&mut status.stopped_at, event_id) != event_id
+        });
+        let consumer = &*self.consumer;
+        match event_id {
+            Some(event_id) if is_changed => {
+                tracing::warn!(consumer, %event_id, "projection has stopped until this event succeeds or is repaired");
+            }
+            None if is_changed => tracing::info!(consumer, "projection continues"),
+            _ => {}
+        }
+    }
+
+    /// Returns a lower bound of the database clock, without a query.
+    pub(crate) fn clock(&self) -> DateTime<Utc> {
+        self.observed().clock.map_or(DateTime::UNIX_EPOCH, |(time, read_at)| time + read_at.elapsed())
+    }
+
+    pub(crate) fn set_clock(&self, time: DateTime<Utc>) {
+        self.observed().started_at.get_or_insert(time);
+        // SQLite rounds its clock down, and an estimate must not exceed a later reading.
+        self.observed().clock = Some((time - TimeDelta::milliseconds(1), Instant::now()));
+    }
+
+    pub(crate) fn drained_at(&self) -> Option<DateTime<Utc>> {
+        self.observed().drained_at
+    }
+
+    pub(crate) fn set_drained_at(&self, time: Option<DateTime<Utc>>) {
+        self.observed().drained_at = time;
+    }
+
+    /// Returns the producers of the events that were applied or follow a gap.
+    pub(crate) fn producers(&self) -> BTreeSet<String> {
+        self.observed().producers.clone()
+    }
+
+    /// Reports what this instance does, and the progress of the consumer.
+    pub(crate) fn set_state(&self, state: ConsumerState, entry: &Entry) {
+        let (consumer, progress, record) = (&*self.consumer, entry.progress(), &entry.record);
+        self.set_clock(entry.now);
+        let caught_up = if record.is_projection {
+            self.observed().started_at.is_some_and(|time| entry.has_applied_until(time))
+        } else {
+            matches!(progress, ConsumerProgress::Live { .. })
+        };
+        let waiting =
+            record.table_conflict.as_ref().filter(|_| state == ConsumerState::Waiting).or(record.waiting.as_ref());
+
+        let is_changed = self.status.send_if_modified(|status| {
+            let before = *status;
+            (status.catching_up, status.standby) =
+                (state == ConsumerState::CatchingUp, state == ConsumerState::Standby);
+            status.waiting = waiting.is_some();
+            status.caught_up = caught_up && status.stopped_at.is_none();
+            status.lag = status.lag.filter(|_| state == ConsumerState::Running);
+            *status != before
+        });
+        let problem = waiting.or(record.needs_rebuild.values().next()).or(record.unknown.as_ref());
+        if mem::replace(&mut self.observed().problem, problem.cloned()).as_ref() != problem && problem.is_some() {
+            tracing::warn!(consumer, "{progress}");
+        } else if is_changed && self.current().stopped_at.is_none() {
+            tracing::info!(consumer, %state, "{progress}");
+        }
+    }
+
+    pub(crate) fn record(&self, outcome: &Outcome) {
+        if let Outcome::Applied { info, .. } = outcome
+            && let Some(event) = info.event()
+            && !self.status.borrow().catching_up
+        {
+            let lag = metrics::elapsed_since(event.context.occurred_at);
+            metrics::record(&self.database(), metrics::CONSUMER_LAG_SECONDS, &[("consumer", self.consumer())], lag);
+        }
+        if let Outcome::Applied { info, .. } | Outcome::Parked { info, reason: ParkReason::Gap, .. } = outcome {
+            let producers = &mut self.observed().producers;
+            if producers.len() < MAX_PRODUCERS && !producers.contains(&info.producer_id) {
+                producers.insert(info.producer_id.clone());
+            }
+        }
+        self.status.send_modify(|status| self.count(status, outcome));
+        self.log(outcome);
+    }
+
+    /// Increments the counters of an outcome in `status` and in the metrics.
+    fn count(&self, status: &mut ConsumerStatus, outcome: &Outcome) {
+        let count = |counter: &mut u64, metric| {
+            *counter += 1;
+            metrics::count(&self.database(), metric, &[("consumer", self.consumer())], 1);
+        };
+        if let Outcome::Applied { continuity, .. } | Outcome::Ignored { continuity, .. } = outcome
+            && *continuity == Continuity::Joined
+        {
+            count(&mut status.joined_mid_stream, metrics::CONSUMER_JOINED);
+        }
+        match outcome {
+            Outcome::Applied { continuity, .. } => {
+                count(&mut status.applied, metrics::CONSUMER_APPLIED);
+                status.out_of_order += u64::from(*continuity == Continuity::OutOfOrder);
+            }
+            Outcome::Ignored { .. } => count(&mut status.ignored, metrics::CONSUMER_IGNORED),
+            Outcome::Omitted(_) => count(&mut status.omitted, metrics::CONSUMER_OMITTED),
+            Outcome::Duplicate { .. } => count(&mut status.duplicates, metrics::CONSUMER_DUPLICATES),
+            Outcome::Parked { reason, is_new, is_failure, .. } => {
+                status.parked += u64::from(*is_new);
+                if *is_failure {
+                    count(&mut status.failures, metrics::CONSUMER_FAILURES);
+                }
+                match reason {
+                    ParkReason::NewerVersion => count(&mut status.parked_for_upgrade, metrics::CONSUMER_NEWER_VERSION),
+                    ParkReason::Quarantined => count(&mut status.quarantined, metrics::CONSUMER_QUARANTINED),
+                    ParkReason::SequenceConflict => count(&mut status.conflicts, metrics::CONSUMER_CONFLICTS),
+                    ParkReason::Gap | ParkReason::Failing | ParkReason::Unavailable | ParkReason::BehindParked => {}
+                }
+            }
+            Outcome::Unchanged => {}
+        }
+    }
+
+    fn log(&self, outcome: &Outcome) {
+        match outcome {
+            Outcome::Parked { reason, info, error, .. } => self.log_parked(*reason, info, error.as_deref()),
+            Outcome::Ignored { info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
+                tracing::debug!(
+                    consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
+                    "no handler for event type or version; skipping event"
+                );
+            }
+            Outcome::Omitted(AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }) => {
+                tracing::debug!(
+                    consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
+                    "the consumer started after this event, or has passed it; omitting event"
+                );
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn record_effect(&self, state: EffectState) {
+        let labels = [("consumer", self.consumer()), ("state", state.into_str())];
+        metrics::count(&self.database(), metrics::CONSUMER_EFFECTS, &labels, 1);
+    }
+
+    pub(crate) fn record_handler(&self, event_type: &'static str, started_at: Instant) {
+        let labels = [("consumer", self.consumer()), ("event_type", event_type)];
+        metrics::record(&self.database(), metrics::HANDLER_DURATION_SECONDS, &labels, started_at.elapsed());
+    }
+
+    pub(crate) fn record_cleanup(&self, rows: u64) {
+        if rows > 0 {
+            metrics::count(&self.database(), metrics::CLEANED_INBOX, &[], rows);
+            self.status.send_modify(|status| status.cleaned += rows);
+        }
+    }
+
+    pub(crate) fn record_write_error(&self, ordering_key: &str, error: &StoreError) {
+        self.status.send_modify(|status| status.write_errors += 1);
+        self.record_error("the database rejected a write for an event; the log has the details");
+        metrics::count(&self.database(), metrics::CONSUMER_WRITE_ERRORS, &[("consumer", self.consumer())], 1);
+        let error = chain(error);
+        tracing::error!(
+            consumer = &*self.consumer,
+            ordering_key,
+            error,
+            "database rejected a write for an event; parking the event and retrying"
+        );
+    }
+
+    fn log_parked(&self, reason: ParkReason, info: &AttemptInfo, error: Option<&str>) {
+        let consumer = &*self.consumer;
+        let AttemptInfo { event_id, producer_id, aggregate_type, aggregate_id, sequence, attempt, .. } = info;
+        let error = error.map(|error| redacted_error(Some(info.attempted_type()), error)).unwrap_or_default();
+        if !matches!(reason, ParkReason::Gap | ParkReason::BehindParked) {
+            self.record_error(&format!("event {event_id} was parked with reason `{}`", reason.into_str()));
+        }
+        match reason {
+            ParkReason::Quarantined if producer_id == FOREIGN_PRODUCER => tracing::error!(
+                consumer, %event_id, aggregate_type, aggregate_id, attempt, error,
+                "foreign event quarantined; other events are not affected"
+            ),
+            ParkReason::Quarantined => tracing::error!(
+                consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
+                "event quarantined; later events of its aggregate are parked until it is repaired"
+            ),
+            ParkReason::SequenceConflict => tracing::error!(
+                consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence,
+                "unknown event reuses a processed sequence; check whether the producer was restored from a backup"
+            ),
+            ParkReason::NewerVersion => tracing::warn!(
+                consumer, %event_id, aggregate_type, aggregate_id, sequence, error,
+                "event parked until a newer version of this consumer is deployed"
+            ),
+            ParkReason::Failing => tracing::warn!(
+                consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
+                "handler failed; event parked for retry"
+            ),
+            ParkReason::Unavailable => tracing::warn!(
+                consumer, %event_id, aggregate_type, aggregate_id, sequence, error,
+                "a dependency is unavailable; event parked for retry"
+            ),
+            ParkReason::Gap => tracing::warn!(
+                consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence, error,
+                "sequence gap detected; event parked until its predecessor arrives; set \
+                 `ConsumerBuilder::join_mid_stream` to skip events that predate this consumer"
+            ),
+            ParkReason::BehindParked => tracing::debug!(
+                consumer, %event_id, aggregate_type, aggregate_id, sequence,
+                "event parked behind an earlier parked event"
+            ),
+        }
+    }
+}
+
+#[must_use]
+pub(crate) struct RunningGuard<'a>(&'a StatusReporter);
+
+impl Drop for RunningGuard<'_> {
+    fn drop(&mut self) {
+        self.0.set_running(false);
+    }
+}
+
+#[must_use]
+pub(crate) struct EndGuard(watch::Sender<ConsumerStatus>);
+
+impl Drop for EndGuard {
+    fn drop(&mut self) {
+        self.0.send_modify(|status| status.ended = true);
+    }
+}
+
+#[must_use]
+pub(crate) struct OutageGuard<'a> {
+    status: &'a watch::Sender<ConsumerStatus>,
+    count: &'a AtomicUsize,
+    set_flag: fn(&mut ConsumerStatus, bool),
+}
+
+impl Drop for OutageGuard<'_> {
+    fn drop(&mut self) {
+        self.status.send_if_modified(|status| {
+            let is_last = self.count.fetch_sub(1, Ordering::Relaxed) == 1;
+            (self.set_flag)(status, !is_last);
+            is_last
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn database_is_unavailable_until_every_operation_recovers() {
+        let reporter = StatusReporter::new("billing".into());
+        let status = reporter.subscribe();
+        let _running = reporter.running_guard();
+        reporter.set_source_connected();
+        let (read, write) = (reporter.outage_guard(), reporter.outage_guard());
+        drop(read);
+        assert!(!status.borrow().health().ready);
+        drop(write);
+        assert!(status.borrow().health().ready);
+    }
+}

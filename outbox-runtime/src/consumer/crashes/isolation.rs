@@ -1,0 +1,203 @@
+//! Identifies and quarantines an event that kills its process.
+//!
+//! After a crash, an instance *tracks* older events: its row lists them while they run, at the usual concurrency. An
+//! event that two crashed instances have listed is a *suspect*, and runs alone while the instance's row names it. The
+//! rows that crashed instances leave behind therefore count the event's crashes.
+//!
+//! Parking the suspects instead would let a random kill reorder a serial projection.
+
+use std::{slice, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::{
+    gate::{GATE, GateGuard},
+    suspects::{Precaution, may_have_crashed},
+};
+use crate::{
+    consumer::{
+        delivery::{
+            processor::Processor,
+            retry::{ProcessError, Retry, try_with_retry, with_retry},
+            types::{AttemptInfo, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem},
+        },
+        instance::shared::Instance,
+    },
+    event::Envelope,
+    store::inbox::instances::{HEARTBEAT_INTERVAL, ROLL_CALL},
+    telemetry::quiet,
+};
+
+const MAX_CRASHES: usize = 3;
+
+/// Longer than for other events, because each attempt of a suspect holds back the whole process.
+const CONTENDED_DELAY: Duration = Duration::from_secs(1);
+
+/// Searches for instances that may have crashed.
+pub(crate) fn detect(instance: &Instance) -> BoxFuture<'_, Result<(), Halt>> {
+    Box::pin(async move {
+        let mut peers = with_retry(instance, || instance.store.heartbeat.peers(&instance.db)).await?;
+        peers.retain(may_have_crashed);
+        instance.suspects().set_crashed(&peers);
+        Ok(())
+    })
+}
+
+/// Repeats the search after the roll call. Then removes finished events from the row until `stop` is cancelled.
+pub(crate) fn maintain<'a>(instance: &'a Instance, stop: &'a CancellationToken) -> BoxFuture<'a, ()> {
+    let Instance { name, db, store, .. } = instance;
+    Box::pin(quiet(async move {
+        if timeout(ROLL_CALL, stop.cancelled()).await.is_err()
+            && let Ok(mut peers) = store.heartbeat.peers(db).await
+        {
+            peers.retain(|peer| peer.has_crashed);
+            if !peers.is_empty() {
+                tracing::info!(
+                    consumer = &**name,
+                    instances = peers.len(),
+                    "earlier instances ended without a shutdown"
+                );
+            }
+            instance.suspects().set_crashed(&peers);
+        }
+        while timeout(HEARTBEAT_INTERVAL, stop.cancelled()).await.is_err() {
+            let _ = stop.run_until_cancelled(store_running(instance)).await;
+        }
+    }))
+}
+
+/// Counts events as running until it is dropped.
+pub(crate) struct Tracked<'a> {
+    instance: &'a Instance,
+    events: Vec<Uuid>,
+}
+
+impl Drop for Tracked<'_> {
+    fn drop(&mut self) {
+        self.instance.suspects().end_tracking(&self.events);
+    }
+}
+
+/// Stores those of the events as running that need it. The caller must hold no connection.
+pub(crate) async fn track<'a>(
+    processor: &'a Processor,
+    events: &[Arc<Envelope>],
+) -> Result<Option<Tracked<'a>>, ProcessError> {
+    let instance = processor.instance();
+    if !instance.suspects().is_active() {
+        return Ok(None);
+    }
+    let events: Vec<_> = events
+        .iter()
+        .filter(|event| processor.precaution(event) == Some(Precaution::Track))
+        .map(|event| event.context.event_id)
+        .collect();
+    if events.is_empty() {
+        return Ok(None);
+    }
+    instance.suspects().begin_tracking(&events);
+    let tracked = Tracked { instance, events };
+    store_running(instance).await?;
+    Ok(Some(tracked))
+}
+
+/// Waits until the row has every change so far. Concurrent calls share a write.
+fn store_running(instance: &Instance) -> BoxFuture<'_, Result<(), ProcessError>> {
+    Box::pin(async move {
+        let needed = instance.suspects().version();
+        let mut stored = instance.tracked_version.lock().await;
+        if *stored < needed {
+            let write = || async {
+                let (events, version) = instance.suspects().running();
+                instance.store.heartbeat.set_running(&instance.db, &events).await.map(|()| version)
+            };
+            *stored = try_with_retry(instance, write).await?.map_err(ProcessError::Rejected)?;
+        }
+        Ok(())
+    })
+}
+
+/// Waits until the process allows an attempt. Fails if shutdown is requested meanwhile.
+pub(crate) async fn admit(instance: &Instance, isolated_event: Option<Uuid>) -> Result<GateGuard<'static>, Halt> {
+    let entering = GATE.enter(isolated_event, instance.config.handler_timeout);
+    instance.finish_within(Duration::ZERO, entering).await.ok_or(Halt::Shutdown)
+}
+
+/// Like [`Processor::process`], but also records a failure, and tracks, isolates or quarantines the event.
+pub(crate) async fn process(
+    processor: &Processor,
+    item: &WorkItem,
+    prior: &mut PriorAttempt,
+    retry: &mut Retry<'_>,
+) -> Result<Outcome, ProcessError> {
+    let (instance, mut suspect) = (processor.instance(), None);
+    let mut guard = admit(instance, None).await?;
+    let mut tracked = Vec::new();
+    if let WorkItem::Delivery(event) = item {
+        tracked.extend(track(processor, slice::from_ref(event)).await?);
+    }
+    let result = loop {
+        let result = processor.process(item, prior, retry).await;
+        match result {
+            // `retry` keeps a connection permit for this, so it must not wait at the gate again.
+            Err(ProcessError::Failed(failed)) => *prior = PriorAttempt::Failed(failed),
+            // Only the transaction reveals which parked event is next.
+            Err(ProcessError::Suspect(info, Precaution::Track)) => {
+                tracked.extend(track(processor, info.event.as_slice()).await?);
+            }
+            Err(ProcessError::Suspect(info, Precaution::Isolate)) if suspect.is_none() => {
+                tracked.clear();
+                suspect = Some(info.event_id);
+                drop(guard);
+                guard = isolate(instance, info, prior).await?;
+            }
+            result => break result,
+        }
+    };
+    let Some(event_id) = suspect else { return result };
+    let has_ended = result.as_ref().is_ok_and(|outcome| !matches!(outcome, Outcome::Unchanged));
+    if has_ended {
+        instance.suspects().acquit(event_id);
+    }
+    let (db, row) = (&instance.db, &instance.store.heartbeat);
+    // An error must not hide a commit. At worst, it attributes one unrelated crash to the event.
+    let _ = Box::pin(try_with_retry(instance, || row.end_isolation(db, event_id, has_ended))).await;
+    match result {
+        Err(ProcessError::Contended(_)) => Err(ProcessError::Contended(CONTENDED_DELAY)),
+        result => result,
+    }
+}
+
+/// Waits until the event is alone and records its attempt. After too many crashes, sets a permanent failure instead.
+fn isolate<'a>(
+    instance: &'a Instance,
+    info: AttemptInfo,
+    prior: &'a mut PriorAttempt,
+) -> BoxFuture<'a, Result<GateGuard<'static>, ProcessError>> {
+    Box::pin(async move {
+        let (db, row, event_id) = (&instance.db, &instance.store.heartbeat, info.event_id);
+
+        let mut peers = try_with_retry(instance, || row.peers(db)).await?.map_err(ProcessError::Rejected)?;
+        peers.retain(|peer| peer.isolated_event == Some(event_id));
+        let crashes = peers.iter().filter(|peer| peer.has_crashed).count();
+        if crashes >= MAX_CRASHES {
+            let failure = Failure::Unreadable(format!(
+                "the process crashed {crashes} times while handling only this event; check the handler for a stack \
+                 overflow, an abort or excessive memory use"
+            ));
+            *prior = PriorAttempt::Failed(FailedAttempt { info, failure });
+            return Ok(admit(instance, None).await?);
+        }
+        if peers.len() >= MAX_CRASHES {
+            // Each of the others will either end its attempt or miss a heartbeat.
+            return Err(ProcessError::Contended(CONTENDED_DELAY));
+        }
+        tracing::warn!(consumer = &*instance.name, %event_id, "event was running in several crashes; running it alone");
+        let guard = admit(instance, Some(event_id)).await?;
+        try_with_retry(instance, || row.begin_isolation(db, event_id)).await?.map_err(ProcessError::Rejected)?;
+        Ok(guard)
+    })
+}

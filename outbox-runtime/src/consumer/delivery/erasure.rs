@@ -1,0 +1,167 @@
+//! Decides whether a failure omits an erased event, and repeats the scrub of an erasure to clear late writes.
+//!
+//! An erased event runs no effects by default, and is omitted if a handler rejects it, so that it cannot delay the
+//! erasure's marker.
+
+use std::{error::Error, io, time::Duration};
+
+use futures_util::future::BoxFuture;
+use sea_orm::{ConnAcquireErr, ConnectionTrait, DbErr, RuntimeErr, SqlxError, TransactionError};
+use tokio::time::{error::Elapsed, timeout};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::types::{FailedAttempt, Failure, key_of};
+use crate::{
+    consumer::{
+        api::error::{HandlerError, causes},
+        effects::EffectError,
+        instance::shared::Instance,
+    },
+    db::{StoreError, Tx, is_invalid_data, read_committed},
+    event::{BoxError, DecodeError},
+    telemetry::{chain, quiet},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_mins(1);
+/// Short, so that an instance that restarts often still scrubs.
+const FIRST_POLL: Duration = Duration::from_secs(1);
+
+/// A failure that the event's content may have caused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rejection {
+    Final,
+    /// The error does not show its cause, so it only counts if it persists.
+    IfRepeated,
+}
+
+/// Returns `None` if the failure must park its event as usual.
+pub(crate) async fn rejection(
+    instance: &Instance,
+    db: &impl ConnectionTrait,
+    failed: &FailedAttempt,
+) -> Result<Option<Rejection>, DbErr> {
+    let config = &instance.config;
+    let rejection = match classify(&failed.failure) {
+        // A projection repeats the attempt in place, because parking would delay a rebuild and reorder its events.
+        Some(Rejection::IfRepeated) if !config.is_projection => {
+            config.retries.delay_after(failed.info.attempt).is_none().then_some(Rejection::Final)
+        }
+        other => other,
+    };
+    let Some((rejection, event)) = rejection.zip(failed.info.event()) else { return Ok(None) };
+    Ok(Box::pin(instance.store.erasures.is_omittable(db, event)).await?.then_some(rejection))
+}
+
+pub(crate) fn classify(failure: &Failure) -> Option<Rejection> {
+    let error: &(dyn Error + 'static) = match failure {
+        Failure::Decode(DecodeError::Payload { .. } | DecodeError::Upcast { .. }) => return Some(Rejection::Final),
+        Failure::Handler(error) if !failure.is_timeout() && failure.outage_delay().is_none() => &**error,
+        _ => return None,
+    };
+    let driver = causes(error).find_map(driver_error);
+    if failure.is_permanent() || driver.as_ref().is_some_and(is_invalid_data) {
+        return Some(Rejection::Final);
+    }
+    (driver.is_none() && !causes(error).any(is_external)).then_some(Rejection::IfRepeated)
+}
+
+fn is_external(error: &(dyn Error + 'static)) -> bool {
+    error.is::<io::Error>()
+        || error.is::<EffectError>()
+        || error.is::<Elapsed>()
+        || error.is::<SqlxError>()
+        || error.is::<ConnAcquireErr>()
+}
+
+fn driver_error(error: &(dyn Error + 'static)) -> Option<DbErr> {
+    // A transparent wrapper hides a `DbErr` but not its source, and a `TransactionError` has no source.
+    let found = if let Some(source) = error.downcast_ref::<RuntimeErr>() {
+        return Some(DbErr::Exec(source.clone()));
+    } else if let Some(TransactionError::Connection(inner) | TransactionError::Transaction(inner)) =
+        error.downcast_ref::<TransactionError<DbErr>>()
+    {
+        inner
+    } else if let Some(TransactionError::<HandlerError>::Connection(inner)) = error.downcast_ref() {
+        inner
+    } else if let Some(TransactionError::<BoxError>::Connection(inner)) = error.downcast_ref() {
+        inner
+    } else {
+        error.downcast_ref::<DbErr>()?
+    };
+    matches!(found, DbErr::ConnectionAcquire(_) | DbErr::Conn(_) | DbErr::Exec(_) | DbErr::Query(_))
+        .then(|| found.clone())
+}
+
+/// Runs due scrubs and deletes expired attempts until `stop` is cancelled. Failures are logged and retried.
+pub(crate) fn scrub_periodically<'a>(instance: &'a Instance, stop: &'a CancellationToken) -> BoxFuture<'a, ()> {
+    let Instance { name, db, store, quota, .. } = instance;
+    let warn = move |error: &StoreError| {
+        tracing::warn!(consumer = &**name, error = chain(error), "failed to clear erased or expired data; retrying");
+    };
+    Box::pin(quiet(async move {
+        let mut delay = FIRST_POLL;
+        while timeout(delay, stop.cancelled()).await.is_err() {
+            delay = POLL_INTERVAL;
+            let Some(connection) = stop.run_until_cancelled(quota.acquire()).await else { return };
+            let _ = Box::pin(store.attempts.expire(db)).await.inspect_err(warn);
+            let due = Box::pin(store.erasures.due(db)).await.inspect_err(warn).unwrap_or_default();
+            drop(connection);
+            for marker in due {
+                let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await else { return };
+                let _ = Box::pin(scrub(instance, marker)).await.inspect_err(warn);
+            }
+        }
+    }))
+}
+
+async fn scrub(instance: &Instance, marker: Uuid) -> Result<(), StoreError> {
+    let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
+    if let Err(error) = Box::pin(lock_and_scrub(instance, &tx, marker)).await {
+        tx.abort().await;
+        return Err(error);
+    }
+    Ok(tx.finish().await?)
+}
+
+async fn lock_and_scrub(instance: &Instance, tx: &Tx, marker_id: Uuid) -> Result<(), StoreError> {
+    let store = &instance.store;
+    store.set_timeouts(tx).await?;
+    if instance.config.is_projection && store.registry.share_generation(tx).await?.is_none() {
+        return Ok(());
+    }
+    let Some(marker) = store.erasures.due_marker(tx, marker_id).await? else { return Ok(()) };
+    store.positions.lock(tx, &key_of(&marker)).await?;
+    // Another instance may have come first.
+    if store.erasures.due_marker(tx, marker_id).await?.is_some() {
+        store.erasures.repeat(tx, &marker).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consumer::api::error::{permanent, unavailable};
+
+    #[derive(Debug, thiserror::Error)]
+    #[error(transparent)]
+    struct Transparent(DbErr);
+
+    #[test]
+    fn only_errors_that_the_content_can_cause_are_rejections() {
+        let of = |error: HandlerError| classify(&Failure::from_handler(error.context("outer")));
+        let lost = || DbErr::Conn(RuntimeErr::Internal("lost".into()));
+        assert_eq!(of(permanent("no address")), Some(Rejection::Final));
+        assert_eq!(of(HandlerError::msg("no address")), Some(Rejection::IfRepeated));
+        assert_eq!(of(DbErr::RecordNotUpdated.into()), Some(Rejection::IfRepeated));
+        assert_eq!(of(unavailable("HTTP 503")), None);
+        assert_eq!(of(io::Error::other("reset").into()), None);
+        assert_eq!(of(lost().into()), None);
+        assert_eq!(of(Transparent(lost()).into()), None);
+        assert_eq!(of(TransactionError::Transaction(lost()).into()), None);
+        let too_old = DecodeError::OlderVersion { event_type: "card.charged", found: 1, oldest: 2 };
+        assert_eq!(classify(&Failure::Decode(too_old)), None);
+        assert_eq!(classify(&Failure::Unreadable("crashed".into())), None);
+    }
+}

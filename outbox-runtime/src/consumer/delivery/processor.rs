@@ -1,0 +1,756 @@
+//! The path of a delivery, from top to bottom.
+//!
+//! 1. `run_transaction` locks the aggregate and decides what to do. A duplicate or an early event ends here.
+//! 2. `record_and_handle` records the event as processed. If it has effects, `process` rolls back, runs them and starts
+//!    again.
+//! 3. `handle` calls the handlers and sagas.
+//! 4. `run_transaction` commits. After a failure it rolls back, and the next transaction parks the event.
+//!
+//! `process_batch` takes the same steps for the events whose [`SpecialCase`]s allow it.
+//!
+//! A batch handler is an ordinary handler whose calls a batch can merge. Every other path calls it with one event, so
+//! retries and effects need no special case. It is its consumer's only handler, so a batch needs one call. That call
+//! has no single cause, so the batch is rolled back if it stores an event.
+//!
+//! An interrupted handler's connection is closed, because a rollback does not release session locks.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    pin::pin,
+    sync::Arc,
+};
+
+use futures_util::FutureExt as _;
+use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
+use tokio::time::{Instant, timeout};
+use tracing::Instrument as _;
+use uuid::Uuid;
+
+use super::{
+    erasure::{Rejection, rejection},
+    first_sequence,
+    inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
+    retry::{ProcessError, Retry},
+    timeout::{timed_out, with_pool_hint},
+    types::{
+        AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Handling, Interest, Outcome, PriorAttempt,
+        WorkItem,
+    },
+    watchdog::Watchdog,
+};
+use crate::{
+    consumer::{
+        api::{
+            delivery::Delivery,
+            handler::{BatchCall, Handlers},
+        },
+        crashes::{gate::GATE, suspects::Precaution},
+        effects::EffectContext,
+        instance::shared::Instance,
+        scheduling::batching::{BatchLimits, BatchSize, time_limit},
+    },
+    db::{
+        ConnectionPermit, ConnectionRef, PROBE, Session, StoreError, Tx, TxError, copy, default_options, is_outage,
+        without_deadlines,
+    },
+    event::{ANY_EVENT_TYPE, DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
+    fault::{FaultPoint, reach},
+    store::inbox::record::Record,
+    telemetry::{chain, propagation::without_cause, span},
+};
+
+/// Why a transaction is rolled back.
+enum Rollback {
+    /// The event can be applied, but its external effects must run first, outside any transaction.
+    EffectsPending {
+        info: AttemptInfo,
+        delivery: Delivery,
+    },
+    /// The first owed number of the event's sequence must be read from the log, outside any transaction.
+    ReadLog(Arc<Envelope>),
+    Error(AttemptError),
+}
+
+impl From<AttemptError> for Rollback {
+    fn from(error: AttemptError) -> Self {
+        Self::Error(error)
+    }
+}
+
+impl From<DbErr> for Rollback {
+    fn from(error: DbErr) -> Self {
+        Self::Error(error.into())
+    }
+}
+
+/// A reason why an event needs more than a call of its handlers. A delivery deals with them in this order.
+enum SpecialCase {
+    /// Its arrival needs a decision that a batch does not make.
+    Irregular,
+    /// It fails without reaching a handler.
+    Refused(Failure),
+    /// An earlier attempt has blocked its thread.
+    Blocking,
+    Suspect(Precaution),
+    /// This release has no handler for it. It is parked if the consumer's record lists its type. A cached record could
+    /// predate the release that emitted the event.
+    UnknownType,
+    /// It is recorded as missed, for a release that adds a handler.
+    Unhandled,
+    /// It is erased, and would otherwise run effects or start a saga.
+    OmittedEffects,
+    /// Its effects run first unless they are omitted, and its handlers get their responses.
+    Effects,
+    /// It clears the inbox's copies. If it was parked, earlier events may have stored errors and responses since.
+    Erasure,
+}
+
+/// A transaction that did not commit.
+struct Aborted {
+    reason: Rollback,
+    /// Whether a conflict occurred, possibly in a handler's statement, so that an immediate retry may succeed.
+    is_transient: bool,
+}
+
+/// Why a batch did not commit. Processing its events individually reveals the details.
+enum BatchError {
+    Failed,
+    /// A statement of the batch may still be running in this session.
+    TimedOut(Option<Session>),
+}
+
+impl From<DbErr> for BatchError {
+    fn from(_: DbErr) -> Self {
+        Self::Failed
+    }
+}
+
+/// Applies events with a consumer's handlers.
+#[derive(Debug)]
+pub(crate) struct Processor {
+    instance: Arc<Instance>,
+    handlers: Handlers,
+    batch_size: BatchSize,
+    watchdog: Arc<Watchdog>,
+}
+
+impl Processor {
+    pub(crate) fn new(instance: Instance, handlers: Handlers) -> Self {
+        let config = &instance.config;
+        let batch_size = BatchSize::new(config.max_batch_size());
+        let watchdog = Watchdog::start(instance.status.clone(), config.handler_timeout);
+        Self { batch_size, watchdog, instance: Arc::new(instance), handlers }
+    }
+
+    /// Returns the current limits of a batch.
+    pub(crate) fn batch_limits(&self) -> BatchLimits {
+        self.batch_size.get(Instant::now())
+    }
+
+    pub(crate) fn instance(&self) -> &Instance {
+        &self.instance
+    }
+
+    pub(crate) fn has_effects(&self) -> bool {
+        self.handlers.has_effects()
+    }
+
+    /// Runs transactions for `item` until one commits or `retry` returns an error.
+    ///
+    /// To continue after an error, call this again with the same `prior` and `retry`.
+    pub(crate) async fn process(
+        &self,
+        item: &WorkItem,
+        prior: &mut PriorAttempt,
+        retry: &mut Retry<'_>,
+    ) -> Result<Outcome, ProcessError> {
+        loop {
+            let is_new = matches!(prior, PriorAttempt::None);
+            let connection = tokio::select! {
+                biased;
+                permit = retry.acquire_connection() => permit,
+                () = self.instance.shutdown.cancelled(), if is_new => return Err(Halt::Shutdown.into()),
+            };
+            let Aborted { reason, is_transient } = match self.run_transaction(item, prior).await {
+                Ok(outcome) => return Ok(outcome),
+                Err(aborted) => aborted,
+            };
+            match reason {
+                Rollback::Error(AttemptError::Failed(failed)) if !is_transient => {
+                    Box::pin(self.on_failure(failed, prior, retry, connection)).await?;
+                }
+                Rollback::Error(error) => {
+                    retry.on_attempt_error(error, is_transient, prior, Some(connection)).await?;
+                }
+                Rollback::ReadLog(event) => {
+                    drop(connection);
+                    match Box::pin(first_sequence::store(&self.instance, &event)).await {
+                        Ok(()) => {}
+                        Err(AttemptError::Contended(delay)) => return Err(ProcessError::Contended(delay)),
+                        Err(error) => retry.on_attempt_error(error, false, prior, None).await?,
+                    }
+                }
+                Rollback::EffectsPending { info, delivery } => {
+                    drop(connection);
+                    match self.run_effects(info, &delivery).await {
+                        Ok(()) => *prior = PriorAttempt::EffectsCompleted(Arc::clone(delivery.event())),
+                        Err(AttemptError::Failed(failed)) => {
+                            let connection = retry.acquire_connection().await;
+                            Box::pin(self.on_failure(failed, prior, retry, connection)).await?;
+                        }
+                        Err(error) => retry.on_attempt_error(error, false, prior, None).await?,
+                    }
+                }
+            }
+        }
+    }
+
+    /// Makes the next transaction omit a rejected event of an erased aggregate. Passes other failures to `retry`.
+    async fn on_failure<'a>(
+        &self,
+        failed: FailedAttempt,
+        prior: &mut PriorAttempt,
+        retry: &mut Retry<'a>,
+        connection: ConnectionPermit<'a>,
+    ) -> Result<(), ProcessError> {
+        let was_omitting = failed.info.event().and_then(|event| prior.rejection(event, failed.info.attempt)).is_some();
+        let found = rejection(&self.instance, &ConnectionRef::pool(&self.instance.db), &failed).await;
+        let error = match found {
+            Ok(Some(kind)) if !was_omitting => {
+                drop(connection);
+                match retry.next_conflict_delay().filter(|_| kind == Rejection::IfRepeated) {
+                    Some(delay) => self.instance.sleep(delay).await?,
+                    None => *prior = PriorAttempt::Rejected(failed),
+                }
+                return Ok(());
+            }
+            Ok(_) => AttemptError::Failed(failed),
+            Err(error) => error.into(),
+        };
+        retry.on_attempt_error(error, false, prior, Some(connection)).await
+    }
+
+    async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<(), AttemptError> {
+        let (instance, event) = (Arc::clone(&self.instance), Arc::clone(delivery.event()));
+        let span = span::effects(&event.context, &event.event_type, info.attempt, &self.instance.name);
+        let context = Arc::new(EffectContext::new(instance, event));
+        // Releasing the connection may have woken a task that only this thread can run, and the closure may block it.
+        tokio::task::yield_now().await;
+        // Boxing keeps the future of every delivery small and its type shallow.
+        let effects = self.handlers.run_effects(delivery, &context).instrument(span.clone()).boxed();
+        let effects = without_deadlines(effects);
+        let finished = tokio::select! {
+            biased;
+            result = self.watchdog.watch(Some(info.event_id), effects) => Some(result),
+            () = context.expired() => None,
+        };
+        let result = match finished {
+            Some(result) => result,
+            None => Err(timed_out(&self.instance, &info, None).await),
+        };
+        // An interruption takes precedence, because the closure may have ignored or wrapped its error.
+        match context.take_interruption() {
+            Some(error) => Err(error),
+            None => result.map_err(|failure| {
+                span::fail(&span, failure.error_type());
+                AttemptError::failed(info, failure)
+            }),
+        }
+    }
+
+    async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
+        let db = &self.instance.db;
+        let tx = match Tx::open(db, default_options(db)).await {
+            Ok(tx) => tx,
+            Err(error) => {
+                let is_transient = error.is_transient(db);
+                return Err(Aborted { reason: Rollback::Error(error.into()), is_transient });
+            }
+        };
+        let plan = InboxTx::new(&self.instance, &tx).plan(item, prior).await;
+        let result = match plan {
+            Ok(Plan::Commit(outcome)) => Ok(outcome),
+            Ok(Plan::ReadLog(event)) => Err(Rollback::ReadLog(event)),
+            Ok(Plan::Apply(ready)) => self.apply(&tx, &ready, prior).await,
+            Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
+            Err(error) => Err(error.into()),
+        };
+        let mut is_transient = tx.saw_transient_failure();
+        let reason = match result {
+            Ok(outcome) => {
+                let Err(error) = tx.finish().await else { return Ok(outcome) };
+                is_transient |= error.is_transient(db);
+                Rollback::Error(classify_commit_error(outcome, error, is_transient))
+            }
+            Err(reason) => {
+                let reason = match reason {
+                    Rollback::Error(error) => Rollback::Error(detect_disconnect(&tx, error).await),
+                    pending => pending,
+                };
+                tx.abort().await;
+                reason
+            }
+        };
+        Err(Aborted { reason, is_transient })
+    }
+
+    /// Applies a parked event in a savepoint, so that a failure can be recorded before the position lock is released.
+    ///
+    /// Otherwise another instance would find the event still due and repeat the attempt, or the failure could overwrite
+    /// a concurrent repair.
+    async fn retry_parked(&self, tx: &Tx, retry: ParkedRetry, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+        let savepoint = tx.savepoint().await?;
+        let result = self.apply(&savepoint, &retry.ready, prior).await;
+        let reason = match result {
+            Ok(outcome) => {
+                let Err(error) = savepoint.check_committable().await else {
+                    let Err(error) = savepoint.commit().await else { return Ok(outcome) };
+                    let is_transient = tx.saw_transient_failure();
+                    return Err(classify_commit_error(outcome, TxError::from_commit(error), is_transient).into());
+                };
+                Rollback::Error(classify_commit_error(outcome, error, false))
+            }
+            Err(reason) => reason,
+        };
+        let failed = match reason {
+            Rollback::Error(AttemptError::Failed(failed)) if !savepoint.saw_transient_failure() => failed,
+            reason => return Err(reason),
+        };
+        let is_usable = savepoint.rollback().await.is_ok() && tx.raw().await.is_ok();
+        if !is_usable || rejection(&self.instance, tx, &failed).await?.is_some() {
+            // Roll back everything and leave the failure to the next transaction.
+            return Err(AttemptError::Failed(failed).into());
+        }
+        Ok(InboxTx::new(&self.instance, tx).record_failure(retry, &failed.failure).await?)
+    }
+
+    async fn apply(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+        let span = span::deliver(&ready.event.context, &ready.event.event_type, ready.attempt, &self.instance.name);
+        let result = self.record_and_handle(tx, ready, prior).instrument(span.clone()).await;
+        if let Err(Rollback::Error(AttemptError::Failed(failed))) = &result {
+            span::fail(&span, failed.failure.error_type());
+        }
+        result
+    }
+
+    async fn record_and_handle(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+        let inbox = InboxTx::new(&self.instance, tx);
+        let Recorded { is_duplicate, more_due } = inbox.record(ready).await?;
+        if is_duplicate {
+            return Ok(Outcome::Duplicate { more_due });
+        }
+        let (event, attempt) = (&ready.event, ready.attempt);
+        let failed = |failure| Rollback::from(AttemptError::failed(AttemptInfo::new(event, attempt), failure));
+        if let Some(failure) = prior.rejection(event, attempt) {
+            inbox.omit(ready, Some(failure)).await?;
+            let (info, continuity) = (AttemptInfo::new(event, attempt), ready.continuity(&self.instance));
+            return Ok(Outcome::Applied { info, more_due, continuity });
+        }
+        let Instance { name, config, store, .. } = &*self.instance;
+        let event_id = event.context.event_id;
+        let mut delivery = Delivery::new(Arc::clone(event), Arc::clone(name), attempt);
+        for case in self.special_cases(event) {
+            match case {
+                SpecialCase::Irregular => {}
+                SpecialCase::Refused(failure) => return Err(failed(failure)),
+                SpecialCase::Blocking => {
+                    self.watchdog.forget(event_id);
+                    let problem =
+                        "the handler blocked its thread for longer than `handler_timeout`; use `spawn_blocking`";
+                    return Err(failed(Failure::Unreadable(problem.into())));
+                }
+                SpecialCase::Suspect(precaution) => {
+                    return Err(AttemptError::Suspect(AttemptInfo::new(event, attempt), precaution).into());
+                }
+                SpecialCase::UnknownType => {
+                    let entry = Box::pin(store.registry.get(tx)).await.map_err(AttemptError::Store)?;
+                    if entry.record.handles(&event.event_type) {
+                        return Err(failed(Failure::Decode(DecodeError::UnknownType {
+                            event_type: event.event_type.clone(),
+                        })));
+                    }
+                }
+                SpecialCase::Unhandled => {
+                    Box::pin(store.processed.mark_unhandled(tx, &event.event_type, &[event_id])).await?;
+                }
+                SpecialCase::OmittedEffects => inbox.omit(ready, None).await?,
+                SpecialCase::Effects => {
+                    if !config.omits_effects(event) && !prior.has_completed_effects(event) && !copy::is_enabled() {
+                        return Err(Rollback::EffectsPending { info: AttemptInfo::new(event, attempt), delivery });
+                    }
+                    delivery.set_responses(store.effects(event_id).responses(tx).await?);
+                }
+                SpecialCase::Erasure => {
+                    Box::pin(store.erasures.apply(tx, event)).await?;
+                }
+            }
+        }
+        Ok(self.handle(tx, &delivery, more_due, ready.continuity(&self.instance)).await?)
+    }
+
+    /// Lists the special cases of an event, for both single deliveries and batches.
+    fn special_cases(&self, event: &Envelope) -> Vec<SpecialCase> {
+        let instance @ Instance { config, sagas, .. } = &*self.instance;
+        // Finding the effects decodes the payload, which may be what blocks or crashes the process.
+        if let Some(obstacle) = self.obstacle(event) {
+            return vec![obstacle];
+        }
+        let has_effects = match self.handlers.has_effects_for(event) {
+            Ok(has_effects) => has_effects,
+            Err(failure) => return vec![SpecialCase::Refused(failure)],
+        };
+        let is_skipped = event.event_type == SKIPPED_EVENT;
+        let interest = self.interest(event);
+        let mut cases = Vec::new();
+        if is_skipped
+            || event.is_erased()
+            || event.context.is_foreign()
+            || instance.is_for_another(event)
+            || instance.turn_for(event.context.ordering_key().name).precedes_start(event)
+        {
+            cases.push(SpecialCase::Irregular);
+        }
+        if interest != Interest::Handled
+            && !is_skipped
+            && !config.knows_event_type(&event.event_type)
+            && self.handlers.is_unknown(event)
+        {
+            cases.push(SpecialCase::UnknownType);
+        }
+        if interest == Interest::Ignored
+            || (interest == Interest::Inspected && is_erasure(event) && self.handlers.is_unknown(event))
+        {
+            cases.push(SpecialCase::Unhandled);
+        }
+        if config.omits_effects(event) && (has_effects || sagas.iter().any(|saga| saga.is_started_by(event))) {
+            cases.push(SpecialCase::OmittedEffects);
+        }
+        cases.extend(has_effects.then_some(SpecialCase::Effects));
+        cases.extend(is_erasure(event).then_some(SpecialCase::Erasure));
+        cases
+    }
+
+    /// Returns the special case that keeps the event from all application code, if any.
+    fn obstacle(&self, event: &Envelope) -> Option<SpecialCase> {
+        let config = &self.instance.config;
+        let producer = &event.context.producer_id;
+        let refuse = |problem| Some(SpecialCase::Refused(Failure::Unreadable(problem)));
+        if event.context.is_foreign() && !config.accept_foreign_events {
+            let remedy = "set `ConsumerBuilder::accept_foreign_events` and retry it";
+            refuse(format!("event was not produced by an outbox; {remedy}"))
+        } else if event.event_type == SKIPPED_EVENT {
+            // A skip must be able to end the quarantine.
+            None
+        } else if !config.accepts_producer(producer) && event.event_type != UNREADABLE_EVENT {
+            refuse(format!(
+                "the consumer does not accept producer `{producer}`; skip the event, or add the producer to \
+                 `ConsumerBuilder::accept_producers` and retry it"
+            ))
+        } else if self.watchdog.has_blocked(event.context.event_id) {
+            Some(SpecialCase::Blocking)
+        } else {
+            self.precaution(event).map(SpecialCase::Suspect)
+        }
+    }
+
+    /// Returns the precaution against a crash that the event still needs.
+    pub(crate) fn precaution(&self, event: &Envelope) -> Option<Precaution> {
+        let precaution = self.instance.suspects().precaution(&event.context)?;
+        (self.interest(event) != Interest::Ignored && !GATE.is_isolating(event.context.event_id)).then_some(precaution)
+    }
+
+    pub(crate) fn interest(&self, event: &Envelope) -> Interest {
+        let config = &self.instance.config;
+        // Asking the handlers may decode the payload, which the loop should not do for every event.
+        let inspects_all = config.parks_unknown_types || config.event_types.contains(ANY_EVENT_TYPE);
+        if config.event_types.contains(event.event_type.as_str()) || !(inspects_all || self.handlers.is_unknown(event))
+        {
+            Interest::Handled
+        } else if inspects_all || event.event_type.starts_with("outbox.") {
+            Interest::Inspected
+        } else {
+            Interest::Ignored
+        }
+    }
+
+    /// Parks the leading events of one aggregate behind its parked event, in one transaction. Returns their outcomes.
+    /// The caller must process all remaining events individually, which also reveals any error.
+    pub(crate) async fn park_blocked(&self, events: &[Arc<Envelope>]) -> Vec<Outcome> {
+        let Some((_connection, tx)) = self.begin_bulk().await else { return Vec::new() };
+        let Ok(outcomes) = Box::pin(InboxTx::new(&self.instance, &tx).park_blocked(events)).await else {
+            tx.abort().await;
+            return Vec::new();
+        };
+        tx.finish().await.map(|()| outcomes).unwrap_or_default()
+    }
+
+    /// Begins a transaction for several events. Returns `None` on an error or shutdown.
+    async fn begin_bulk(&self) -> Option<(ConnectionPermit<'_>, Tx)> {
+        let Instance { db, quota, shutdown, .. } = &*self.instance;
+        let connection = tokio::select! {
+            biased;
+            permit = quota.acquire() => permit,
+            () = shutdown.cancelled() => return None,
+        };
+        Some((connection, Tx::open_without_calls(db, default_options(db)).await.ok()?))
+    }
+
+    /// Calls the handlers for an event that `tx` has recorded as processed.
+    async fn handle(
+        &self,
+        tx: &Tx,
+        delivery: &Delivery,
+        more_due: bool,
+        continuity: Continuity,
+    ) -> Result<Outcome, AttemptError> {
+        reach(FaultPoint::AfterInbox).await?;
+        let limit = self.instance.config.handler_timeout;
+        let _handler = self.instance.quota.handler_guard();
+        let handlers = without_deadlines(self.handlers.dispatch(&self.instance, delivery, tx));
+        let event = delivery.event();
+        let started_at = Instant::now();
+        let finished = timeout(limit, self.watchdog.watch(Some(event.context.event_id), handlers)).await;
+        if matches!(finished, Ok(Ok(Handling::Accepted) | Err(Failure::Handler(_))) | Err(_)) {
+            // A catch-all handler can receive any number of types, so only declared ones become labels.
+            let declared = self.instance.config.event_types.get(event.event_type.as_str());
+            self.instance.status.record_handler(declared.copied().unwrap_or("(other)"), started_at);
+        }
+        let info = AttemptInfo::new(event, delivery.attempt());
+        let Ok(result) = finished else {
+            let failure = timed_out(&self.instance, &info, Some(tx)).await;
+            return Err(AttemptError::failed(info, failure));
+        };
+        let failure = match result {
+            Ok(Handling::Accepted) => return Ok(Outcome::Applied { info, more_due, continuity }),
+            Ok(Handling::Skipped) => return Ok(Outcome::Ignored { info, more_due, continuity }),
+            // The library's own events never need a handler.
+            Ok(Handling::UnknownType)
+                if !self.instance.config.parks_unknown_types
+                    || event.event_type == SKIPPED_EVENT
+                    || is_erasure(event) =>
+            {
+                return Ok(Outcome::Ignored { info, more_due, continuity });
+            }
+            Ok(Handling::UnknownType) => {
+                Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() })
+            }
+            Err(failure) => with_pool_hint(&self.instance, failure),
+        };
+        Err(AttemptError::failed(info, failure))
+    }
+
+    /// Applies a prefix of each group in one transaction and returns the outcomes per group. Returns no groups if the
+    /// transaction failed. The caller must process all remaining events individually.
+    ///
+    /// Each group holds the events of one aggregate, or all events of a serial projection.
+    pub(crate) async fn process_batch(&self, groups: Vec<Vec<Arc<Envelope>>>) -> Vec<Vec<Outcome>> {
+        let Some((_connection, tx)) = self.begin_bulk().await else { return Vec::new() };
+        let error = match self.apply_batch(&tx, &groups).await {
+            Ok(outcomes) => return tx.finish().await.map(|()| outcomes).unwrap_or_default(),
+            Err(error) => error,
+        };
+        let is_timeout = matches!(error, BatchError::TimedOut(_));
+        if is_timeout || tx.saw_transient_failure() || tx.saw_failed_statement() {
+            // The batch itself may have made a statement fail, which skips a handler's cleanup like a cancellation.
+            tx.discard_connection();
+            let (consumer, size) = (&*self.instance.name, groups.iter().map(Vec::len).sum::<usize>());
+            tracing::warn!(consumer, size, is_timeout, "batch timed out or a statement in it failed; limiting batches");
+            self.batch_size.limit(if is_timeout { size / 4 } else { 1 }, Instant::now());
+        }
+        match error {
+            BatchError::TimedOut(Some(session)) => Box::pin(terminate(&self.instance, tx, session)).await,
+            _ => tx.abort().await,
+        }
+        Vec::new()
+    }
+
+    async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<Envelope>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
+        let mut prefixes = Vec::with_capacity(groups.len());
+        let mut missed = HashSet::new();
+        let mut record = None;
+        for events in groups {
+            prefixes.push(self.batchable_prefix(tx, events, &mut record, &mut missed).await?);
+        }
+        InboxTx::new(&self.instance, tx).record_batch(&mut prefixes).await.map_err(|_| BatchError::Failed)?;
+        if prefixes.iter().all(Vec::is_empty) {
+            return Err(BatchError::Failed);
+        }
+        let mut unhandled = BTreeMap::<&str, Vec<_>>::new();
+        for event in prefixes.iter().flatten().filter(|event| missed.contains(&event.context.event_id)) {
+            unhandled.entry(event.event_type.as_str()).or_default().push(event.context.event_id);
+        }
+        for (event_type, ids) in unhandled {
+            Box::pin(self.instance.store.processed.mark_unhandled(tx, event_type, &ids)).await?;
+        }
+        let session = Session::of(tx).await?;
+        let size: usize = prefixes.iter().map(Vec::len).sum();
+        let (limit, started_at) = (time_limit(session.as_ref()), Instant::now());
+        let handlers = async {
+            let outcomes = self.handle_batch(tx, prefixes).await?;
+            if matches!(session, Some(Session::Postgres { .. })) {
+                // Deferred triggers are subject to the limit too.
+                tx.execute_unprepared("SET CONSTRAINTS ALL IMMEDIATE").await?;
+            }
+            Ok::<_, BatchError>(outcomes)
+        };
+        let finished = timeout(limit, handlers).await;
+        // If this task was not polled in time, the handlers may have finished after swallowing a deadlock error.
+        let Some(result) = finished.ok().filter(|_| started_at.elapsed() <= limit) else {
+            return Err(BatchError::TimedOut(session));
+        };
+        if result.is_ok() {
+            self.batch_size.record_success(size, started_at.elapsed(), limit);
+        } else {
+            self.batch_size.record_failure(size);
+        }
+        result
+    }
+
+    async fn handle_batch(&self, tx: &Tx, groups: Vec<Vec<Arc<Envelope>>>) -> Result<Vec<Vec<Outcome>>, BatchError> {
+        let mut outcomes = Vec::with_capacity(groups.len());
+        let mut batch_call = self.handlers.batch_call();
+        for events in groups {
+            let mut group = Vec::with_capacity(events.len());
+            for event in events {
+                let delivery = Delivery::new(Arc::clone(&event), Arc::clone(&self.instance.name), 1);
+                if let Some(call) = &mut batch_call
+                    && self.handlers.collect(call, &delivery).map_err(|_| BatchError::Failed)? == Handling::Accepted
+                {
+                    let info = AttemptInfo::new(&event, 1);
+                    group.push(Outcome::Applied { info, more_due: false, continuity: Continuity::Next });
+                    continue;
+                }
+                let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
+                let outcome = self.handle(tx, &delivery, false, Continuity::Next).instrument(span.clone()).await;
+                if let Err(AttemptError::Failed(failed)) = &outcome {
+                    span::fail(&span, failed.failure.error_type());
+                }
+                group.push(outcome.ok().filter(|_| !has_conflict(tx)).ok_or(BatchError::Failed)?);
+            }
+            outcomes.push(group);
+        }
+        if let Some(call) = &mut batch_call {
+            Box::pin(self.call_batch_handler(tx, call)).await?;
+        }
+        Ok(outcomes)
+    }
+
+    /// Passes the collected events to the batch handler, unless there are none.
+    async fn call_batch_handler(&self, tx: &Tx, call: &mut BatchCall) -> Result<(), BatchError> {
+        let (consumer, size) = (&*self.instance.name, call.count());
+        if size == 0 {
+            return Ok(());
+        }
+        reach(FaultPoint::AfterInbox).await?;
+        let _handler = self.instance.quota.handler_guard();
+        let (span, started_at) = (call.span(consumer), Instant::now());
+        let watched = self.watchdog.watch(None, without_deadlines(call.run(tx)));
+        let running = timeout(self.instance.config.handler_timeout, watched);
+        let (finished, has_emitted) = without_cause(running).instrument(span.clone()).await;
+        self.instance.status.record_handler("(batch)", started_at);
+        match &finished {
+            Ok(Ok(())) => {}
+            Ok(Err(failure)) => span::fail(&span, failure.error_type()),
+            Err(_) => span::fail(&span, "timeout"),
+        }
+        let Ok(result) = finished else {
+            // Wait for a running statement here, where the batch's time limit still applies.
+            tx.execute_unprepared(PROBE).await?;
+            return Err(BatchError::TimedOut(None));
+        };
+        if has_emitted {
+            tracing::warn!(consumer, size, "batch handler emitted an event, which needs one cause; pausing batching");
+            self.batch_size.limit(1, Instant::now());
+        } else if result.is_err() {
+            // The error may quote a redacted field. It is stored if an event also fails separately.
+            tracing::warn!(consumer, size, "batch handler failed; processing its events separately");
+        } else if !has_conflict(tx) {
+            return Ok(());
+        }
+        Err(BatchError::Failed)
+    }
+
+    /// Returns the leading events whose special cases a batch supports, and adds the unhandled ones to `missed`.
+    /// Reads `record` when it is first needed.
+    async fn batchable_prefix(
+        &self,
+        tx: &Tx,
+        events: &[Arc<Envelope>],
+        record: &mut Option<Record>,
+        missed: &mut HashSet<Uuid>,
+    ) -> Result<Vec<Arc<Envelope>>, BatchError> {
+        let mut prefix = Vec::with_capacity(events.len());
+        for event in events {
+            for case in self.special_cases(event) {
+                match case {
+                    SpecialCase::UnknownType => {
+                        if record.is_none() {
+                            let entry = Box::pin(self.instance.store.registry.get(tx)).await;
+                            *record = Some(entry.map_err(|_| BatchError::Failed)?.record);
+                        }
+                        if record.as_ref().is_some_and(|record| record.handles(&event.event_type)) {
+                            return Ok(prefix);
+                        }
+                    }
+                    SpecialCase::Unhandled => {
+                        missed.insert(event.context.event_id);
+                    }
+                    _ => return Ok(prefix),
+                }
+            }
+            prefix.push(Arc::clone(event));
+        }
+        Ok(prefix)
+    }
+}
+
+/// Returns whether a conflict occurred that only the batch may have caused, and that a handler may have ignored.
+fn has_conflict(tx: &Tx) -> bool {
+    tx.saw_transient_failure() || tx.locks().has_blocked()
+}
+
+/// Rolls back a batch without waiting for its running statement, unless its session cannot be terminated.
+async fn terminate(instance: &Instance, tx: Tx, session: Session) {
+    let mut rollback = pin!(tx.abort());
+    let result = tokio::select! {
+        () = &mut rollback => return,
+        result = session.terminate(&instance.db) => result,
+    };
+    if let Err(error) = result {
+        let (consumer, error) = (&*instance.name, chain(&error));
+        tracing::debug!(consumer, error, "failed to terminate the session of a batch; waiting for its statement");
+    }
+    rollback.await;
+}
+
+/// Probes the connection after a handler error, which is opaque and may have been caused by an outage.
+async fn detect_disconnect(tx: &Tx, error: AttemptError) -> AttemptError {
+    match error {
+        AttemptError::Failed(failed @ FailedAttempt { failure: Failure::Handler(_), .. }) => {
+            match tx.execute_unprepared(PROBE).await {
+                Err(error) if is_outage(&error) => AttemptError::Disconnected(failed, error.into()),
+                _ => AttemptError::Failed(failed),
+            }
+        }
+        other => other,
+    }
+}
+
+/// Attributes a failed commit to the handler or to the database.
+///
+/// A handler can prevent a commit by ignoring a failed statement, violating a deferred constraint or exceeding the
+/// server's idle timeout.
+fn classify_commit_error(outcome: Outcome, error: TxError, is_transient: bool) -> AttemptError {
+    let Outcome::Applied { info, .. } = outcome else { return error.into() };
+    let outage = match &error {
+        TxError::Commit(_) | TxError::Rejected(_) if is_transient => return error.into(),
+        TxError::Commit(DbErr::Custom(_)) => return error.into(),
+        TxError::Commit(cause) | TxError::Rejected(cause) if is_outage(cause) => Some(StoreError::from(cause.clone())),
+        _ => None,
+    };
+    let failed = FailedAttempt { info, failure: Failure::Handler(Box::new(error)) };
+    match outage {
+        Some(cause) => AttemptError::Disconnected(failed, cause),
+        None => AttemptError::Failed(failed),
+    }
+}

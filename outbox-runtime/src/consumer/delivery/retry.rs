@@ -1,0 +1,364 @@
+//! The consumer's retry policy.
+//!
+//! | Error | Response |
+//! | --- | --- |
+//! | Conflict, such as a deadlock | A few fast retries, then the backoff of an outage |
+//! | Outage | Unlimited retries with backoff, during which the consumer is not ready |
+//! | Statement rejected by an available database | Returned to the caller |
+//! | Closed pool | The instance stops |
+//! | Unavailable dependency of a handler | The event is parked and retried without a limit |
+//! | Failure of the event or its handler | The event is parked; see [`park_state_after`] |
+//!
+//! Only the last kind uses up an event's attempts.
+
+use std::time::Duration;
+
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use sea_orm::ConnectionTrait as _;
+use tokio::time::Instant;
+
+use super::types::{AttemptError, AttemptInfo, FailedAttempt, Failure, Halt, PriorAttempt};
+use crate::{
+    backoff::Backoff,
+    consumer::{
+        api::{config::Config, error::ConsumerError, status::OutageGuard},
+        crashes::suspects::Precaution,
+        instance::shared::Instance,
+    },
+    db::{self, ConnectionPermit, PROBE, StoreError},
+    store::inbox::{ParkReason, ParkState},
+    telemetry::chain,
+};
+
+/// How long a query may take before the database counts as unresponsive.
+pub(crate) const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
+
+/// How long a source may take to connect or to acknowledge. Leaves time for its client's more specific errors.
+pub(crate) const SOURCE_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// An operation that loses its connection this many times is assumed to be the cause.
+pub(crate) const MAX_DISCONNECTS: u32 = 3;
+
+const MAX_CONFLICT_RETRIES: usize = 5;
+const MIN_CALL_CHECK: Duration = Duration::from_millis(250);
+const MAX_CALL_CHECK: Duration = Duration::from_secs(2);
+
+/// Prevents a busy loop of unlimited retries if the policy has no backoff.
+const MIN_OUTAGE_DELAY: Duration = Duration::from_millis(10);
+
+/// Limits how long an event waits after its dependency has recovered.
+const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(30);
+
+/// Returns the delays for retrying an unavailable database or source.
+pub(crate) fn outage_backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(50), Duration::from_secs(5))
+}
+
+/// Returns the delays for retrying a rejected write.
+pub(crate) fn rejection_backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(30))
+}
+
+/// An error that [`Retry`] leaves to its caller.
+#[derive(Debug)]
+pub(crate) enum ProcessError {
+    /// The failure has not been recorded yet. To record it, process the item again with [`PriorAttempt::Failed`].
+    Failed(FailedAttempt),
+    /// Another instance is processing the aggregate. Try again after this delay.
+    Contended(Duration),
+    /// The event may have crashed an instance, so it must be tracked or run alone.
+    Suspect(AttemptInfo, Precaution),
+    /// The database is available but rejected a statement.
+    Rejected(StoreError),
+    Halt(Halt),
+}
+
+impl From<Halt> for ProcessError {
+    fn from(halt: Halt) -> Self {
+        Self::Halt(halt)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ErrorClass {
+    PoolClosed,
+    Conflict,
+    Outage,
+    Rejection,
+}
+
+/// Classifies an error. `isolated_disconnects` counts consecutive lost connections while the database was reachable.
+fn classify(error: &StoreError, is_transient: bool, isolated_disconnects: u32) -> ErrorClass {
+    if error.is_closed() {
+        ErrorClass::PoolClosed
+    } else if is_transient {
+        ErrorClass::Conflict
+    } else if error.database_error().is_some_and(db::is_outage) && isolated_disconnects < MAX_DISCONNECTS {
+        ErrorClass::Outage
+    } else {
+        ErrorClass::Rejection
+    }
+}
+
+/// The retry state of one operation. Drop it when the operation ends, so that the consumer becomes ready again.
+pub(crate) struct Retry<'a> {
+    instance: &'a Instance,
+    conflict_delays: ExponentialBackoff,
+    outage_delays: Backoff,
+    outage: Option<OutageGuard<'a>>,
+    /// Kept after a failed attempt, so that recording the failure does not wait behind other handlers.
+    connection: Option<ConnectionPermit<'a>>,
+    /// When the operation first had to wait for another instance.
+    contended_at: Option<Instant>,
+    handler_disconnects: u32,
+    probes_disconnects: bool,
+    isolated_disconnects: u32,
+}
+
+impl<'a> Retry<'a> {
+    pub(crate) fn new(instance: &'a Instance) -> Self {
+        let conflict_delays = ExponentialBuilder::new()
+            .with_min_delay(Duration::from_millis(5))
+            .with_max_delay(Duration::from_millis(200))
+            .with_max_times(MAX_CONFLICT_RETRIES)
+            .with_jitter()
+            .build();
+        Self {
+            instance,
+            conflict_delays,
+            outage_delays: outage_backoff(),
+            outage: None,
+            connection: None,
+            contended_at: None,
+            handler_disconnects: 0,
+            probes_disconnects: false,
+            isolated_disconnects: 0,
+        }
+    }
+
+    /// Treats repeated disconnects as a rejection if other connections work. MariaDB responds to an oversized
+    /// statement by closing the connection, which otherwise resembles an outage.
+    pub(crate) fn with_disconnect_probe(mut self) -> Self {
+        self.probes_disconnects = true;
+        self
+    }
+
+    /// Returns the delay before the next fast retry of a conflict, or `None` if these retries are used up.
+    pub(crate) fn next_conflict_delay(&mut self) -> Option<Duration> {
+        self.conflict_delays.next()
+    }
+
+    /// Returns the permit of the attempt that just failed, or waits for a new one.
+    pub(crate) async fn acquire_connection(&mut self) -> ConnectionPermit<'a> {
+        let instance = self.instance;
+        if let Some(permit) = self.connection.take() {
+            return permit;
+        }
+        instance.quota.acquire().await
+    }
+
+    /// Waits until a work item can be attempted again, or returns the error if the caller has to handle it.
+    pub(crate) async fn on_attempt_error(
+        &mut self,
+        error: AttemptError,
+        is_transient: bool,
+        prior: &mut PriorAttempt,
+        connection: Option<ConnectionPermit<'a>>,
+    ) -> Result<(), ProcessError> {
+        // A fast retry after a timeout would multiply the limit.
+        let is_timeout = matches!(&error, AttemptError::Failed(failed) if failed.failure.is_timeout());
+        if is_transient
+            && !is_timeout
+            && let Some(delay) = self.next_conflict_delay()
+        {
+            drop(connection);
+            return Ok(self.instance.sleep(delay).await?);
+        }
+        let error = match error {
+            AttemptError::Store(error) => error,
+            AttemptError::Disconnected(failed, error) => {
+                self.handler_disconnects += 1;
+                // A timeout causes the disconnect itself if the handler's statement does not finish.
+                if self.handler_disconnects >= MAX_DISCONNECTS || failed.failure.is_timeout() {
+                    self.connection = connection;
+                    return Err(ProcessError::Failed(failed));
+                }
+                error
+            }
+            // This does not end an outage: the handler may have failed because the disk is full.
+            AttemptError::Failed(failed) => {
+                self.connection = connection;
+                return Err(ProcessError::Failed(failed));
+            }
+            AttemptError::Contended(remaining) => {
+                self.outage = None;
+                // Each check of another instance's call costs a transaction, so a long call is checked less often.
+                let limit = (self.contended_at.get_or_insert_with(Instant::now).elapsed() / 4)
+                    .clamp(MIN_CALL_CHECK, MAX_CALL_CHECK);
+                let delay = remaining.clamp(MIN_OUTAGE_DELAY, limit);
+                return Err(ProcessError::Contended(delay));
+            }
+            AttemptError::Suspect(info, precaution) => {
+                self.outage = None;
+                return Err(ProcessError::Suspect(info, precaution));
+            }
+            AttemptError::Halt(halt) => return Err(halt.into()),
+        };
+        drop(connection);
+        // The same problem may have caused a failure that is still unrecorded, so that attempt must not count.
+        // A timeout does count, because its own statement may still hold the lock that recording needs.
+        if !prior.failed().is_some_and(|failed| failed.failure.is_timeout()) {
+            *prior = PriorAttempt::None;
+        }
+        self.back_off(error, is_transient).await?.map_err(ProcessError::Rejected)
+    }
+
+    /// Waits after a conflict or an outage. Returns a rejection as the inner error, without waiting.
+    async fn back_off(&mut self, error: StoreError, is_transient: bool) -> Result<Result<(), StoreError>, Halt> {
+        let instance = self.instance;
+        if let Some(error) = error.database_error() {
+            db::failover::reconnect_if_read_only(&instance.db, error);
+        }
+        let should_probe = self.probes_disconnects && error.database_error().is_some_and(db::is_connection_lost);
+        let is_isolated = should_probe && db::ConnectionRef::pool(&instance.db).execute_unprepared(PROBE).await.is_ok();
+        self.isolated_disconnects = if is_isolated { self.isolated_disconnects + 1 } else { 0 };
+
+        let class = classify(&error, is_transient, self.isolated_disconnects);
+        // The new guard exists before the old one is dropped, so readiness does not flap between retries.
+        self.outage = (class == ErrorClass::Outage && !is_isolated).then(|| instance.status.outage_guard());
+        match class {
+            ErrorClass::PoolClosed => return Err(Halt::Fatal(ConsumerError::Closed(error))),
+            ErrorClass::Rejection => return Ok(Err(error)),
+            ErrorClass::Conflict | ErrorClass::Outage => {}
+        }
+        let error = chain(&error);
+        tracing::error!(consumer = &*instance.name, error, "database operation failed; retrying");
+        instance.status.record_error(&error);
+        instance.sleep(self.outage_delays.next()).await.map(Ok)
+    }
+}
+
+/// Runs `operation`, retrying conflicts and outages. Returns a rejection as the inner error.
+pub(crate) async fn try_with_retry<T, F>(
+    instance: &Instance,
+    operation: impl Fn() -> F,
+) -> Result<Result<T, StoreError>, Halt>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
+    db::with_deadlines(async move {
+        let mut retry = Retry::new(instance);
+        loop {
+            let connection = instance.quota.acquire().await;
+            let error = match operation().await {
+                Ok(value) => return Ok(Ok(value)),
+                Err(error) => error,
+            };
+            drop(connection);
+            let backend = instance.db.get_database_backend();
+            let is_transient = error.database_error().is_some_and(|error| db::is_transient(backend, error));
+            if is_transient && let Some(delay) = retry.next_conflict_delay() {
+                instance.sleep(delay).await?;
+            } else if let Err(rejection) = retry.back_off(error, is_transient).await? {
+                return Ok(Err(rejection));
+            }
+        }
+    })
+    .await
+}
+
+/// Runs `operation`, retrying conflicts and outages. A rejection is fatal.
+pub(crate) async fn with_retry<T, F>(instance: &Instance, operation: impl Fn() -> F) -> Result<T, Halt>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
+    try_with_retry(instance, operation).await?.map_err(|error| Halt::Fatal(ConsumerError::Tables(error)))
+}
+
+/// Returns the state in which to park an event after the given attempt failed. It has been parked for `age`.
+pub(crate) fn park_state_after(failure: &Failure, attempt: u32, age: Duration, config: &Config) -> ParkState {
+    if let Some(requested) = failure.outage_delay() {
+        // Waiting as long again doubles the delay without a count of retries.
+        let retry_after = Some(config.retries.bounded(age.min(MAX_OUTAGE_DELAY)).max(requested).max(MIN_OUTAGE_DELAY));
+        let (reason, attempts) = (ParkReason::Unavailable, attempt.saturating_sub(1));
+        return ParkState { reason, attempts, retry_after, error: Some(failure.describe()) };
+    }
+    let delay = if config.keeps_feed_order() {
+        // A quarantine would free no other event, and would need an operator even after the cause has ended.
+        Some(config.retries.bounded(config.retries.delay_forever(attempt).min(MAX_OUTAGE_DELAY)))
+    } else {
+        config.retries.delay_after(attempt)
+    };
+    let (reason, attempts, retry_after) = match delay {
+        // The event is not at fault, so the attempt does not count.
+        _ if failure.needs_upgrade() => {
+            (ParkReason::NewerVersion, attempt.saturating_sub(1), Some(config.upgrade_retry_interval))
+        }
+        Some(delay) if !failure.is_permanent() => (ParkReason::Failing, attempt, Some(delay)),
+        _ => (ParkReason::Quarantined, attempt, None),
+    };
+    ParkState { reason, attempts, retry_after, error: Some(failure.describe()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use sea_orm::{ConnAcquireErr, DbErr, RuntimeErr};
+
+    use super::*;
+    use crate::event::DecodeError;
+
+    fn parked_as(failure: &Failure, attempt: u32) -> (ParkReason, u32, bool) {
+        let state = park_state_after(failure, attempt, Duration::ZERO, &Config::default());
+        (state.reason, state.attempts, state.retry_after.is_some())
+    }
+
+    #[test]
+    fn closed_pool_is_not_an_outage() {
+        let error = StoreError::Db(DbErr::ConnectionAcquire(ConnAcquireErr::ConnectionClosed));
+        assert_eq!(classify(&error, false, 0), ErrorClass::PoolClosed);
+    }
+
+    #[test]
+    fn statement_error_is_a_rejection_unless_transient() {
+        let error = StoreError::Db(DbErr::Custom("failed".into()));
+        assert_eq!(classify(&error, false, 0), ErrorClass::Rejection);
+        assert_eq!(classify(&error, true, 0), ErrorClass::Conflict);
+    }
+
+    #[test]
+    fn repeated_isolated_disconnects_become_a_rejection() {
+        let error = StoreError::Db(DbErr::Conn(RuntimeErr::Internal("disconnected".into())));
+        assert_eq!(classify(&error, false, MAX_DISCONNECTS - 1), ErrorClass::Outage);
+        assert_eq!(classify(&error, false, MAX_DISCONNECTS), ErrorClass::Rejection);
+    }
+
+    #[test]
+    fn handler_failure_is_quarantined_after_last_attempt() {
+        let failure = Failure::Handler("failed".into());
+        assert_eq!(parked_as(&failure, 7), (ParkReason::Failing, 7, true));
+        assert_eq!(parked_as(&failure, 8), (ParkReason::Quarantined, 8, false));
+    }
+
+    #[test]
+    fn outage_uses_no_attempt_and_its_delay_grows() {
+        let delay = |requested, age| {
+            let failure =
+                Failure::from_handler(crate::consumer::unavailable_for(Duration::from_secs(requested), "down"));
+            let state = park_state_after(&failure, 8, Duration::from_secs(age), &Config::default());
+            assert_eq!((state.reason, state.attempts), (ParkReason::Unavailable, 7));
+            state.retry_after.map(|delay| delay.as_secs())
+        };
+        assert_eq!([delay(0, 0), delay(0, 20), delay(0, 3_600), delay(900, 0)], [1, 20, 30, 900].map(Some));
+    }
+
+    #[test]
+    fn unreadable_event_is_quarantined_immediately() {
+        assert_eq!(parked_as(&Failure::Unreadable("not JSON".into()), 1), (ParkReason::Quarantined, 1, false));
+    }
+
+    #[test]
+    fn waiting_for_upgrade_uses_no_attempt() {
+        let failure = Failure::Decode(DecodeError::UnknownType { event_type: "order.split".into() });
+        assert_eq!(parked_as(&failure, 8), (ParkReason::NewerVersion, 7, true));
+    }
+}

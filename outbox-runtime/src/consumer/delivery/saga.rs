@@ -1,0 +1,539 @@
+//! Runs sagas: applies their events in the consumer's transaction, and their deadlines in separate ones.
+//!
+//! Repairs only store a request and make the deadline due, so the CLI needs no user types. Each instance stores its
+//! list of steps, so a deployment cannot reorder them.
+//!
+//! A reply names its command. The causation ID covers only one handler, so a command also carries its ID in a header
+//! that handlers inherit. `consumer_parked` indexes that ID, and a deadline looks there first, which covers every
+//! reason for parking. Whether a key has been used is read from the sequence of its commands, which outlives the
+//! instance.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::Duration,
+};
+
+use chrono::{SubsecRound as _, TimeDelta, Utc};
+use futures_util::future::BoxFuture;
+use sea_orm::{DatabaseConnection, DbErr};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::types::{Failure, Handling};
+use crate::{
+    consumer::api::{
+        config::Config,
+        error::{ConsumerError, permanent},
+        status::{ConsumerStatus, StatusReporter},
+    },
+    db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
+    event::{
+        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, MAX_AGGREGATE_ID,
+        TENANT_HEADER, with_tenant_prefix,
+    },
+    notify::signal,
+    saga::{Machine, Message, Reaction, Reply, Saga, StartFn, Transition, TransitionError, Trigger},
+    store::{
+        inbox::sagas::{Registration, SagaInstance, Sagas},
+        outbox::append::{NewEvent, append},
+        quarantine::redacted_error,
+    },
+    telemetry::{chain, metrics, propagation, quiet},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of deadlines, and of deletions, per query.
+const BATCH: u16 = 256;
+/// After a start, outage or pause, deadlines wait until the consumer has been idle for this long, so that replies which
+/// are queued in the broker do not count as timeouts.
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
+/// The limit of that wait for a consumer that is never idle, once it has read as many events as it was behind.
+const MAX_CATCH_UP: Duration = Duration::from_secs(30);
+const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
+
+/// One saga within one consumer instance.
+#[derive(Debug)]
+pub(crate) struct SagaRunner {
+    saga: Saga,
+    consumer: String,
+    store: Sagas,
+    skips_older_versions: bool,
+    upgrade_retry_interval: Duration,
+}
+
+/// Why an event caused no transition. The value is the label of a metric.
+type Ignored = &'static str;
+
+impl SagaRunner {
+    pub(crate) fn new(
+        db: &DatabaseConnection,
+        consumer: &str,
+        saga: Saga,
+        config: &Config,
+    ) -> Result<Self, StoreError> {
+        Ok(Self {
+            store: Sagas::new(db, saga.name())?,
+            saga,
+            consumer: consumer.to_owned(),
+            skips_older_versions: config.skips_older_versions,
+            upgrade_retry_interval: config.upgrade_retry_interval,
+        })
+    }
+
+    /// Registers the saga. The inner error means that another saga has its name.
+    pub(crate) async fn initialize(&self, db: &DatabaseConnection) -> Result<Result<(), ConsumerError>, StoreError> {
+        self.store.create_registration(db).await?;
+        let tx = Tx::open(db, read_committed(db)).await?;
+        let mut registration = self.store.registration(&tx, true).await?;
+        if let Err(error) = self.update(&mut registration) {
+            tx.abort().await;
+            return Ok(Err(error));
+        }
+        self.store.register(&tx, &registration).await?;
+        tx.finish().await?;
+        Ok(Ok(()))
+    }
+
+    fn update(&self, registration: &mut Registration) -> Result<(), ConsumerError> {
+        let (start_types, steps) = (self.saga.start_types(), self.saga.step_names());
+        let overlaps = |ours: &[String], theirs: &[String]| ours.iter().any(|name| theirs.contains(name));
+        if !registration.consumers.contains(&self.consumer) {
+            let is_same = overlaps(&start_types, &registration.start_types) && overlaps(&steps, &registration.steps);
+            if !is_same && let Some(other) = registration.consumers.first() {
+                return Err(ConsumerError::InvalidConfig(format!(
+                    "consumer `{other}` has run another saga named `{}`; rename this saga, or move the saga to this \
+                     consumer before you change its steps or start events",
+                    self.saga.name()
+                )));
+            }
+            registration.consumers.push(self.consumer.clone());
+        }
+        registration.retention = registration.retention.into_iter().chain(self.saga.retention()).min();
+        (registration.start_types, registration.steps) = (start_types, steps);
+        Ok(())
+    }
+
+    pub(crate) fn is_started_by(&self, event: &Envelope) -> bool {
+        matches!(self.saga.trigger(event), Some(Trigger::Start(_)))
+    }
+
+    /// Applies a start event or a reply in the transaction that records it as processed.
+    pub(crate) fn handle<'a>(
+        &'a self,
+        event: &'a Envelope,
+        tx: &'a Tx,
+        status: &'a StatusReporter,
+    ) -> BoxFuture<'a, Result<Handling, Failure>> {
+        Box::pin(async move {
+            let result = match self.saga.trigger(event) {
+                None => return Ok(Handling::UnknownType),
+                Some(Trigger::Start(start)) => self.start(tx, start, event).await,
+                Some(Trigger::Reply(reply)) => self.reply(tx, reply, event).await,
+            };
+            match result {
+                Ok(None) => Ok(Handling::Accepted),
+                Ok(Some(reason)) => {
+                    let (saga, event_id) = (self.saga.name(), event.context.event_id);
+                    let consumer = &*self.consumer;
+                    tracing::debug!(consumer, saga, %event_id, reason, "event caused no saga transition");
+                    metrics::count(&status.database(), metrics::SAGA_IGNORED, &[("saga", saga), ("reason", reason)], 1);
+                    Ok(Handling::Skipped)
+                }
+                Err(Failure::Decode(DecodeError::OlderVersion { .. })) if self.skips_older_versions => {
+                    Ok(Handling::Skipped)
+                }
+                Err(failure) => Err(failure),
+            }
+        })
+    }
+
+    /// Returns whether an instance that `event` started may have finished and been deleted since.
+    async fn outlasts_retention(&self, tx: &Tx, event: &Envelope) -> Result<bool, DbErr> {
+        // Another instance, or an earlier release, may have a shorter retention than this one.
+        let retention = self.store.registration(tx, false).await?.retention;
+        let (retention, now) = (retention.and_then(|period| TimeDelta::from_std(period).ok()), Utc::now());
+        Ok(retention.is_some_and(|limit| now - event.context.occurred_at > limit))
+    }
+
+    async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Ignored>, Failure> {
+        let (key, Transition { progress, message, timeout }) = self.compute(|machine| machine.start(start, event))?;
+        let headers = start_headers(event, &key)?;
+        if !self.store.insert(tx, &key, &progress, &headers, timeout).await.map_err(failed)? {
+            let existing = self.store.lock(tx, &key).await.map_err(failed)?;
+            if existing.is_some_and(|instance| is_foreign(event, &instance.headers)) {
+                let saga = self.saga.name();
+                return Err(Failure::from_handler(permanent(format!(
+                    "saga `{saga}` has an instance of another tenant with this key; include the tenant in the key"
+                ))));
+            }
+            return Ok(Some("already_started"));
+        }
+        let sequence = self.send(tx, &key, message, headers).await.map_err(failed)?;
+        // The sequence of the commands outlives an instance, so it records whether the key has been used.
+        if sequence.is_some_and(|sequence| sequence > 1)
+            && self.outlasts_retention(tx, event).await.map_err(failed)?
+            && !self.store.was_retried(tx, &self.consumer, event.context.event_id).await.map_err(failed)?
+        {
+            let saga = self.saga.name();
+            return Err(Failure::from_handler(permanent(format!(
+                "saga `{saga}` has already run with this key, and the start event is older than its retention; retry \
+                 this event by its ID to run the saga again, or skip it"
+            ))));
+        }
+        Ok(None)
+    }
+
+    async fn reply(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Ignored>, Failure> {
+        // Parking a reply without an instance would block its aggregate forever.
+        let Some(key) = self.compute(|_| reply.key(event))? else { return Ok(Some("unknown_key")) };
+        let instance = self.store.lock(tx, &key).await.map_err(failed)?;
+        let Some(SagaInstance { progress, headers, .. }) = instance else { return Ok(Some("unknown_key")) };
+        match self.compute(|machine| machine.reply(progress, reply, event))? {
+            Reaction::Changed(transition) => {
+                let headers = continue_headers(headers, propagation::headers().headers());
+                self.commit(tx, &key, transition, headers).await.map_err(failed)?;
+                Ok(None)
+            }
+            Reaction::Ignored(reason, progress) => {
+                if let Some(progress) = progress {
+                    self.store.update_record(tx, &key, &progress, &headers).await.map_err(failed)?;
+                }
+                Ok(Some(reason))
+            }
+        }
+    }
+
+    /// Runs application closures, and converts errors and panics.
+    fn compute<T>(&self, step: impl FnOnce(Machine<'_>) -> Result<T, TransitionError>) -> Result<T, Failure> {
+        let machine = Machine::new(&self.saga, Utc::now());
+        match catch_unwind(AssertUnwindSafe(|| step(machine))) {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(TransitionError::Event(error))) => Err(Failure::Decode(error)),
+            Ok(Err(error)) if error.needs_upgrade() => Err(Failure::NeedsUpgrade { reason: chain(&error) }),
+            Ok(Err(error)) => Err(Failure::from_handler(permanent(error))),
+            Err(panic) => Err(Failure::from_panic(&*panic)),
+        }
+    }
+
+    /// Stores a transition and sends its message.
+    async fn commit(&self, tx: &Tx, key: &str, transition: Transition, headers: Headers) -> Result<(), DbErr> {
+        let Transition { progress, message, timeout } = transition;
+        self.store.update(tx, key, &progress, &headers, timeout).await?;
+        if let Some(reason) = progress.stuck_reason() {
+            let (consumer, saga) = (&*self.consumer, self.saga.name());
+            tracing::error!(consumer, saga, key, reason, "saga is stuck; inspect it with `outbox saga show NAME KEY`");
+        }
+        self.send(tx, key, message, headers).await.map(drop)
+    }
+
+    /// Appends a message to the instance's sequence, which keeps a compensation behind its command (INV-5). Returns its
+    /// sequence number.
+    async fn send(&self, tx: &Tx, key: &str, message: Option<Message>, headers: Headers) -> Result<Option<i64>, DbErr> {
+        let Some(message) = message else { return Ok(None) };
+        let sequence = append(tx, &[self.event(key, message, headers)]).await?.pop();
+        tx.on_commit(signal::committed);
+        Ok(sequence)
+    }
+
+    fn event(&self, key: &str, message: Message, mut headers: Headers) -> NewEvent {
+        let Message { id, is_command, event_type, version, compatible_version, payload } = message;
+        if compatible_version < version {
+            headers.insert(COMPATIBLE_VERSION_HEADER.to_owned(), compatible_version.to_string());
+        }
+        // A final event keeps the header of the start event, so it can answer the command of another saga.
+        if is_command {
+            headers.insert(COMMAND_HEADER.to_owned(), id.to_string());
+        }
+        let name = self.saga.name();
+        NewEvent {
+            event_id: id,
+            sequence_name: name,
+            aggregate_type: name,
+            aggregate_id: key.to_owned(),
+            event_type,
+            schema_version: version,
+            payload,
+            headers,
+            occurred_at: Utc::now().trunc_subsecs(6),
+        }
+    }
+
+    /// Handles due deadlines and deletes expired instances until `stop` is cancelled. Failures are logged and retried.
+    pub(crate) async fn run_timers(
+        &self,
+        db: &DatabaseConnection,
+        quota: &PoolShare,
+        status: &StatusReporter,
+        stop: &CancellationToken,
+    ) {
+        let status = status.subscribe();
+        let mut catch_up = CatchUp::new(Instant::now());
+        let mut delay = Duration::ZERO;
+        while timeout(delay, stop.cancelled()).await.is_err() {
+            delay = POLL_INTERVAL;
+            let current = *status.borrow();
+            if !catch_up.is_complete(&current, Instant::now()) {
+                continue;
+            }
+            match self.poll(db, quota, stop).await {
+                Ok(handled) if handled >= u64::from(BATCH) => delay = Duration::ZERO,
+                Ok(_) => {}
+                Err(error) => {
+                    if let Some(error) = error.database_error() {
+                        db::failover::reconnect_if_read_only(db, error);
+                    }
+                    let (consumer, saga, error) = (&*self.consumer, self.saga.name(), chain(&error));
+                    tracing::warn!(consumer, saga, error, "failed to process saga deadlines or retention; retrying");
+                }
+            }
+        }
+    }
+
+    /// Processes one batch of deadlines and deletions, and returns the number of changed instances.
+    async fn poll(
+        &self,
+        db: &DatabaseConnection,
+        quota: &PoolShare,
+        stop: &CancellationToken,
+    ) -> Result<u64, StoreError> {
+        let Some(connection) = stop.run_until_cancelled(quota.acquire()).await else { return Ok(0) };
+        let keys = quiet(self.store.due(db, BATCH)).await?;
+        let mut handled = 0;
+        drop(connection);
+        for key in keys {
+            let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await else { break };
+            let reason = match self.handle_deadline(db, &key).await {
+                Ok(Deadline::Handled) => None,
+                Ok(Deadline::NotDue) => continue,
+                Ok(Deadline::Failed(reason)) => Some(reason),
+                Err(error) if is_temporary(db, &error) => return Err(error),
+                Err(error) => Some(chain(&error)),
+            };
+            // The problem may affect only this instance, which must not stay at the front of the queue.
+            if let Some(reason) = reason {
+                let (consumer, saga) = (&*self.consumer, self.saga.name());
+                let error = redacted_error(None, &reason);
+                tracing::warn!(consumer, saga, key, error, "cannot process saga deadline; postponing it");
+                let reason = format!("cannot process the deadline: {}", reason.replace('\0', "\u{fffd}"));
+                self.store.postpone(db, &key, &reason, self.upgrade_retry_interval).await?;
+            }
+            handled += 1;
+        }
+        // This comes last, so that a missing privilege cannot stop the deadlines.
+        if let Some(retention) = self.saga.retention()
+            && let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await
+        {
+            handled += quiet(self.store.delete_expired(db, retention, BATCH)).await?;
+        }
+        Ok(handled)
+    }
+
+    async fn handle_deadline(&self, db: &DatabaseConnection, key: &str) -> Result<Deadline, StoreError> {
+        let tx = Tx::open(db, default_options(db)).await?;
+        let result = self.apply_deadline(&tx, key).await;
+        if matches!(result, Ok(Deadline::Handled)) {
+            tx.finish().await?;
+        } else {
+            tx.abort().await;
+        }
+        result
+    }
+
+    async fn apply_deadline(&self, tx: &Tx, key: &str) -> Result<Deadline, StoreError> {
+        let Some(SagaInstance { progress, headers, .. }) = self.store.try_lock_due(tx, key).await? else {
+            return Ok(Deadline::NotDue);
+        };
+        let awaited = Machine::new(&self.saga, Utc::now()).awaited_types(&progress);
+        if progress.requested_repair().is_none()
+            && let Some(event_id) = self.store.parked_reply(tx, &awaited, progress.commands()).await?
+        {
+            let reason = format!("event {event_id} is parked and may be the reply; see `outbox quarantine list`");
+            return Ok(Deadline::Failed(reason));
+        }
+        let transition = match self.compute(|machine| machine.deadline(progress)) {
+            Ok(transition) => transition,
+            Err(failure) => return Ok(Deadline::Failed(failure.describe())),
+        };
+        self.commit(tx, key, transition, headers).await?;
+        Ok(Deadline::Handled)
+    }
+}
+
+enum Deadline {
+    Handled,
+    /// A reply or another instance came first.
+    NotDue,
+    /// The transition must wait, or this deployment cannot compute it, for the given reason.
+    Failed(String),
+}
+
+fn failed(error: impl Into<StoreError>) -> Failure {
+    Failure::Handler(Box::new(error.into()))
+}
+
+fn is_temporary(db: &DatabaseConnection, error: &StoreError) -> bool {
+    let backend = db.get_database_backend();
+    error.is_closed()
+        || error.database_error().is_some_and(|error| db::is_outage(error) || db::is_transient(backend, error))
+}
+
+/// Returns whether `event` has another tenant than the instance.
+fn is_foreign(event: &Envelope, instance_headers: &Headers) -> bool {
+    let tenants = instance_headers.get(TENANT_HEADER).zip(event.context.headers.get(TENANT_HEADER));
+    tenants.is_some_and(|(owner, tenant)| owner != tenant)
+}
+
+/// Returns the headers of a new instance. Its commands keep the tenant, because their handlers must select it.
+fn start_headers(event: &Envelope, key: &str) -> Result<Headers, Failure> {
+    let mut headers = propagation::headers().headers().clone();
+    if let Some(tenant) = event.context.headers.get(TENANT_HEADER) {
+        headers.insert(TENANT_HEADER.to_owned(), tenant.clone());
+    }
+    let length = with_tenant_prefix(key, &headers).chars().count();
+    if length > MAX_AGGREGATE_ID {
+        let problem = format!("tenant and saga key have {length} characters, but the limit is {MAX_AGGREGATE_ID}");
+        return Err(Failure::from_handler(permanent(problem)));
+    }
+    Ok(headers)
+}
+
+/// Updates an instance's headers with those of the reply that is being handled.
+///
+/// A reply that a webhook produced has its own correlation ID and trace. The instance keeps the original ones.
+fn continue_headers(mut stored: Headers, current: &Headers) -> Headers {
+    // A `traceparent` starts with a version and the trace ID: https://www.w3.org/TR/trace-context/#traceparent-header
+    let trace_id = |headers: &Headers| Some(headers.get("traceparent")?.split('-').nth(1)?.to_owned());
+    let is_same_trace = trace_id(&stored).is_none_or(|id| Some(id) == trace_id(current));
+    for (name, value) in current {
+        if name == CAUSATION_HEADER || (is_same_trace && TRACE_HEADERS.contains(&name.as_str())) {
+            stored.insert(name.clone(), value.clone());
+        }
+    }
+    stored
+}
+
+/// Tracks whether the consumer has had time to read the replies that arrived while it could not.
+struct CatchUp {
+    available_since: Instant,
+    idle_since: Instant,
+    received: u64,
+    /// The value of `received` at which the backlog has been read.
+    target: u64,
+    /// The lowest lag so far, and when it was reached. It shows the progress of the other instances.
+    lowest_lag: (u64, Instant),
+    is_complete: bool,
+}
+
+impl CatchUp {
+    fn new(now: Instant) -> Self {
+        Self {
+            available_since: now,
+            idle_since: now,
+            received: 0,
+            target: 0,
+            lowest_lag: (u64::MAX, now),
+            is_complete: false,
+        }
+    }
+
+    fn is_complete(&mut self, status: &ConsumerStatus, now: Instant) -> bool {
+        if !status.health().ready || !status.caught_up || status.paused {
+            *self = Self::new(now);
+        }
+        let received = status.applied + status.ignored + status.duplicates + status.parked;
+        if std::mem::replace(&mut self.received, received) != received {
+            self.idle_since = now;
+        }
+        let (lag, has_waited) = (status.lag.unwrap_or(0), now - self.available_since >= MAX_CATCH_UP);
+        if !has_waited {
+            self.target = received.saturating_add(lag);
+        }
+        if lag < self.lowest_lag.0 {
+            self.lowest_lag = (lag, now);
+        }
+        // A source can be silent despite a backlog, while it rejoins its group or other instances read their share.
+        let is_drained = lag == 0 || now - self.lowest_lag.1 >= MAX_CATCH_UP;
+        let is_idle = now - self.idle_since >= QUIET_PERIOD && is_drained;
+        self.is_complete |= is_idle || (has_waited && received >= self.target);
+        self.is_complete
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn live() -> ConsumerStatus {
+        ConsumerStatus { running: true, source_connected: true, caught_up: true, ..ConsumerStatus::default() }
+    }
+
+    #[test]
+    fn deadlines_wait_until_the_consumer_has_caught_up() {
+        let start = Instant::now();
+        let mut catch_up = CatchUp::new(start);
+        let mut check = |second, caught_up| {
+            catch_up.is_complete(&ConsumerStatus { caught_up, ..live() }, start + Duration::from_secs(second))
+        };
+        assert!(!check(100, false) && !check(101, true));
+        assert!(check(102, true) && !check(103, false));
+    }
+
+    #[test]
+    fn deadlines_wait_for_queued_replies_after_a_start_or_outage() {
+        let start = Instant::now();
+        let mut catch_up = CatchUp::new(start);
+        let mut check = |second, source_unavailable, applied| {
+            let status = ConsumerStatus { source_unavailable, applied, ..live() };
+            catch_up.is_complete(&status, start + Duration::from_secs(second))
+        };
+        assert!(!check(1, false, 5) && !check(2, false, 9) && !check(3, false, 9));
+        assert!(check(4, false, 9) && check(5, false, 20));
+        assert!(!check(100, true, 20) && !check(200, true, 20));
+        assert!((201..230).all(|second| !check(second, false, second)));
+        assert!(check(230, false, 230));
+    }
+
+    #[test]
+    fn deadlines_wait_for_the_backlog_of_a_pause() {
+        let start = Instant::now();
+        let mut catch_up = CatchUp::new(start);
+        let mut check = |second, paused, applied, lag| {
+            let status = ConsumerStatus { paused, applied, lag: Some(lag), ..live() };
+            catch_up.is_complete(&status, start + Duration::from_secs(second))
+        };
+        assert!(!check(5, true, 0, 100) && !check(10, true, 0, 100) && !check(20, false, 0, 100));
+        assert!((1..100).all(|read| !check(20 + read, false, read, 100 - read)));
+        assert!(check(120, false, 100, 7));
+    }
+
+    #[test]
+    fn deadlines_wait_while_another_instance_reads_the_backlog() {
+        let start = Instant::now();
+        let mut catch_up = CatchUp::new(start);
+        let mut check = |second, lag| {
+            catch_up.is_complete(&ConsumerStatus { lag: Some(lag), ..live() }, start + Duration::from_secs(second))
+        };
+        // The lag is measured every ten seconds.
+        assert!((0..100).all(|second| !check(second, 101 - second / 10 * 10)));
+        // A lag that never reaches zero, such as that of a transaction marker, delays deadlines for a limited time.
+        assert!(!check(100, 1) && check(130, 1));
+    }
+
+    #[test]
+    fn reply_from_another_trace_changes_only_the_causation_id() {
+        let headers = |correlation: &str, causation: &str, trace: &str| -> Headers {
+            [("correlationid", correlation), (CAUSATION_HEADER, causation), ("traceparent", trace)]
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into()
+        };
+        let stored = || headers("request", "start", "00-a-1-01");
+        assert_eq!(
+            continue_headers(stored(), &headers("x", "reply", "00-a-2-01")),
+            headers("request", "reply", "00-a-2-01")
+        );
+        assert_eq!(
+            continue_headers(stored(), &headers("x", "reply", "00-b-2-01")),
+            headers("request", "reply", "00-a-1-01")
+        );
+    }
+}

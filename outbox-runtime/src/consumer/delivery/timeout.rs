@@ -1,0 +1,62 @@
+//! Reports application code that exceeds the handler timeout or times out waiting for a connection.
+
+use futures_util::future::BoxFuture;
+use sea_orm::{ConnAcquireErr, ConnectionTrait as _};
+use tokio::time::timeout;
+
+use super::{
+    retry::UNRESPONSIVE_AFTER,
+    types::{AttemptInfo, Failure, HandlerTimeout},
+};
+use crate::{
+    consumer::instance::shared::Instance,
+    db::{PROBE, Tx},
+    event::BoxError,
+    telemetry::chain,
+};
+
+const SINGLE_CONNECTION_HINT: &str =
+    "; its transaction holds the pool's only connection, so run queries on `tx` instead of the pool";
+
+#[derive(Debug, thiserror::Error)]
+#[error("the handler could not acquire a second connection; run queries on `tx` instead of the pool")]
+struct PoolExhausted(#[source] BoxError);
+
+/// Returns the failure of a callback that was cancelled by the handler timeout.
+///
+/// If the callback had a transaction, waits until its last statement ends or the connection is discarded.
+pub(crate) fn timed_out<'a>(
+    instance: &'a Instance,
+    info: &'a AttemptInfo,
+    tx: Option<&'a Tx>,
+) -> BoxFuture<'a, Failure> {
+    Box::pin(async move {
+        let (consumer, limit) = (&*instance.name, instance.config.handler_timeout);
+        let hint = if tx.is_some() && instance.quota.pool_size() == 1 { SINGLE_CONNECTION_HINT } else { "" };
+        let AttemptInfo { event_id, aggregate_type, aggregate_id, attempt, .. } = info;
+        tracing::warn!(consumer, %event_id, aggregate_type, aggregate_id, attempt, ?limit, "handler timed out{hint}");
+        if let Some(tx) = tx {
+            let mut probe = tx.execute_unprepared(PROBE);
+            if timeout(UNRESPONSIVE_AFTER, &mut probe).await.is_err() {
+                tracing::warn!(consumer, %event_id, "statement of a timed-out handler is still running; waiting");
+                let _stall = instance.status.stall_guard();
+                drop(probe.await);
+            }
+        }
+        Failure::Handler(Box::new(HandlerTimeout { limit, hint }))
+    })
+}
+
+/// Adds the remedy to the failure of a callback that waited for the pool while it had a transaction.
+pub(crate) fn with_pool_hint(instance: &Instance, failure: Failure) -> Failure {
+    match failure {
+        // Compare messages, because transparent wrappers such as `anyhow::Error` hide the type of the cause.
+        Failure::Handler(error) if chain(&*error).contains(&ConnAcquireErr::Timeout.to_string()) => {
+            let error = PoolExhausted(error);
+            // A batch discards its failures, so do not rely on the event being parked.
+            tracing::warn!(consumer = &*instance.name, "{error}");
+            Failure::Handler(Box::new(error))
+        }
+        failure => failure,
+    }
+}

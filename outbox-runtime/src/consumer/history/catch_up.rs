@@ -1,0 +1,169 @@
+//! Reads the logs as a [`Source`], and saves a checkpoint after each page that has been acknowledged.
+//!
+//! A catch-up subscribes first and then reads the log, and the inbox drops the overlap. A subscription to the feed
+//! keeps cleanup away meanwhile. Other logs are never written: cleanup records a deletion in `outbox_expired` before
+//! making it, and the reader checks that table after each read.
+
+use std::mem;
+
+use futures_util::future::{BoxFuture, try_join};
+use tokio::{sync::mpsc, time::Instant};
+
+use super::{
+    logs::Logs,
+    pages::{History, Page},
+};
+use crate::{
+    consumer::instance::shared::Instance,
+    db::StoreError,
+    fault::{FaultPoint, Mutation, is_mutated, reach},
+    store::{
+        inbox::{
+            record::{CatchUp, Record, Stage},
+            registry::Entry,
+            repeats::Repair,
+        },
+        outbox::history::{self, LogRow},
+    },
+    transport::{Incoming, Source, SourceError},
+};
+
+/// How many pages may overtake a slow delivery.
+const MAX_OPEN_PAGES: usize = 64;
+
+pub(crate) struct LogSource {
+    pages: mpsc::Receiver<Vec<Incoming>>,
+    page: std::vec::IntoIter<Incoming>,
+}
+
+impl Source for LogSource {
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        if self.page.len() == 0 {
+            self.page = self.pages.recv().await.unwrap_or_default().into_iter();
+        }
+        Ok(self.page.next())
+    }
+}
+
+/// A page that has been passed to the source.
+struct OpenPage {
+    events: usize,
+    /// See [`Page::passed`].
+    passed: u64,
+    is_last: bool,
+    /// Closes when each delivery has been acknowledged or dropped.
+    acknowledgements: mpsc::UnboundedReceiver<()>,
+    /// The progress after this page.
+    checkpoint: CatchUp,
+}
+
+/// Returns a source, and the future that feeds it. The future ends when the catch-up is complete, or has to resume from
+/// its stored checkpoint.
+pub(crate) fn start<'a>(
+    instance: &'a Instance,
+    logs: &'a Logs,
+    record: &'a Record,
+) -> (LogSource, BoxFuture<'a, Result<(), StoreError>>) {
+    let ((sender, pages), (opened, open_pages)) = (mpsc::channel(1), mpsc::channel(MAX_OPEN_PAGES));
+    let feed = async move {
+        let reading = read(instance, logs, record.clone(), &sender, opened);
+        try_join(reading, save_checkpoints(instance, record, open_pages)).await.map(drop)
+    };
+    (LogSource { pages, page: Vec::new().into_iter() }, Box::pin(feed))
+}
+
+async fn read(
+    instance: &Instance,
+    logs: &Logs,
+    mut record: Record,
+    source: &mpsc::Sender<Vec<Incoming>>,
+    opened: mpsc::Sender<OpenPage>,
+) -> Result<(), StoreError> {
+    let Instance { db, config, store, .. } = instance;
+    let joins = record.joins_mid_stream;
+    let repairs = if record.is_projection { store.repeats.list(db, record.repairs_since()).await? } else { [].into() };
+    let mut history = History::new(logs, &record, config);
+    loop {
+        let Page { mut rows, passed, read_at } = history.next_page().await?;
+        // Cleanup records a deletion before it makes it, so this sees whatever the reads have missed.
+        logs.check(&mut record).await?;
+        if record.waiting.is_some() || record.joins_mid_stream != joins {
+            return Ok(());
+        }
+        if is_mutated(Mutation::CatchUpDropsEvents) && rows.len() > 1 {
+            rows.pop();
+        }
+        for row in &mut rows {
+            if let Some(repair) = repairs.get(&row.event_id) {
+                Box::pin(repeat(instance, logs, *repair, row)).await?;
+            }
+        }
+        history.save(&mut record.catch_up);
+        record.catch_up.read += passed;
+        let events = rows.len();
+        let is_last = history.is_finished();
+        let (acknowledge, acknowledgements) = mpsc::unbounded_channel();
+        let page = rows
+            .into_iter()
+            .map(move |row| Incoming { read_at: Some(read_at), ..delivery(row, acknowledge.clone()) })
+            .collect();
+        let open = OpenPage { events, passed, is_last, acknowledgements, checkpoint: record.catch_up.clone() };
+        if opened.send(open).await.is_err() || (events > 0 && source.send(page).await.is_err()) || is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// Skips or replaces an event, as an operator did before the projection was reset.
+async fn repeat(instance: &Instance, logs: &Logs, repair: Repair, row: &mut LogRow) -> Result<(), StoreError> {
+    let mut markers = Vec::new();
+    if let Ok(event) = &row.event {
+        for log in logs.by_id().values() {
+            markers.extend(
+                history::erasures_after(log, event.context.ordering_key(), event.context.aggregate_sequence).await?,
+            );
+        }
+    }
+    if let Some(repaired) = instance.store.repeats.load(&instance.db, repair, &markers).await? {
+        row.event = Ok(repaired);
+    }
+    Ok(())
+}
+
+fn delivery(row: LogRow, acknowledge: mpsc::UnboundedSender<()>) -> Incoming {
+    Incoming::new(row.into_envelope(), async move || {
+        let _ = acknowledge.send(());
+        Ok(())
+    })
+}
+
+async fn save_checkpoints(
+    instance: &Instance,
+    record: &Record,
+    mut pages: mpsc::Receiver<OpenPage>,
+) -> Result<(), StoreError> {
+    let (registry, mut saved_at, mut speed) = (&instance.store.registry, Instant::now(), None);
+    let is_current = |entry: &Entry| registry.is_reader(entry) && entry.record.is_same_turn(record);
+    while let Some(OpenPage { events, passed, is_last, mut acknowledgements, checkpoint }) = pages.recv().await {
+        for _ in 0..events {
+            let Some(()) = acknowledgements.recv().await else { return Ok(()) };
+        }
+        let micros = mem::replace(&mut saved_at, Instant::now()).elapsed().as_micros() / u128::from(passed.max(1));
+        speed = Some(speed.map_or(micros, |average: u128| (7 * average + micros) / 8));
+        let save = |entry: &mut Entry| {
+            if is_current(entry) {
+                let micros_per_event = speed.and_then(|micros| micros.try_into().ok());
+                entry.record.catch_up = CatchUp { micros_per_event, ..checkpoint.clone() };
+                if is_last {
+                    entry.record.catch_up.finished_at = Some(entry.now);
+                    entry.record.stage = Stage::Live;
+                }
+            }
+        };
+        reach(FaultPoint::DuringCatchUp).await?;
+        if !is_current(&registry.update(&instance.db, &save).await?) {
+            break;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,154 @@
+//! The logs of a consumer, and whether they have the events that it needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chrono::{DateTime, Utc};
+use sea_orm::DatabaseConnection;
+
+use crate::{
+    db::StoreError,
+    event::ANY_EVENT_TYPE,
+    store::{
+        inbox::record::{BEGINNING, Record},
+        migrations::Schema,
+        outbox::{
+            history::{self, MAX_CLOCK_SKEW, Range},
+            producer,
+            segments::{self, Segment},
+        },
+        stats::database,
+    },
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct Logs {
+    /// By producer ID.
+    all: BTreeMap<String, DatabaseConnection>,
+    /// The log of the database transport.
+    feed: Option<DatabaseConnection>,
+}
+
+impl Logs {
+    /// Identifies the logs in `given`, and adds that of the database transport unless it is among them.
+    pub(crate) async fn open(
+        given: &[DatabaseConnection],
+        transport: Option<&DatabaseConnection>,
+    ) -> Result<Self, StoreError> {
+        let mut logs = BTreeMap::new();
+        for db in given {
+            Schema::Outbox.check(db).await?;
+            Schema::Outbox.check_settings(db).await?;
+            let id = producer::id(db).await?;
+            if let Some(other) = logs.insert(id.clone(), db.clone())
+                && database::label(&other).await? != database::label(db).await?
+            {
+                let problem = format!("two logs have the producer ID `{id}`");
+                return Err(StoreError::Setting { problem, remedy: "give each copy of a database its own ID" });
+            }
+        }
+        if let Some(db) = transport {
+            logs.insert(producer::id(db).await?, db.clone());
+        }
+        Ok(Self { all: logs, feed: transport.cloned() })
+    }
+
+    pub(crate) fn feed(&self) -> Option<&DatabaseConnection> {
+        self.feed.as_ref()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = String> {
+        self.all.keys().cloned()
+    }
+
+    pub(crate) fn by_id(&self) -> &BTreeMap<String, DatabaseConnection> {
+        &self.all
+    }
+
+    /// Sets `record.waiting` if the rest of the catch-up would lack events that it needs, and clears it otherwise.
+    pub(crate) async fn check(&self, record: &mut Record) -> Result<(), StoreError> {
+        let missing = record.catch_up.logs.keys().find(|id| !self.all.contains_key(*id));
+        record.waiting = missing.map(|id| format!("the log of producer `{id}` is missing; pass it to `log`"));
+        if record.waiting.is_some() || record.catch_up.is_covered {
+            return Ok(());
+        }
+        let start = record.start.max(record.catch_up.since).unwrap_or(BEGINNING);
+        for (id, db) in &self.all {
+            let unread = record.catch_up.logs.get(id).and_then(Option::as_deref);
+            let has_begun = unread.is_some();
+            let since = match unread {
+                Some([]) => continue,
+                Some([Segment::Time(range)]) => range.after.timestamp.max(start),
+                _ => start,
+            };
+            let expired = history::expired(db, since).await?;
+            // A manual `EventSet` may list no types.
+            let is_needed = |name: &str| record.handles(name) || record.event_types.is_empty();
+            if let Some(name) = expired.keys().find(|name| is_needed(name) && !record.accepts_partial_history) {
+                let remedy = if record.is_projection {
+                    "set `accept_partial_history` to continue without them"
+                } else if record.catch_up.is_repeated || has_begun {
+                    "set `join_mid_stream` to continue without them"
+                } else {
+                    "choose a later start, or set `join_mid_stream` to continue without them"
+                };
+                record.waiting = Some(format!("`{name}` events have expired from the log of `{id}`; {remedy}"));
+            } else if !expired.is_empty() {
+                record.join_mid_stream();
+            }
+        }
+        Ok(())
+    }
+
+    /// Fixes the end of each log that the catch-up has not begun to read. The subscription must exist, so that it
+    /// receives every event that commits later.
+    pub(crate) async fn measure(&self, record: &mut Record, now: DateTime<Utc>) -> Result<(), StoreError> {
+        let from = (record.start.max(record.catch_up.since).unwrap_or(BEGINNING) - MAX_CLOCK_SKEW).max(BEGINNING);
+        for (id, db) in &self.all {
+            if let unread @ None = record.catch_up.logs.entry(id.clone()).or_default() {
+                if self.feed.is_some() && self.all.len() == 1 {
+                    let segments = unread.insert(segments::since(db, from).await?);
+                    record.catch_up.total = segments.iter().map(Segment::size).sum::<Option<u64>>().unwrap_or(0);
+                } else {
+                    *unread = Some(vec![Segment::Time(Range::since(db, from).await?)]);
+                    record.catch_up.measured_at.get_or_insert(now);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the earlier events of a type or log that a projection has gained since its catch-up began.
+    pub(crate) async fn find_missed(&self, added: &BTreeSet<String>, record: &mut Record) -> Result<(), StoreError> {
+        for (id, db) in &self.all {
+            let read_at = record.catch_up.finished_at.unwrap_or(record.created_at);
+            if !record.catch_up.logs.contains_key(id) && history::exists(db, "producer_id", id, read_at).await? {
+                record.needs_rebuild.insert(id.clone(), format!("it has not read the earlier events of `{id}`"));
+            }
+            let expired = history::expired(db, BEGINNING).await?;
+            for (name, since) in &record.event_types {
+                if added.contains(name)
+                    && (name == ANY_EVENT_TYPE
+                        || (expired.contains_key(name) && !record.accepts_partial_history)
+                        || history::exists(db, "event_type", name, *since).await?)
+                {
+                    let reason = format!("`{name}` has events from before its handler was added");
+                    record.needs_rebuild.insert(name.clone(), reason);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a log has this producer ID, or events of a sequence that has kept it after a move.
+    pub(crate) async fn has_producer(&self, id: &str, now: DateTime<Utc>) -> Result<bool, StoreError> {
+        let mut is_found = self.all.contains_key(id);
+        for db in self.all.values() {
+            is_found = is_found || history::exists(db, "producer_id", id, now + MAX_CLOCK_SKEW).await?;
+        }
+        Ok(is_found)
+    }
+}

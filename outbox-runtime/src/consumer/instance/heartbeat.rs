@@ -1,0 +1,220 @@
+//! The heartbeat of an instance, which lasts from its start until its last job has ended.
+//!
+//! It keeps the instance's lease and its slots of the feed, makes other instances wait for its calls, and reports its
+//! state. A row that expires without a recorded stop is a crash.
+//!
+//! A consumer is expected to run while it has a heartbeat row. A clean stop marks the row instead of deleting it, so
+//! only an operator can end the reports.
+
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::shared::Instance;
+use crate::{
+    consumer::{
+        api::status::OutageGuard,
+        delivery::{retry::with_retry, types::Halt},
+    },
+    store::inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, Report},
+    telemetry::{chain, quiet},
+};
+
+/// How often the status is checked for a change that is worth an early heartbeat. This needs no query.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Limits the drift of the clock that dates lag measurements.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
+const STALLED_AFTER: Duration = Duration::from_mins(5);
+/// How long a heartbeat may delay the shutdown. If the last one is lost, the previous one expires.
+pub(crate) const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
+
+/// Writes the first heartbeat, from which on the consumer is expected to run.
+pub(crate) async fn register(instance: &Instance) -> Result<(), Halt> {
+    let Instance { db, store, presence, .. } = instance;
+    let report = Heartbeat::new(instance).report(Instant::now());
+    with_retry(instance, || store.heartbeat.write(db, &report)).await?;
+    presence.record_heartbeat(Instant::now());
+    with_retry(instance, || Box::pin(store.heartbeat.call_roll(db))).await?;
+    with_retry(instance, || Box::pin(store.heartbeat.delete_old(db))).await
+}
+
+pub(crate) struct Heartbeat<'a> {
+    instance: &'a Instance,
+    is_rebuild: bool,
+    progress: Progress,
+    outage: Option<OutageGuard<'a>>,
+}
+
+impl<'a> Heartbeat<'a> {
+    pub(crate) fn new(instance: &'a Instance) -> Self {
+        Self { instance, is_rebuild: false, progress: Progress::new(Instant::now()), outage: None }
+    }
+
+    /// Returns a heartbeat that never gives up its lease. Its row must exist.
+    pub(crate) fn of_rebuild(instance: &'a Instance) -> Self {
+        Self { is_rebuild: true, ..Self::new(instance) }
+    }
+
+    /// Writes heartbeats until `work` completes.
+    pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let ended = CancellationToken::new();
+        let work = async {
+            let _end = ended.clone().drop_guard();
+            work.await
+        };
+        join(work, self.run(&ended)).await.0
+    }
+
+    /// Records that the instance has stopped, which frees its lease.
+    pub(crate) fn finish(mut self, has_failed: bool) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let limit = self.shutdown_limit();
+            if self.is_rebuild {
+                let _ = timeout(limit, self.instance.store.heartbeat.delete(&self.instance.db)).await;
+                return;
+            }
+            let problem = has_failed.then(|| "stopped by an error".to_owned());
+            let report =
+                Report { state: ConsumerState::Stopped, ttl: Duration::ZERO, problem, ..self.report(Instant::now()) };
+            let _ = timeout(limit, self.write(&report)).await;
+        })
+    }
+
+    fn shutdown_limit(&self) -> Duration {
+        SHUTDOWN_LIMIT.min(self.instance.config.shutdown_timeout)
+    }
+
+    /// Lets a running write finish after `stop`, because it could otherwise overwrite the last one.
+    fn run<'b>(&'b mut self, stop: &'b CancellationToken) -> BoxFuture<'b, ()> {
+        let limit = self.shutdown_limit();
+        Box::pin(async move {
+            let deadline = async {
+                stop.cancelled().await;
+                sleep(limit).await;
+            };
+            tokio::select! {
+                () = self.repeat(stop) => {}
+                () = deadline => {}
+            }
+        })
+    }
+
+    async fn repeat(&mut self, stop: &CancellationToken) {
+        let Instance { db, config, store, status, .. } = self.instance;
+        let interval = HEARTBEAT_INTERVAL.min(config.lease / 5);
+        let mut written = None;
+        let mut due_at = Instant::now() + interval;
+        let mut clock_read_at = Instant::now();
+        while timeout_at(due_at.min(Instant::now() + CHECK_INTERVAL), stop.cancelled()).await.is_err() {
+            let now = Instant::now();
+            let report = self.report(now);
+            let summary =
+                Some((report.state, report.is_withdrawn, report.problem.clone(), report.lag, status.incidents()));
+            if summary == written && now < due_at {
+                continue;
+            }
+            written = summary;
+            due_at = now + interval;
+            self.write(&report).await;
+            if report.drained_at.is_some()
+                && now - clock_read_at >= CLOCK_INTERVAL
+                && let Ok(entry) = Box::pin(quiet(store.registry.load(db))).await
+            {
+                status.set_clock(entry.now);
+                clock_read_at = now;
+            }
+        }
+    }
+
+    /// Ignores the pool's quota, so that slow handlers cannot make the instance appear dead.
+    async fn write(&mut self, report: &Report) {
+        let Instance { name, db, store, status, presence, .. } = self.instance;
+        match quiet(store.heartbeat.write(db, report)).await {
+            Ok(()) => presence.record_heartbeat(Instant::now()),
+            Err(error) => tracing::warn!(consumer = &**name, error = chain(&error), "failed to write a heartbeat"),
+        }
+        self.outage = presence.has_lapsed(Instant::now()).then(|| status.outage_guard());
+    }
+
+    fn report(&mut self, now: Instant) -> Report {
+        let (status, incidents) = (self.instance.status.current(), self.instance.status.incidents());
+        let has_work = !status.paused && status.lag.is_some_and(|lag| lag > 0);
+        let is_stalled = self.progress.update(status.processed(), has_work, now);
+        let problem = status.health().reason.filter(|_| !self.is_rebuild);
+        let is_withdrawn = self.instance.presence.is_withdrawn() && !self.is_rebuild;
+        let state = if self.is_rebuild {
+            ConsumerState::Rebuilding
+        } else if problem.is_some() {
+            ConsumerState::NotReady
+        } else if status.paused {
+            ConsumerState::Paused
+        } else if status.waiting || status.stopped_at.is_some() {
+            ConsumerState::Waiting
+        } else if status.standby {
+            ConsumerState::Standby
+        } else if status.catching_up {
+            ConsumerState::CatchingUp
+        } else if is_stalled {
+            ConsumerState::Stalled
+        } else {
+            ConsumerState::Running
+        };
+        let (error_age, last_error) = incidents.error.map(|(at, error)| (now - at, error)).unzip();
+        let (progress_age, loss_age) = (self.progress.made_at.map(|at| now - at), incidents.loss.map(|at| now - at));
+        let drained_at = self.instance.status.drained_at();
+        Report {
+            state,
+            problem,
+            ttl: self.instance.config.lease,
+            is_withdrawn,
+            last_error,
+            lag: status.lag,
+            progress_age,
+            error_age,
+            loss_age,
+            drained_at,
+        }
+    }
+}
+
+/// Derives progress from samples of the counters, so that deliveries do no extra work.
+struct Progress {
+    processed: u64,
+    made_at: Option<Instant>,
+    /// When the instance last made progress or had nothing to do.
+    waiting_since: Instant,
+}
+
+impl Progress {
+    fn new(now: Instant) -> Self {
+        Self { processed: 0, made_at: None, waiting_since: now }
+    }
+
+    /// Returns whether the instance is stalled.
+    fn update(&mut self, processed: u64, has_work: bool, now: Instant) -> bool {
+        if processed != self.processed {
+            *self = Self { processed, made_at: Some(now), waiting_since: now };
+        } else if !has_work {
+            self.waiting_since = now;
+        }
+        now - self.waiting_since >= STALLED_AFTER
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instance_stalls_only_while_it_has_work() {
+        let start = Instant::now();
+        let mut progress = Progress::new(start);
+        let mut is_stalled =
+            |minute, processed, has_work| progress.update(processed, has_work, start + Duration::from_mins(minute));
+        assert!(!is_stalled(60, 0, false) && !is_stalled(64, 0, true));
+        assert!(is_stalled(65, 0, true));
+        assert!(!is_stalled(66, 1, true) && !is_stalled(70, 1, true));
+    }
+}

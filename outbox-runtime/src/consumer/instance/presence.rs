@@ -1,0 +1,89 @@
+//! The state that an instance's loop, its heartbeat and its calls share. Performs no I/O.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use crate::{
+    store::inbox::instances::{HEARTBEAT_TIMEOUT, ROLL_CALL},
+    transport::share::Share,
+};
+
+#[derive(Debug)]
+pub(crate) struct Presence {
+    pub(crate) share: Arc<Share>,
+    lease: Duration,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    is_withdrawn: bool,
+    written_at: Option<Instant>,
+    /// By this time, other instances have recovered from any outage that has delayed this one's heartbeats or start.
+    steady_at: Option<Instant>,
+}
+
+impl Presence {
+    pub(crate) fn new(lease: Duration) -> Self {
+        Self { share: Arc::default(), lease, state: Mutex::default() }
+    }
+
+    /// Returns whether the instance is stopping or stalled, and therefore gives up its lease.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.state().is_withdrawn
+    }
+
+    pub(crate) fn set_withdrawn(&self, is_withdrawn: bool) {
+        self.state().is_withdrawn = is_withdrawn;
+    }
+
+    pub(crate) fn record_heartbeat(&self, now: Instant) {
+        // A busy pool can delay a heartbeat for longer than the lease. If the slots moved then, their next owner would
+        // repeat the running calls.
+        self.share.renew(now + self.lease.max(HEARTBEAT_TIMEOUT));
+        let mut state = self.state();
+        match state.written_at.replace(now) {
+            None => state.steady_at = Some(now + self.lease.min(ROLL_CALL)),
+            Some(previous) if now - previous >= self.lease / 2 => state.steady_at = Some(now + self.lease),
+            Some(_) => {}
+        }
+    }
+
+    /// Returns whether heartbeats have failed for so long that the instance can have no slots of the feed.
+    pub(crate) fn has_lapsed(&self, now: Instant) -> bool {
+        self.state().written_at.is_some_and(|at| now - at >= self.lease.max(HEARTBEAT_TIMEOUT))
+    }
+
+    /// Returns whether this instance's heartbeats have been regular during the last lease. After an outage of the
+    /// database, the expired heartbeat of another instance does not show that it has died.
+    pub(crate) fn is_steady(&self, now: Instant) -> bool {
+        let state = self.state();
+        state.written_at.is_none_or(|at| now - at < self.lease / 2) && state.steady_at <= Some(now)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instance_is_unsteady_until_a_lease_after_an_outage() {
+        let presence = Presence::new(Duration::from_secs(10));
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        presence.record_heartbeat(at(0));
+        assert!(!presence.is_steady(at(2)) && presence.is_steady(at(3)) && !presence.is_steady(at(12)));
+        for second in (12..30).step_by(2) {
+            presence.record_heartbeat(at(second));
+            assert_eq!(presence.is_steady(at(second)), second >= 22);
+        }
+    }
+}

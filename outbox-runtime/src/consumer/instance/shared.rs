@@ -1,0 +1,182 @@
+//! The settings and handles shared by all parts of a running consumer.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
+};
+
+use chrono::{DateTime, Utc};
+use sea_orm::{DatabaseConnection, DbBackend};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::presence::Presence;
+use crate::{
+    consumer::{
+        api::{config::Config, status::StatusReporter},
+        crashes::suspects::Suspects,
+        delivery::{
+            arrival::{Joining, Route},
+            saga::SagaRunner,
+            types::Halt,
+        },
+        scheduling::memory::MemoryBudget,
+    },
+    db::{PoolShare, Schemas},
+    event::{Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
+    store::inbox::{
+        Inbox,
+        record::{BEGINNING, Record, Stage},
+    },
+};
+
+/// The part of the consumer's record that deliveries need. It changes only while none is running.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Turn {
+    pub(crate) generation: i64,
+    /// `None` for the beginning.
+    pub(crate) start: Option<DateTime<Utc>>,
+    pub(crate) joining: Joining,
+    pub(crate) is_catch_up: bool,
+    /// See [`Record::repairs_since`].
+    pub(crate) repairs_since: DateTime<Utc>,
+
+    /// The only server on which deliveries may commit, if they come from a database.
+    pub(crate) server: Option<i64>,
+    /// Events that occurred before this time may come from both a log and the source.
+    overlap_until: Option<DateTime<Utc>>,
+}
+
+impl Turn {
+    pub(crate) fn precedes_start(&self, event: &Envelope) -> bool {
+        self.start.is_some_and(|start| event.context.occurred_at < start) && !event.context.is_foreign()
+    }
+
+    pub(crate) fn route(&self, event: &Envelope) -> Route {
+        let context = &event.context;
+        if self.is_catch_up {
+            Route::CatchUp
+        } else if context.headers.contains_key(REDELIVERY_HEADER) || Some(context.occurred_at) < self.overlap_until {
+            Route::Repeated
+        } else {
+            Route::Live
+        }
+    }
+}
+
+/// One instance of a consumer, without its handlers. Several instances may have the same name.
+#[derive(Debug)]
+pub(crate) struct Instance {
+    pub(crate) name: Arc<str>,
+    pub(crate) config: Config,
+    pub(crate) db: DatabaseConnection,
+    /// This instance's share of the connections of `db`.
+    pub(crate) quota: PoolShare,
+    pub(crate) memory: Arc<MemoryBudget>,
+    /// Keeps the schemas of `db` pinned after startup.
+    pub(crate) schemas: OnceLock<Option<Arc<Schemas>>>,
+    pub(crate) store: Inbox,
+    pub(crate) turn: Mutex<(Turn, Record)>,
+    /// The latest event that this instance could not apply, and whether it needs a newer release for that.
+    pub(crate) last_failed: Mutex<Option<(Uuid, bool)>>,
+    pub(crate) suspects: Mutex<Suspects>,
+    /// The stored version of the running events. Locked during a write, so that an older list cannot arrive last.
+    pub(crate) tracked_version: tokio::sync::Mutex<u64>,
+    pub(crate) presence: Presence,
+    pub(crate) sagas: Vec<SagaRunner>,
+    pub(crate) status: StatusReporter,
+    /// Interrupts the delays between attempts, but never a statement or a handler.
+    pub(crate) shutdown: CancellationToken,
+}
+
+impl Instance {
+    pub(crate) fn suspects(&self) -> MutexGuard<'_, Suspects> {
+        self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn last_failed(&self) -> MutexGuard<'_, Option<(Uuid, bool)>> {
+        self.last_failed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn turn(&self) -> Turn {
+        self.turn.lock().unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// Returns the turn as it applies to the sequences with this name.
+    pub(crate) fn turn_for(&self, sequence_name: &str) -> Turn {
+        let (turn, record) = &*self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_omitted = !record.has_always_read(sequence_name);
+        // A second catch-up must not run a handler on the events from before it was added.
+        let added_at = record
+            .reads_since(sequence_name)
+            .filter(|_| was_omitted && turn.is_catch_up && record.catch_up.is_repeated);
+        Turn {
+            start: turn.start.max(added_at),
+            joining: if was_omitted { Joining::AfterOmission } else { turn.joining },
+            ..*turn
+        }
+    }
+
+    pub(crate) fn begin_turn(&self, record: &Record, reads_database: bool) {
+        let start = record.start.filter(|start| *start > BEGINNING);
+        let joining = match start {
+            _ if !self.config.joins_mid_stream(record) => Joining::Never,
+            None => Joining::Anywhere,
+            Some(_) if reads_database || self.config.logs.is_empty() || self.config.join_mid_stream.is_some() => {
+                Joining::AtStart
+            }
+            Some(_) => Joining::AtStartInLog,
+        };
+        let turn = Turn {
+            server: reads_database.then_some(record.server),
+            generation: record.generation,
+            start,
+            joining,
+            is_catch_up: record.stage == Stage::Reading,
+            repairs_since: record.repairs_since(),
+            overlap_until: record.catch_up.finished_at,
+        };
+        *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = (turn, record.clone());
+    }
+
+    /// Returns whether the consumer's catch-up has covered the log of this producer.
+    pub(crate) fn has_read_log(&self, producer_id: &str) -> bool {
+        self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.catch_up.logs.contains_key(producer_id)
+    }
+
+    /// Returns how many transactions can make progress at the same time.
+    pub(crate) fn parallelism(&self) -> usize {
+        if self.db.get_database_backend() == DbBackend::Sqlite {
+            return 1;
+        }
+        self.config.max_concurrency().min(self.quota.limit())
+    }
+
+    /// Returns whether this copy of an event is addressed to another consumer.
+    pub(crate) fn is_for_another(&self, event: &Envelope) -> bool {
+        let recipient = event.context.headers.get(RECIPIENT_HEADER);
+        recipient.is_some_and(|name| **name != *self.name) && recipient != self.config.alias.as_ref()
+    }
+
+    /// Runs `future`, but for at most `limit` once shutdown is requested. A statement that is cancelled at once would
+    /// keep its connection after the consumer has stopped.
+    pub(crate) async fn finish_within<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
+        let deadline = async {
+            self.shutdown.cancelled().await;
+            tokio::time::sleep(limit).await;
+        };
+        tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = deadline => None,
+        }
+    }
+
+    /// Waits for `delay`, or fails as soon as shutdown is requested.
+    pub(crate) async fn sleep(&self, delay: Duration) -> Result<(), Halt> {
+        tokio::select! {
+            () = tokio::time::sleep(delay) => Ok(()),
+            () = self.shutdown.cancelled() => Err(Halt::Shutdown),
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! Checks the database and registers the consumer.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::BoxFuture;
+use sea_orm::{DatabaseConnection, DbBackend};
+use uuid::Uuid;
+
+use super::shared::Instance;
+use crate::{
+    consumer::{
+        api::{config::Config, error::ConsumerError},
+        delivery::{
+            retry::{try_with_retry, with_retry},
+            types::Halt,
+        },
+    },
+    db::{ConnectionRef, Dialect, StoreError, autocommit},
+    event::ANY_EVENT_TYPE,
+    store::{
+        inbox::{
+            record::{BEGINNING, Record, Stage},
+            registry::{self, Entry, Registry},
+            tables::{Conflict, Contents},
+        },
+        migrations::{Schema, check_inbox, check_outbox, pin_schemas},
+        outbox::{
+            history::{self, Selection},
+            producer,
+        },
+        stats::{database, doctor},
+    },
+    telemetry::chain,
+};
+
+/// Checks the schema, settings and privileges. Returns the inbox ID.
+pub(crate) fn check(instance: &Instance) -> BoxFuture<'_, Result<String, Halt>> {
+    Box::pin(async move {
+        let Instance { db, store, .. } = instance;
+        let inbox_id = with_retry(instance, || check_inbox(db)).await?;
+        let _ = instance.schemas.set(with_retry(instance, || pin_schemas(db)).await?);
+        instance.status.set_database(with_retry(instance, || database::label(db)).await?);
+        with_retry(instance, || Schema::Inbox.check_settings(db)).await?;
+        with_retry(instance, || doctor::check_consumer_privileges(db)).await?;
+        let journal = store.effects(Uuid::nil());
+        with_retry(instance, || journal.get(db, "")).await?;
+        if !instance.config.tables.is_empty() {
+            let pool = ConnectionRef::pool(db);
+            try_with_retry(instance, || store.tables.check(&pool, &instance.config.tables)).await?.map_err(
+                |error| {
+                    let problem = format!("cannot read the projection's tables: {}; create them first", chain(&error));
+                    Halt::Fatal(ConsumerError::InvalidConfig(problem))
+                },
+            )?;
+        }
+        for saga in &instance.sagas {
+            let outbox = try_with_retry(instance, || check_outbox(db)).await?;
+            outbox.map_err(|error| Halt::Fatal(ConsumerError::SagaOutbox(error)))?;
+            with_retry(instance, || saga.initialize(db)).await?.map_err(Halt::Fatal)?;
+        }
+        Ok(inbox_id)
+    })
+}
+
+/// Refuses a setup in which a default projection cannot keep the feed's order. `feed` is the database of its source.
+pub(crate) async fn check_order(instance: &Instance, feed: Option<&DatabaseConnection>) -> Result<(), Halt> {
+    if !instance.config.keeps_feed_order() {
+        return Ok(());
+    }
+    let refuse = |cause| Err(Halt::Fatal(ConsumerError::lacks_feed_order(cause)));
+    let Some(feed) = feed else { return refuse("a source other than the database transport") };
+    // Such an inbox could keep the results of events whose order the feed has lost in a crash.
+    if !with_retry(instance, || database::is_same(&instance.db, feed)).await? {
+        return refuse("an inbox outside the database of its transport");
+    }
+    for log in &instance.config.logs {
+        if with_retry(instance, || producer::id(log)).await? != with_retry(instance, || producer::id(feed)).await? {
+            return refuse("a second log");
+        }
+    }
+    Ok(())
+}
+
+/// Claims the declared tables. Returns why that is impossible, with the remedy.
+pub(crate) async fn claim_tables(instance: &Instance, record: &Record) -> Result<Option<String>, StoreError> {
+    let Instance { name, db, config, store, .. } = instance;
+    if config.tables.is_empty() {
+        return Ok(None);
+    }
+    let is_first = record.stage == Stage::New;
+    let conflict = Box::pin(store.tables.claim(db, &config.tables, is_first)).await?;
+    if conflict.is_none() {
+        Box::pin(notify_former_owners(instance)).await?;
+    }
+    Ok(conflict.map(|conflict| match conflict {
+        Conflict::Owned { table, owner } if is_first => format!(
+            "table `{table}` belongs to projection `{owner}`; if this is a rename, deploy `renamed_from(\"{owner}\")` \
+             and then run `outbox consumers remove {name} --reason TEXT` to remove this waiting entry. Otherwise \
+             use another table, or release this one by removing `{owner}` or rebuilding it without the table"
+        ),
+        Conflict::Owned { table, owner } => {
+            format!(
+                "table `{table}` belongs to projection `{owner}`; use another table, or release this one by removing \
+             `{owner}` or rebuilding it without the table"
+            )
+        }
+        Conflict::NotEmpty { table } => format!(
+            "table `{table}` has rows, to which a new projection would add every event again; use a new table, or \
+             truncate this one if the log can restore it. For a seeded or shared table, use `unmanaged_tables`"
+        ),
+    }))
+}
+
+/// Makes a removed projection need a rebuild if it returns to a table that this one now writes.
+async fn notify_former_owners(instance: &Instance) -> Result<(), StoreError> {
+    let Instance { name, db, config, .. } = instance;
+    for other in registry::list(db).await? {
+        for table in config.tables.iter().map(ToString::to_string) {
+            if other.name != **name
+                && other.record.stage != Stage::New
+                && other.record.tables.get(&table) == Some(&false)
+            {
+                let change = |entry: &mut Entry| {
+                    entry.record.tables.insert(table.clone(), true);
+                };
+                Registry::of(db, &other.name)?.update(db, &change).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Adds this release's settings to the consumer's record, and reschedules the parked events that it may be able to
+/// apply.
+pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>> {
+    Box::pin(async move {
+        let Instance { name, db, config, store, status, .. } = instance;
+        let refuse = |problem| Halt::Fatal(ConsumerError::InvalidConfig(problem));
+        match with_retry(instance, || registry::find(db, name)).await? {
+            Some(Entry { name: first, .. }) if first != **name => {
+                return Err(refuse(format!("`{name}` was first named `{first}`; set `renamed_from(\"{first}\")`")));
+            }
+            Some(_) => {}
+            None => with_retry(instance, || store.registry.create(db)).await?,
+        }
+        let before = with_retry(instance, || store.registry.load(db)).await?;
+        let unfilled = with_retry(instance, || unfilled_tables(instance, &before.record)).await?;
+        let change = |entry: &mut Entry| merge(config, &unfilled, entry);
+        // A running instance defers the events that its copy of the record does not list, so later ones would overtake
+        // them.
+        let entry = if config.is_projection && reads_more(config, before) {
+            with_retry(instance, || store.registry.supersede(db, &change)).await?
+        } else {
+            with_retry(instance, || store.registry.update(db, &change)).await?
+        };
+        if entry.record.is_projection != config.is_projection {
+            let kind = if config.is_projection { "consumer" } else { "projection" };
+            return Err(refuse(format!("`{name}` has run as a {kind}, which cannot change; use another name")));
+        }
+        status.set_paused(entry.is_paused);
+        status.set_clock(entry.now);
+        let joins = config.joins_mid_stream(&entry.record);
+        with_retry(instance, || store.parked.reschedule_on_startup(db, joins)).await?;
+        Ok(entry)
+    })
+}
+
+/// Records the order and tables of the release that takes over a projection. Another release may have started since
+/// this one, during a rollout or a rollback.
+pub(crate) async fn activate(instance: &Instance, entry: Entry) -> Result<Entry, StoreError> {
+    let change = |entry: &mut Entry| declare(&instance.config, &BTreeSet::new(), &mut entry.record);
+    let mut changed = entry.clone();
+    change(&mut changed);
+    if changed.record == entry.record { Ok(entry) } else { instance.store.registry.update(&instance.db, &change).await }
+}
+
+fn declare(config: &Config, unfilled: &BTreeSet<String>, record: &mut Record) {
+    record.set_order(config.orders_by_aggregate);
+    record.set_tables(&config.tables.iter().map(ToString::to_string).collect(), unfilled);
+}
+
+/// Returns whether this release adds an event type or an aggregate to the record.
+fn reads_more(config: &Config, mut entry: Entry) -> bool {
+    let before = entry.record.clone();
+    merge(config, &BTreeSet::new(), &mut entry);
+    entry.record.event_types.keys().any(|name| !before.handles(name))
+        || entry.record.added_aggregates != before.added_aggregates
+}
+
+/// Returns the empty tables that this release adds after the projection has applied events.
+///
+/// If the release also adds an event type, the tables may be for that type, whose earlier events are searched anyway.
+async fn unfilled_tables(instance: &Instance, record: &Record) -> Result<BTreeSet<String>, StoreError> {
+    let Instance { db, config, store, .. } = instance;
+    let mut unfilled = BTreeSet::new();
+    if record.stage != Stage::New && config.event_types.iter().all(|name| record.handles(name)) {
+        for table in config.tables.iter().filter(|table| !record.tables.contains_key(&table.to_string())) {
+            if table.contents(&ConnectionRef::pool(db)).await? == Contents::Empty
+                && !store.positions.list(db, "").await?.is_empty()
+            {
+                unfilled.insert(table.to_string());
+            }
+        }
+    }
+    Ok(unfilled)
+}
+
+fn merge(config: &Config, unfilled: &BTreeSet<String>, entry: &mut Entry) {
+    let (record, now) = (&mut entry.record, entry.now);
+    if record.created_at == BEGINNING {
+        (record.created_at, record.is_projection) = (now, config.is_projection);
+    } else if record.is_projection != config.is_projection {
+        return;
+    }
+    entry.alias = config.alias.clone().or(entry.alias.take());
+    declare(config, unfilled, record);
+    for event_type in &config.event_types {
+        record.add_event_type(event_type, now);
+    }
+    record.add_aggregates(config.aggregates.as_ref(), now);
+    for event_type in &config.dropped_types {
+        record.drop_event_type(event_type);
+    }
+    if let Some(start) = config.start_from {
+        record.set_start(start.resolve(now));
+    }
+    if config.accept_partial_history {
+        record.join_mid_stream();
+    }
+    let is_joining = config.join_mid_stream == Some(true);
+    record.accepts_partial_history |= config.accept_partial_history || is_joining;
+    let policy = &mut record.policy;
+    policy.is_unordered |= !config.is_ordered();
+    policy.joined_at = policy.joined_at.or(is_joining.then_some(now));
+}
+
+pub(crate) fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
+    /// The default concurrency exceeds the default pool, so it only causes a warning below this many transactions.
+    const MIN_SHARE: usize = 4;
+
+    let Instance { name, db, config, quota, .. } = instance;
+    let (consumer, max_connections, concurrency) = (&**name, quota.pool_size(), config.max_concurrency());
+    let (consumers, limit) = (quota.consumers(), quota.limit());
+    let is_crowded = consumers > 1 && limit < MIN_SHARE && db.get_database_backend() != DbBackend::Sqlite;
+    // External calls use no connection, so they can benefit from a higher concurrency.
+    if concurrency > limit && !has_effects && (config.concurrency.is_some() || is_crowded) {
+        tracing::warn!(
+            consumer,
+            concurrency,
+            limit,
+            consumers,
+            max_connections,
+            needed_connections = quota.pool_size_for(concurrency),
+            "`concurrency` would exhaust the connection pool; running fewer handlers until `max_connections` is raised"
+        );
+    } else if max_connections == 1 && instance.db.get_database_backend() != DbBackend::Sqlite {
+        // A single connection is the default on SQLite, which allows only one writer anyway.
+        tracing::warn!(consumer, "each handler exhausts the pool of one connection; raise `max_connections`");
+    }
+}
+
+/// Returns whether `log` has a history for a consumer without a start. See [`history::has_older`].
+pub(crate) async fn has_older_events(
+    config: &Config,
+    record: &Record,
+    log: &DatabaseConnection,
+) -> Result<bool, StoreError> {
+    let selects = !config.has_unlisted_types && !config.parks_unknown_types && !record.handles(ANY_EVENT_TYPE);
+    // A program that links only the event types does not know their aggregates.
+    let sequence_names = config.aggregates.clone().unwrap_or_default();
+    let selection =
+        selects.then(|| Selection { sequence_names, event_types: record.event_types.keys().cloned().collect() });
+    Box::pin(history::has_older(log, selection.as_ref(), record.created_at)).await
+}
+
+/// The events from before a consumer's creation in the outbox of its service, which a broker's new queue cannot show.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OlderEvents {
+    None,
+    /// The consumer must omit these aggregates, because their next events would follow a gap.
+    OfOtherAggregates,
+    /// The consumer needs a start.
+    Relevant,
+}
+
+/// Searches the database of a service, which may have no outbox or grant no access to it.
+pub(crate) async fn search_service(instance: &Instance, record: &Record) -> Result<OlderEvents, StoreError> {
+    let Instance { db, config, .. } = instance;
+    if autocommit::query_one(db, &Dialect::of(db)?.table_exists("outbox_events")).await?.is_none()
+        || StoreError::unless_denied(history::has_older(db, None, record.created_at).await)? != Some(true)
+    {
+        return Ok(OlderEvents::None);
+    }
+    let is_relevant = config.aggregates.is_none() || has_older_events(config, record, db).await?;
+    Ok(if is_relevant { OlderEvents::Relevant } else { OlderEvents::OfOtherAggregates })
+}

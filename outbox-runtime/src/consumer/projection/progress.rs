@@ -1,0 +1,244 @@
+//! Establishes that a projection has applied every event that was committed before some time.
+//!
+//! A *mark* is a time, and the queues of unpublished events just after it. Once those events have been published, the
+//! mark notes the end of the transport. Once the projection has acknowledged everything up to that end, each event is
+//! applied or parked. The time is stored when none of them is parked.
+//!
+//! Each step compares with what an earlier one saw, so a projection that is never idle makes progress too.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use sea_orm::DatabaseConnection;
+use tokio::time::sleep;
+
+use crate::{
+    consumer::{history::logs::Logs, instance::shared::Instance},
+    db::{ConnectionRef, StoreError},
+    store::{
+        inbox::{
+            record::Record,
+            registry::{self, Entry},
+        },
+        outbox::subscriptions,
+        stats::{
+            progress::{self, Queue},
+            verify::now,
+        },
+    },
+    telemetry::quiet,
+};
+
+const MAX_MARKS: usize = 64;
+const WAIT_INTERVAL: Duration = Duration::from_millis(100);
+/// A rebuild that has protected the log for this long without resetting the projection has been abandoned.
+const MAX_RESET_TIME: TimeDelta = TimeDelta::hours(1);
+
+/// The state of the transport. Positions are those of the feed, or microseconds for a broker.
+struct Observation {
+    queues: Vec<Queue>,
+    /// Every event that has left the queues precedes this position.
+    end: i64,
+    acknowledged: i64,
+}
+
+struct Mark {
+    time: DateTime<Utc>,
+    queues: Vec<Queue>,
+    end: Option<i64>,
+}
+
+/// The marks that the projection has not passed, oldest first.
+#[derive(Default)]
+struct Marks(VecDeque<Mark>);
+
+impl Marks {
+    /// Adds a mark for `time`, which must precede `seen`. Returns the time of the latest mark that has now been passed.
+    fn update(&mut self, time: DateTime<Utc>, seen: &Observation) -> Option<DateTime<Utc>> {
+        if self.0.len() >= MAX_MARKS {
+            self.0 = self.0.drain(..).step_by(2).collect();
+        }
+        self.0.push_back(Mark { time, queues: seen.queues.clone(), end: None });
+        for mark in &mut self.0 {
+            if seen.queues.iter().zip(&mark.queues).all(|(queue, earlier)| queue.has_passed(*earlier)) {
+                mark.end.get_or_insert(seen.end);
+            }
+        }
+        let last = self.0.iter().rposition(|mark| mark.end.is_some_and(|end| end <= seen.acknowledged))?;
+        self.0.drain(..=last).next_back().map(|mark| mark.time)
+    }
+}
+
+/// Records the progress of one live turn.
+pub(crate) struct Progress<'a> {
+    instance: &'a Instance,
+    logs: Logs,
+    marks: Marks,
+    /// Every event that was committed before this time is applied or parked.
+    received: Option<DateTime<Utc>>,
+    /// An earlier value of `received`, and a time by which its events had been parked.
+    blocked: Option<(DateTime<Utc>, DateTime<Utc>)>,
+    /// The producers that are known to have a log.
+    producers: BTreeSet<String>,
+}
+
+impl<'a> Progress<'a> {
+    pub(crate) fn new(instance: &'a Instance, logs: Logs, record: &Record) -> Self {
+        let received = record.catch_up.measured_at;
+        Self { instance, logs, marks: Marks::default(), received, blocked: None, producers: BTreeSet::new() }
+    }
+
+    /// Stores what the projection has applied or lacks. `entry` must have just been read, and is updated.
+    pub(crate) async fn update(&mut self, entry: &mut Entry) -> Result<(), StoreError> {
+        let Instance { db, store, status, .. } = self.instance;
+        if self.logs.is_empty() {
+            return Ok(());
+        }
+        if let Some(seen) = self.observe(entry).await? {
+            self.received = self.received.max(self.marks.update(entry.now, &seen));
+        }
+        // If these change the record, nothing is stored until the next call.
+        if let Some(loss) = status.unstored_loss() {
+            store.registry.update(db, &|stored| stored.record.lost_messages_at = Some(stored.now)).await?;
+            status.set_stored_loss(loss);
+        }
+        self.check_producers(entry).await?;
+        find_missed(self.instance, &self.logs, &entry.record).await?;
+        if self.received > entry.applied_until
+            && let Some(time) = self.applied().await?
+        {
+            store.registry.advance(db, entry, time).await?;
+        }
+        Ok(())
+    }
+
+    async fn observe(&self, entry: &Entry) -> Result<Option<Observation>, StoreError> {
+        let Instance { name, db, status, .. } = self.instance;
+        if let Some(log) = self.logs.feed() {
+            let Some(feed) = progress::of_feed(log, entry.record.subscription).await? else { return Ok(None) };
+            // A later protection belongs to a rebuild that is about to reset the projection.
+            let obsolete_until = entry.record.catch_up.finished_at.max(Some(entry.now - MAX_RESET_TIME));
+            if feed.protected_at.is_some() && feed.protected_at <= obsolete_until {
+                subscriptions::unprotect_log(log, name, obsolete_until).await?;
+            }
+            let seen =
+                Observation { queues: vec![feed.queue], end: feed.end_position, acknowledged: feed.next_position };
+            // Relays take events from the queue of a closed feed.
+            return Ok((!feed.is_closed).then_some(seen));
+        }
+        let mut queues = Vec::new();
+        for log in self.logs.by_id().values() {
+            queues.extend(progress::of_publishers(log).await?);
+        }
+        let acknowledged = status.drained_at().or(status.idle_at()).unwrap_or_default().timestamp_micros();
+        Ok(Some(Observation { queues, end: now(db).await?.timestamp_micros() + 1, acknowledged }))
+    }
+
+    /// Returns a time before which every event has been received, and none is parked.
+    async fn applied(&mut self) -> Result<Option<DateTime<Utc>>, StoreError> {
+        let Instance { db, store, .. } = self.instance;
+        if let Some((_, parked_by)) = self.blocked
+            && store.parked.has_any(db, Some(parked_by)).await?
+        {
+            return Ok(None);
+        }
+        let unblocked = self.blocked.take().map(|(time, _)| time);
+        if !store.parked.has_any(db, None).await? {
+            return Ok(self.received);
+        }
+        self.blocked = self.received.zip(Some(now(db).await?));
+        Ok(unblocked)
+    }
+
+    /// Records if events have arrived from a producer whose log was not given.
+    async fn check_producers(&mut self, entry: &Entry) -> Result<(), StoreError> {
+        let Instance { db, store, status, .. } = self.instance;
+        let record = &entry.record;
+        if record.unknown.is_some() || record.accepts_partial_history {
+            return Ok(());
+        }
+        for id in &status.producers() - &self.producers {
+            if !record.catch_up.logs.contains_key(&id) && !self.logs.has_producer(&id, entry.now).await? {
+                let reason = format!("it has no log of producer `{id}`; pass that to `log` and rebuild it");
+                let change = |stored: &mut Entry| {
+                    if stored.record.is_same_turn(record) {
+                        stored.record.unknown = Some(reason.clone());
+                    }
+                };
+                return store.registry.update(db, &change).await.map(drop);
+            }
+            self.producers.insert(id);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the added types whose earlier events this instance can search for. With a broker, an older release may lack
+/// the log of a type that it does not handle.
+pub(crate) fn unsearched_types(instance: &Instance, record: &Record) -> BTreeSet<String> {
+    let can_search = |name: &&String| record.keeps_feed_order() || instance.config.knows_event_type(name);
+    record.added_types.iter().filter(can_search).cloned().collect()
+}
+
+/// Records whether a live projection needs a rebuild, because it has gained a type or a log with earlier events.
+pub(crate) async fn find_missed(instance: &Instance, logs: &Logs, before: &Record) -> Result<(), StoreError> {
+    let added = unsearched_types(instance, before);
+    if added.is_empty() && logs.ids().all(|id| before.catch_up.logs.contains_key(&id)) {
+        return Ok(());
+    }
+    let mut record = before.clone();
+    logs.find_missed(&added, &mut record).await?;
+    record.added_types = &before.added_types - &added;
+    record.catch_up.logs.extend(logs.ids().map(|id| (id, None)));
+    let change = |stored: &mut Entry| {
+        if stored.record == *before {
+            stored.record = record.clone();
+        }
+    };
+    instance.store.registry.update(&instance.db, &change).await.map(drop)
+}
+
+/// Waits until the projection has applied every event that was committed before the call.
+pub(crate) async fn wait_until_now(db: &DatabaseConnection, name: &str) -> Result<(), StoreError> {
+    let time = now(db).await?;
+    let pool = ConnectionRef::pool(db);
+    while !quiet(registry::find_in(&pool, name)).await?.is_some_and(|entry| entry.has_applied_until(time)) {
+        sleep(WAIT_INTERVAL).await;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn update(marks: &mut Marks, second: i64, queue: Option<(i64, i64)>, end: i64, acknowledged: i64) -> Option<i64> {
+        let (lowest, highest) = queue.unzip();
+        let seen = Observation { queues: vec![Queue { lowest, highest }], end, acknowledged };
+        marks.update(DateTime::UNIX_EPOCH + TimeDelta::seconds(second), &seen).map(|time| time.timestamp())
+    }
+
+    #[test]
+    fn mark_waits_for_unmoved_and_then_for_unacknowledged_events() {
+        let marks = &mut Marks::default();
+        assert_eq!(update(marks, 1, None, 1, 1), Some(1));
+        assert_eq!(update(marks, 2, Some((1, 5)), 1, 1), None);
+        assert_eq!(update(marks, 3, Some((5, 8)), 5, 5), None);
+        assert_eq!(update(marks, 4, Some((6, 9)), 6, 5), None);
+        assert_eq!(update(marks, 5, Some((9, 12)), 9, 6), Some(2));
+        assert_eq!(update(marks, 6, None, 13, 13), Some(6));
+    }
+
+    #[test]
+    fn long_backlog_keeps_its_oldest_mark_in_bounded_memory() {
+        let marks = &mut Marks::default();
+        for second in 1..1_000 {
+            assert_eq!(update(marks, second, None, second, 0), None);
+        }
+        assert!(marks.0.len() <= MAX_MARKS);
+        assert_eq!(update(marks, 1_000, None, 1_000, 1), Some(1));
+    }
+}

@@ -1,0 +1,467 @@
+//! Rebuilds a projection in place: one transaction resets it, and an ordinary catch-up follows.
+//!
+//! The caller of a rebuild takes the lease with the reset, since a running instance may have the faulty handler.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend};
+use uuid::Uuid;
+
+use super::stop;
+pub use crate::store::inbox::erasure::Omission;
+use crate::{
+    consumer::{
+        api::error::{ConsumerError, HandlerError, into_boxed},
+        delivery::{processor::Processor, retry::outage_backoff, types::Halt},
+        history::logs::Logs,
+        instance::{
+            heartbeat::Heartbeat,
+            lifecycle::{Lifecycle, TurnError},
+            shared::Instance,
+            startup,
+        },
+        scheduling::jobs::retry_parked,
+    },
+    db::{PROBE, StoreError, Tx, is_outage, read_committed},
+    event::{BoxError, UNREADABLE_EVENT},
+    fault::{Mutation, is_mutated},
+    store::{
+        inbox::{
+            instances::ConsumerState,
+            parse_key,
+            record::{Record, Stage},
+            registry::{self, Entry},
+            stops::{self, Stop},
+            tables::{self, Conflict, Contents, Table},
+        },
+        outbox::subscriptions,
+        quarantine::redacted_error,
+        stats::coverage,
+    },
+};
+
+/// The maximum number of aggregates in one round of retries.
+const MAX_RETRIES: u32 = 10_000;
+/// How often a paused rebuild checks whether it may continue.
+const PAUSE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The events that a [rebuild](crate::consumer::ConsumerBuilder::rebuild) did not apply as they are in the log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RebuildReport {
+    /// The events of erased aggregates that a handler has rejected.
+    pub omitted: Vec<Omission>,
+    /// The IDs of the events that an operator has skipped for this projection.
+    pub skipped: Vec<Uuid>,
+    /// The IDs of the events whose payload an operator has replaced for this projection.
+    pub replaced: Vec<Uuid>,
+}
+
+/// An error from [rebuilding](crate::consumer::ConsumerBuilder::rebuild) a projection.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RebuildError {
+    /// No projection with this name has subscribed. Nothing was changed.
+    #[error("cannot rebuild `{0}`: no projection with this name has subscribed; a new one catches up when it starts")]
+    NotFound(String),
+    /// The projection is paused. Nothing was changed.
+    #[error("cannot rebuild a paused projection; resume it first")]
+    Paused,
+    /// The projection has no log to read. Nothing was changed.
+    #[error("cannot rebuild without a log; pass the database of each outbox to `log`")]
+    NoLog,
+    /// The projection has handled this event type, but now has no handler for it. Nothing was changed.
+    #[error("cannot rebuild without a handler for `{0}`; add one, or call `drop_event_type`")]
+    MissingHandler(String),
+    /// The logs lack events that the projection needs or has received. Nothing was changed.
+    #[error("cannot rebuild: {0}")]
+    IncompleteHistory(String),
+    /// The projection has [unmanaged tables](crate::consumer::ConsumerBuilder::unmanaged_tables). Nothing was changed.
+    #[error("cannot reset unmanaged tables; pass a function that resets them to `rebuild_with`")]
+    NoReset,
+    /// The projection was reset, but an event remains parked. Running instances retry it unless it is quarantined, and
+    /// finish the catch-up once it has succeeded or been repaired.
+    #[error(
+        "the projection was reset, but its rebuild stopped at event {event_id}: {problem}; fix the handler and rebuild \
+         again, or repair the event so that running instances continue"
+    )]
+    #[non_exhaustive]
+    Stopped {
+        /// The event's ID.
+        event_id: Uuid,
+        /// Its last error, which is redacted like a log message, or else why it is parked.
+        problem: String,
+    },
+    /// The tables could not be reset. Nothing was changed.
+    #[error("failed to reset the projection; nothing was changed")]
+    Reset(#[source] BoxError),
+    /// The projection was reset, but this call could not finish the catch-up. Running instances continue it.
+    #[error("the projection was reset, but its catch-up was interrupted; running instances continue it")]
+    Interrupted(#[source] BoxError),
+    /// The configuration is invalid, or the inbox is unusable. Nothing was changed.
+    #[error(transparent)]
+    Consumer(#[from] ConsumerError),
+    /// A query failed. If it was the commit of the reset, that may have succeeded. Rebuilding again is safe.
+    #[error("failed to check or reset the projection")]
+    Store(#[from] StoreError),
+}
+
+pub(crate) async fn run<R>(processor: Processor, reset: R) -> Result<RebuildReport, RebuildError>
+where
+    R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
+{
+    let processor = Arc::new(processor);
+    let instance = processor.instance();
+    let (entry, logs) = open(instance).await?;
+    let result = async {
+        check_history(instance, &logs, entry).await?;
+        reset_with(instance, &logs, reset).await?;
+        let lifecycle = Lifecycle::new(&processor);
+        let mut heartbeat = Heartbeat::of_rebuild(instance);
+        let result = heartbeat.during(catch_up(&processor, &lifecycle, &logs)).await;
+        heartbeat.finish(result.is_err()).await;
+        result
+    };
+    let result = result.await;
+    // If this fails, an instance ends the protection later.
+    let _ = unprotect_log(instance, &logs).await;
+    result
+}
+
+/// The default reset.
+pub(crate) fn clear_tables<'a>(tx: &'a Tx, declared: &'a [Table]) -> BoxFuture<'a, Result<(), HandlerError>> {
+    Box::pin(async move {
+        let Some(other) = tables::clear(tx, declared).await? else { return Ok(()) };
+        Err(HandlerError::msg(format!(
+            "table `{other}` has a foreign key to a declared table; drop that key, or declare `{other}` if only this \
+             projection writes it"
+        )))
+    })
+}
+
+async fn reset_with<R>(instance: &Instance, logs: &Logs, reset: R) -> Result<(), RebuildError>
+where
+    R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
+{
+    let tx = begin_reset(instance).await?;
+    let interrupted = tx.discard_on_interrupt();
+    let result = tx.locks().enclose(reset(&tx)).await;
+    interrupted.disarm();
+    // The callback may have ignored a failed statement, or exceeded the server's idle timeout.
+    let mut result = result.and(tx.execute_unprepared(PROBE).await.map(drop).map_err(HandlerError::from));
+    if result.is_ok() {
+        result = check_tables(instance, &tx).await;
+    }
+    if let Err(error) = result.map_err(into_boxed).and(tx.check_committable().await.map_err(BoxError::from)) {
+        tx.abort().await;
+        return Err(RebuildError::Reset(error));
+    }
+    Ok(commit_reset(instance, logs, tx).await?)
+}
+
+/// Fails unless the declared tables are empty and the projection's own.
+fn check_tables<'a>(instance: &'a Instance, tx: &'a Tx) -> BoxFuture<'a, Result<(), HandlerError>> {
+    Box::pin(async move {
+        let declared = &instance.config.tables;
+        if let Some(Conflict::Owned { table, owner }) = instance.store.tables.replace(tx, declared).await? {
+            anyhow::bail!("table `{table}` belongs to projection `{owner}`");
+        }
+        for table in declared {
+            anyhow::ensure!(table.contents(tx).await? != Contents::Rows, "the reset has left rows in table `{table}`");
+        }
+        Ok(())
+    })
+}
+
+/// Lets cleanup continue, unless a catch-up is unfinished.
+fn unprotect_log<'a>(instance: &'a Instance, logs: &'a Logs) -> BoxFuture<'a, Result<(), StoreError>> {
+    Box::pin(async move {
+        if let Some(log) = logs.feed()
+            && instance.store.registry.load(&instance.db).await?.record.stage == Stage::Live
+        {
+            subscriptions::unprotect_log(log, &instance.name, None).await?;
+        }
+        Ok(())
+    })
+}
+
+/// Finds the projection and its logs.
+fn open(instance: &Instance) -> BoxFuture<'_, Result<(Entry, Logs), RebuildError>> {
+    Box::pin(async move {
+        let Instance { name, db, config, .. } = instance;
+        if let Err(Halt::Fatal(error)) = startup::check(instance).await {
+            return Err(error.into());
+        }
+        let is_projection =
+            |entry: &Entry| entry.name == **name && entry.record.is_projection && entry.record.subscription.is_some();
+        let found = registry::find(db, name).await?.filter(is_projection);
+        let entry = found.ok_or_else(|| RebuildError::NotFound(name.to_string()))?;
+        if entry.is_paused {
+            return Err(RebuildError::Paused);
+        }
+        if let Some(name) = entry.record.event_types.keys().find(|name| !config.knows_event_type(name)) {
+            return Err(RebuildError::MissingHandler(name.clone()));
+        }
+        let feed = find_feed(instance, &entry.record).await?;
+        let logs = Logs::open(&config.logs, feed).await?;
+        if logs.is_empty() {
+            return Err(RebuildError::NoLog);
+        }
+        // A default projection without a feed has only run in `deliver_pending`.
+        if (feed.is_some() || entry.record.orders_by_aggregate)
+            && let Err(Halt::Fatal(error)) = startup::check_order(instance, feed).await
+        {
+            return Err(error.into());
+        }
+        Ok((entry, logs))
+    })
+}
+
+/// Returns the log whose feed delivers the projection's live events.
+async fn find_feed<'a>(
+    instance: &'a Instance,
+    record: &Record,
+) -> Result<Option<&'a DatabaseConnection>, RebuildError> {
+    if record.subscription == Some(0) {
+        return Ok(None);
+    }
+    for db in instance.config.logs.iter().chain([&instance.db]) {
+        match subscriptions::find(db, &instance.name).await {
+            // After a move to a broker, the feed lacks the events that relays have published.
+            Ok(Some(_)) if record.orders_by_aggregate && subscriptions::feed_state(db).await?.is_closed => {}
+            Ok(Some(_)) => return Ok(Some(db)),
+            Err(error) if error.database_error().is_some_and(is_outage) => return Err(error.into()),
+            // The database may have no outbox, or grant no access to its feed.
+            _ => {}
+        }
+    }
+    if record.keeps_feed_order() { Err(RebuildError::NotFound(instance.name.to_string())) } else { Ok(None) }
+}
+
+/// Fails unless the logs have the events that the projection needs.
+fn check_history<'a>(
+    instance: &'a Instance,
+    logs: &'a Logs,
+    mut entry: Entry,
+) -> BoxFuture<'a, Result<(), RebuildError>> {
+    Box::pin(async move {
+        if let Some(log) = logs.feed() {
+            subscriptions::protect_log(log, &instance.name, true).await?;
+        }
+        restart(instance, logs, &mut entry);
+        logs.check(&mut entry.record).await?;
+        if let Some(problem) = entry.record.waiting {
+            return Err(RebuildError::IncompleteHistory(problem));
+        }
+        if !instance.config.accept_partial_history {
+            check_positions(instance, logs, !entry.record.joins_mid_stream).await?;
+        }
+        Ok(())
+    })
+}
+
+/// Fails unless each sequence has reached its position in a log. With `counts`, its events must be there too.
+async fn check_positions(instance: &Instance, logs: &Logs, counts: bool) -> Result<(), RebuildError> {
+    let mut after = String::new();
+    loop {
+        let page = instance.store.positions.list(&instance.db, &after).await?;
+        let Some((first, _)) = page.first() else { return Ok(()) };
+        let key = parse_key("consumer_positions", first)?;
+        let (prefix, mut events) = (format!("{}/{}/", key.producer_id, key.name), Vec::new());
+        for (text, position) in &page {
+            let Some(id) = text.strip_prefix(&prefix) else { break };
+            events.push((id.to_owned(), *position));
+            after.clone_from(text);
+        }
+        let mut found = vec![0; events.len()];
+        for db in logs.by_id().values() {
+            let traces = coverage::traces(db, key.name, &events, counts).await?;
+            for (found, trace) in found.iter_mut().zip(traces) {
+                if trace.producer_id == key.producer_id {
+                    *found = if counts { *found + trace.count } else { trace.last_sequence.max(*found) };
+                }
+            }
+        }
+        // Unreadable messages never reach a handler.
+        if key.name != UNREADABLE_EVENT
+            && let Some(((id, _), _)) = events.iter().zip(found).find(|((_, position), found)| found < position)
+        {
+            return Err(RebuildError::IncompleteHistory(format!(
+                "the projection has received events of `{prefix}{id}` that are in none of its logs; add their log, or \
+                 set `accept_partial_history` to continue without them"
+            )));
+        }
+    }
+}
+
+/// Makes the record that of a new projection with the same subscription.
+fn restart(instance: &Instance, logs: &Logs, entry: &mut Entry) {
+    let old = std::mem::take(&mut entry.record);
+    entry.record = Record {
+        event_types: instance.config.event_types.iter().map(|name| ((*name).to_owned(), entry.now)).collect(),
+        accepts_partial_history: instance.config.accept_partial_history,
+        joins_mid_stream: false,
+        tables: instance.config.tables.iter().map(|table| (table.to_string(), false)).collect(),
+        orders_by_aggregate: instance.config.orders_by_aggregate,
+        repairs_forgotten_at: instance.config.forgets_repairs.then_some(entry.now).or(old.repairs_forgotten_at),
+        unknown: None,
+        table_conflict: None,
+        lost_messages_at: None,
+        verification: None,
+        ..old
+    };
+    entry.record.add_aggregates(instance.config.aggregates.as_ref(), entry.now);
+    entry.record.merge_aggregates();
+    entry.record.added_types.clear();
+    entry.record.needs_rebuild.clear();
+    entry.record.policy.joined_at = None;
+    if instance.config.accept_partial_history {
+        entry.record.join_mid_stream();
+    }
+    entry.record.begin_catch_up(logs.ids());
+}
+
+fn begin_reset(instance: &Instance) -> BoxFuture<'_, Result<Tx, StoreError>> {
+    Box::pin(async move {
+        let Instance { db, store, .. } = instance;
+        let tx = Tx::open_without_calls(db, read_committed(db)).await?;
+        tx.refuse_appends();
+        store.registry.exclude(&tx).await?;
+        if !is_mutated(Mutation::ResetKeepsProgress) {
+            store.registry.clear_progress(&tx).await?;
+            store.erasures.undo_omissions(&tx).await?;
+        }
+        if db.get_database_backend() == DbBackend::Postgres {
+            // A policy could hide rows from the callback, and events would be added to them. This makes it fail.
+            tx.execute_unprepared("SET LOCAL row_security = off").await?;
+        }
+        Ok(tx)
+    })
+}
+
+fn commit_reset<'a>(instance: &'a Instance, logs: &'a Logs, tx: Tx) -> BoxFuture<'a, Result<(), StoreError>> {
+    Box::pin(async move {
+        let mut entry = instance.store.registry.lock(&tx).await?;
+        restart(instance, logs, &mut entry);
+        instance.store.registry.clear_applied_until(&tx).await?;
+        // A running instance may still have the faulty handler that the rebuild is meant to correct.
+        instance.store.registry.take_over(&tx, &mut entry, ConsumerState::Rebuilding, instance.config.lease).await?;
+        Ok(tx.finish().await?)
+    })
+}
+
+fn catch_up<'a>(
+    processor: &'a Arc<Processor>,
+    lifecycle: &'a Lifecycle<'a>,
+    logs: &'a Logs,
+) -> BoxFuture<'a, Result<RebuildReport, RebuildError>> {
+    Box::pin(async move {
+        let mut delays = outage_backoff();
+        loop {
+            match take_turn(processor, lifecycle, logs).await {
+                Ok(ControlFlow::Continue(())) => {}
+                Ok(ControlFlow::Break(result)) => return result,
+                Err(TurnError::Store(error)) if !error.is_closed() && error.database_error().is_some_and(is_outage) => {
+                    lifecycle.report(&error);
+                    tokio::time::sleep(delays.next()).await;
+                }
+                Err(error) => return Err(RebuildError::Interrupted(error.into())),
+            }
+        }
+    })
+}
+
+async fn take_turn(
+    processor: &Arc<Processor>,
+    lifecycle: &Lifecycle<'_>,
+    logs: &Logs,
+) -> Result<ControlFlow<Result<RebuildReport, RebuildError>>, TurnError> {
+    let instance @ Instance { name, db, config, store, status, .. } = processor.instance();
+    let interrupted = |problem: &str| Ok(ControlFlow::Break(Err(RebuildError::Interrupted(problem.into()))));
+    let mut entry = store.registry.load(db).await?;
+    let is_read = entry.record.stage != Stage::Reading;
+    let is_reader = store.registry.is_reader(&entry);
+    status.set_paused(entry.is_paused);
+    if !is_read && !is_reader {
+        return interrupted("another instance or rebuild has taken over");
+    }
+    if (is_read || config.keeps_feed_order())
+        && let Some(stop) = stops::first_failure(db, name).await?
+    {
+        if is_reader && retry_failed(processor, logs, &entry.record, &stop).await? {
+            return Ok(ControlFlow::Continue(()));
+        }
+        // A concurrent instance may have applied the event.
+        let Some(stop) = stops::first_failure(db, name).await? else { return Ok(ControlFlow::Continue(())) };
+        return Ok(ControlFlow::Break(Err(stopped(instance, &stop).await?)));
+    }
+    // Events that were parked behind a failed one may remain due.
+    if is_read && is_reader && retry_due(processor, &entry.record).await? {
+        return Ok(ControlFlow::Continue(()));
+    }
+    if is_read {
+        let result = match stops::first_gap(db, name).await? {
+            Some(gap) => Err(stopped(instance, &gap).await?),
+            None => Ok(report(instance, &entry.record).await?),
+        };
+        return Ok(ControlFlow::Break(result));
+    }
+    if entry.is_paused {
+        tokio::time::sleep(PAUSE_INTERVAL).await;
+    } else if lifecycle.plan(logs, &mut entry).await? {
+        status.set_state(ConsumerState::CatchingUp, &entry);
+        lifecycle.catch_up(logs, &entry.record).await?;
+    } else if let Some(problem) = &entry.record.waiting {
+        return interrupted(problem);
+    }
+    Ok(ControlFlow::Continue(()))
+}
+
+/// Attempts the failed events again without a delay. Returns whether any of them was resolved.
+async fn retry_failed(
+    processor: &Arc<Processor>,
+    logs: &Logs,
+    record: &Record,
+    first: &Stop,
+) -> Result<bool, TurnError> {
+    let instance @ Instance { db, store, .. } = processor.instance();
+    for log in logs.by_id().values() {
+        stop::apply_erasures(instance, log, first).await?;
+    }
+    store.parked.reschedule_failed(db).await?;
+    retry_due(processor, record).await
+}
+
+async fn retry_due(processor: &Arc<Processor>, record: &Record) -> Result<bool, TurnError> {
+    let instance @ Instance { db, store, .. } = processor.instance();
+    instance.begin_turn(record, true);
+    let mut has_progressed = false;
+    for key in store.parked.due_aggregates(db, MAX_RETRIES).await? {
+        has_progressed |= retry_parked(processor, key).await?;
+    }
+    Ok(has_progressed)
+}
+
+async fn stopped(instance: &Instance, stop: &Stop) -> Result<RebuildError, StoreError> {
+    let problem = match &stop.last_error {
+        Some(error) => redacted_error(stop.event_type.as_deref(), error),
+        None => format!("it is parked as `{}`", stop.reason.as_str()),
+    };
+    let problem = match instance.store.erasures.omissions(&instance.db).await?.last() {
+        Some(Omission { event_id, .. }) => format!(
+            "{problem} (the handler also rejected the erased event {event_id}, which only another rebuild retries)"
+        ),
+        None => problem,
+    };
+    Ok(RebuildError::Stopped { event_id: stop.event_id, problem })
+}
+
+async fn report(instance: &Instance, record: &Record) -> Result<RebuildReport, StoreError> {
+    let Instance { db, store, .. } = instance;
+    let mut report = RebuildReport { omitted: store.erasures.omissions(db).await?, ..RebuildReport::default() };
+    for (event_id, repair) in store.repeats.list(db, record.repairs_since()).await? {
+        if repair.is_skip { report.skipped.push(event_id) } else { report.replaced.push(event_id) }
+    }
+    Ok(report)
+}

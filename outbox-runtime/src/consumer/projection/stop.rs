@@ -1,0 +1,98 @@
+//! The work of an instance while its projection has stopped at a parked event.
+//!
+//! It reads no source and holds no lease. Whichever instance finds the event due claims the lease for one attempt, and
+//! keeps it only if that succeeds. Each instance also gets one immediate attempt, so in a rollout the release that can
+//! apply the event takes over.
+
+use std::time::Duration;
+
+use sea_orm::DatabaseConnection;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use crate::{
+    consumer::instance::shared::Instance,
+    db::{StoreError, Tx, read_committed},
+    event::Envelope,
+    store::{
+        inbox::{parse_key, stops::Stop},
+        outbox::{feed::BatchId, history, mover::Mover},
+        quarantined::Reason,
+    },
+};
+
+/// How often the log is searched for an erasure.
+const ERASURE_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_MOVES: usize = 16;
+
+/// The work on the log that must continue during a stop.
+#[derive(Default)]
+pub(crate) struct Upkeep {
+    mover: Mover,
+    last_batch: BatchId,
+    /// The event for whose erasure the log was last searched, and when.
+    searched: Option<(Uuid, Instant)>,
+}
+
+impl Upkeep {
+    pub(crate) async fn run(
+        &mut self,
+        instance: &Instance,
+        log: &DatabaseConnection,
+        stop: &Stop,
+    ) -> Result<(), StoreError> {
+        if self.searched.is_none_or(|(id, at)| id != stop.event_id || at.elapsed() >= ERASURE_INTERVAL) {
+            self.searched = Some((stop.event_id, Instant::now()));
+            apply_erasures(instance, log, stop).await?;
+        }
+        // The projection may be the feed's only reader. Its stop must not look like a failure to publish.
+        for _ in 0..MAX_MOVES {
+            let poll = self.mover.poll(log, self.last_batch, true).await?;
+            self.last_batch = poll.last.id;
+            if !poll.has_more {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns how long this instance must wait to attempt the event, or `None` if the event needs a repair.
+pub(crate) fn next_attempt(instance: &Instance, stop: &Stop) -> Option<Duration> {
+    let needs_upgrade = instance.last_failed().filter(|(id, _)| *id == stop.event_id).map(|(_, needs)| needs);
+    match (&stop.reason, needs_upgrade) {
+        // An older release may have taken the retry of an event that has failed here, and set its own long delay.
+        (Reason::Failing, None) | (Reason::NewerVersion, None | Some(false)) => Some(Duration::ZERO),
+        _ => stop.due_in,
+    }
+}
+
+/// Clears the inbox's copies if the event's aggregate has been erased. The marker would not arrive until the stop ends,
+/// and may be what ends it: the event becomes due if it can now be omitted.
+///
+/// The marker's handler still runs at its place in the feed.
+pub(crate) async fn apply_erasures(
+    instance: &Instance,
+    log: &DatabaseConnection,
+    stop: &Stop,
+) -> Result<(), StoreError> {
+    let key = parse_key("consumer_parked", &stop.ordering_key)?;
+    for marker in history::erasures_after(log, key, stop.aggregate_sequence).await? {
+        let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
+        if let Err(error) = Box::pin(apply_erasure(instance, &tx, stop, &marker)).await {
+            tx.abort().await;
+            return Err(error);
+        }
+        tx.finish().await?;
+    }
+    Ok(())
+}
+
+async fn apply_erasure(instance: &Instance, tx: &Tx, stop: &Stop, marker: &Envelope) -> Result<(), StoreError> {
+    let store = &instance.store;
+    if !store.erasures.is_recorded(tx, marker).await? && store.registry.share_generation(tx).await?.is_some() {
+        store.positions.lock(tx, &stop.ordering_key).await?;
+        store.erasures.apply(tx, marker).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,19 @@
+//! The loop of a turn, which decides which work runs next. Start with `state`.
+//!
+//! `state` and its parts (`scheduler`, `unhandled`, `throttle`, `permits` and `memory`) perform no I/O. The `driver`
+//! runs its commands through `intake`, `jobs`, `poller` and `omission`.
+
+pub(crate) mod batching;
+pub(crate) mod driver;
+pub(crate) mod intake;
+pub(crate) mod jobs;
+pub(crate) mod lag;
+pub(crate) mod memory;
+pub(crate) mod omission;
+pub(crate) mod permits;
+pub(crate) mod poller;
+pub(crate) mod reader;
+pub(crate) mod scheduler;
+pub(crate) mod state;
+pub(crate) mod throttle;
+pub(crate) mod unhandled;

@@ -1,0 +1,63 @@
+//! The I/O for the events of aggregates that a consumer does not read. See [`Unhandled`](super::unhandled::Unhandled).
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use futures_util::future::join_all;
+
+use super::{scheduler::UnackedDelivery, unhandled::OMIT_DELAY};
+use crate::{
+    consumer::{
+        delivery::{
+            processor::Processor,
+            retry::UNRESPONSIVE_AFTER,
+            types::{AttemptInfo, Continuity, Interest, Outcome},
+        },
+        instance::shared::Instance,
+    },
+    db::{StoreError, with_timeout},
+    event::Envelope,
+    store::inbox::{record::Record, registry::Entry},
+    telemetry::{chain, quiet},
+};
+
+/// Reads the record. If one of `events` has a handler after all, adds its aggregate first.
+pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> Option<Box<Record>> {
+    let instance @ Instance { name, db, store, status, .. } = processor.instance();
+    let query = async {
+        // A release dates its new types before it commits them. A projection that omitted an event in between would not
+        // notice that it needs a rebuild.
+        let entry = if instance.config.is_projection {
+            store.registry.load_settled(db).await
+        } else {
+            store.registry.load(db).await
+        };
+        let record = entry?.record;
+        let handled = events
+            .iter()
+            .filter(|event| record.handles(&event.event_type) || processor.interest(event) == Interest::Handled);
+        let names: BTreeSet<_> = handled.map(|event| event.context.ordering_key().name).collect();
+        if names.iter().all(|name| record.reads(name)) {
+            return Ok::<_, StoreError>(record);
+        }
+        let add = |entry: &mut Entry| names.iter().for_each(|name| entry.record.add_aggregate(name, entry.now));
+        Ok(store.registry.update(db, &add).await?.record)
+    };
+    match with_timeout(UNRESPONSIVE_AFTER, Box::pin(quiet(query))).await {
+        Ok(record) => Some(Box::new(record)),
+        Err(error) => {
+            let error = chain(&error);
+            tracing::warn!(consumer = &**name, error, "failed to read the consumer's record; retrying");
+            status.record_error(&error);
+            let _ = instance.sleep(OMIT_DELAY).await;
+            None
+        }
+    }
+}
+
+pub(crate) async fn acknowledge(instance: &Instance, deliveries: Vec<UnackedDelivery>) {
+    for delivery in &deliveries {
+        let info = AttemptInfo::new(&delivery.event(), 1);
+        instance.status.record(&Outcome::Ignored { info, more_due: false, continuity: Continuity::Next });
+    }
+    join_all(deliveries.into_iter().map(|delivery| delivery.acknowledge(&instance.status))).await;
+}

@@ -1,0 +1,165 @@
+//! Keeps the events for which a consumer has no handler from costing a transaction each.
+//!
+//! Events of an aggregate that it reads must advance the position, so they are collected into batches. Events of other
+//! aggregates are only acknowledged. A newer release may have begun to read them, so they wait until the consumer's
+//! record has been read again.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use tokio::time::Instant;
+
+use super::scheduler::{Scheduler, UnackedDelivery};
+use crate::{
+    consumer::delivery::types::Interest,
+    event::{Envelope, UNREADABLE_EVENT},
+    store::inbox::record::Record,
+};
+
+/// How long events wait for others to share their transaction, or their read of the record.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+pub(crate) const OMIT_DELAY: Duration = Duration::from_secs(1);
+const MAX_BATCHED: usize = 256;
+const MAX_OMITTED: usize = 4_096;
+
+pub(crate) struct Unhandled {
+    record: Record,
+    /// Whether deliveries may wait. A broker could withhold later ones meanwhile.
+    may_wait: bool,
+    batched: Vec<UnackedDelivery>,
+    batch_at: Instant,
+    omitted: Vec<UnackedDelivery>,
+    /// Whether one of `omitted` has a handler, so that later events must not overtake it.
+    has_handled: bool,
+    check_at: Instant,
+    step: Step,
+}
+
+enum Step {
+    Idle,
+    /// The record is being read for this many of the omitted deliveries.
+    Checking(usize),
+    Confirmed(Vec<UnackedDelivery>),
+    Acknowledging,
+}
+
+impl Unhandled {
+    pub(crate) fn new(record: Record, may_wait: bool, now: Instant) -> Self {
+        Self {
+            record,
+            may_wait,
+            batched: Vec::new(),
+            batch_at: now,
+            omitted: Vec::new(),
+            has_handled: false,
+            check_at: now,
+            step: Step::Idle,
+        }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.has_handled || self.omitted.len() >= MAX_OMITTED
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        matches!(self.step, Step::Idle)
+    }
+
+    /// Returns the earliest time at which a waiting delivery was read from a log.
+    pub(crate) fn oldest_read(&self) -> Option<Instant> {
+        self.batched.iter().chain(&self.omitted).filter_map(|delivery| delivery.read_at).min()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        let batch_at = (!self.batched.is_empty()).then_some(self.batch_at);
+        let check_at = (!self.omitted.is_empty() && self.is_idle()).then_some(self.check_at);
+        batch_at.into_iter().chain(check_at).min()
+    }
+
+    fn is_omitted(&self, event: &Envelope) -> bool {
+        let context = &event.context;
+        !self.record.reads(context.ordering_key().name) && !context.is_foreign() && event.event_type != UNREADABLE_EVENT
+    }
+
+    /// Keeps a delivery, or passes it to the scheduler after the earlier ones of its aggregate.
+    pub(crate) fn push(&mut self, mut delivery: UnackedDelivery, scheduler: &mut Scheduler, now: Instant) {
+        let event = delivery.event();
+        if self.record.handles(&event.event_type) {
+            delivery.interest = Interest::Handled;
+        }
+        if self.is_omitted(&event) {
+            if self.omitted.is_empty() {
+                self.check_at = now + OMIT_DELAY;
+            }
+            self.has_handled |= delivery.interest == Interest::Handled;
+            return self.omitted.push(delivery);
+        }
+        let is_ignored = delivery.interest == Interest::Ignored;
+        if is_ignored && self.may_wait && self.batched.len() < MAX_BATCHED {
+            if self.batched.is_empty() {
+                self.batch_at = now + BATCH_DELAY;
+            }
+            return self.batched.push(delivery);
+        }
+        let key = event.context.ordering_key();
+        for earlier in self.batched.extract_if(.., |other| is_ignored || other.event().context.ordering_key() == key) {
+            scheduler.push_delivery(earlier);
+        }
+        scheduler.push_delivery(delivery);
+    }
+
+    /// Passes the ignored events to the scheduler once they have waited long enough.
+    pub(crate) fn release_batch(&mut self, scheduler: &mut Scheduler, must_hurry: bool, now: Instant) {
+        if must_hurry || self.batch_at <= now {
+            self.batched.drain(..).for_each(|delivery| scheduler.push_delivery(delivery));
+        }
+    }
+
+    /// Returns the omitted events if the record should now be read for them.
+    pub(crate) fn start_check(&mut self, must_hurry: bool, now: Instant) -> Option<Vec<Arc<Envelope>>> {
+        let is_due = must_hurry || !self.may_wait || self.is_full() || self.check_at <= now;
+        (is_due && self.is_idle() && !self.omitted.is_empty()).then(|| {
+            self.check_at = now + OMIT_DELAY;
+            self.step = Step::Checking(self.omitted.len());
+            self.omitted.iter().map(UnackedDelivery::event).collect()
+        })
+    }
+
+    /// Sorts the omitted deliveries by the new record. Without one, they wait for another check.
+    pub(crate) fn finish_check(&mut self, record: Option<Record>, scheduler: &mut Scheduler, now: Instant) {
+        let Step::Checking(count) = mem::replace(&mut self.step, Step::Idle) else { return };
+        let Some(record) = record else { return };
+        self.record = record;
+        self.has_handled = false;
+        let mut confirmed = Vec::new();
+        for (index, delivery) in mem::take(&mut self.omitted).into_iter().enumerate() {
+            if index < count && self.is_omitted(&delivery.event()) {
+                confirmed.push(delivery);
+            } else {
+                self.push(delivery, scheduler, now);
+            }
+        }
+        self.step = Step::Confirmed(confirmed);
+    }
+
+    /// Returns the deliveries to acknowledge. Call [`finish_omitting`](Self::finish_omitting) afterwards.
+    pub(crate) fn take_confirmed(&mut self) -> Option<Vec<UnackedDelivery>> {
+        let Step::Confirmed(confirmed) = &mut self.step else { return None };
+        let confirmed = mem::take(confirmed);
+        self.step = Step::Acknowledging;
+        Some(confirmed)
+    }
+
+    pub(crate) fn finish_omitting(&mut self) {
+        self.step = Step::Idle;
+    }
+
+    /// Drops the waiting deliveries without acknowledging them.
+    pub(crate) fn discard(&mut self) {
+        self.batched.clear();
+        self.omitted.clear();
+        self.has_handled = false;
+        if let Step::Checking(count) = &mut self.step {
+            *count = 0;
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! The feed, its cursors, the inbox and the heartbeats. Each method is one transaction, and checks the safety rules.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::clock::now;
+use crate::{
+    bus::buffer::Entry,
+    consumer::delivery::arrival::{Arrival, DeliveryDecision, decide},
+    event::Envelope,
+    store::{
+        inbox::{Evidence, record::Record},
+        outbox::cursors::{Cursor, Progress, SLOTS},
+    },
+};
+
+/// The default of both the consumer and the bus.
+pub(super) const LEASE: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Its handler makes a call of this duration.
+    Handled(Duration),
+    Ignored,
+    Omitted,
+}
+
+pub(super) struct Event {
+    pub(super) envelope: Arc<Envelope>,
+    pub(super) kind: Kind,
+    key: String,
+    slot: usize,
+    pub(super) appended_at: Instant,
+    pub(super) applied_at: Option<Instant>,
+    /// Whether the inbox no longer needs a delivery.
+    is_finished: bool,
+    /// The instance whose call is running.
+    pub(super) caller: Option<i64>,
+    pub(super) calls: usize,
+}
+
+/// Events are identified by their index in the feed.
+#[derive(Default)]
+struct Aggregate {
+    events: Vec<usize>,
+    position: usize,
+    parked: BTreeSet<usize>,
+}
+
+pub(super) struct Heartbeat {
+    pub(super) expires_at: Instant,
+    pub(super) is_withdrawn: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Database {
+    pub(super) feed: Vec<Event>,
+    aggregates: BTreeMap<String, Aggregate>,
+    /// The cursors and the ends of their heartbeats, by instance and slots.
+    subscribers: BTreeMap<(i64, i64), (Cursor, Instant)>,
+    floor: i64,
+    pub(super) instances: BTreeMap<i64, Heartbeat>,
+    /// The owner of the lease, which only a serial consumer claims.
+    reader: Option<i64>,
+    pub(super) generation: i64,
+    pub(super) is_paused: bool,
+    last_handled: Option<usize>,
+}
+
+pub(super) fn record() -> Record {
+    Record { aggregates: Some(["order".to_owned()].into()), ..Record::default() }
+}
+
+pub(super) fn index_of(event: &Envelope) -> usize {
+    event.context.event_id.as_u128() as usize
+}
+
+impl Database {
+    pub(super) fn append(&mut self, aggregate: usize, kind: Kind) {
+        let mut envelope = Envelope::new("changed", 1, serde_json::Value::Null);
+        envelope.context.event_id = Uuid::from_u128(self.feed.len() as u128);
+        envelope.context.aggregate_type = if kind == Kind::Omitted { "other" } else { "order" }.into();
+        envelope.context.aggregate_id = aggregate.to_string();
+        let key = envelope.context.ordering_key().to_string();
+        self.aggregates.entry(key.clone()).or_default().events.push(self.feed.len());
+        self.feed.push(Event {
+            envelope: envelope.into(),
+            kind,
+            key,
+            slot: aggregate % SLOTS,
+            appended_at: now(),
+            applied_at: None,
+            is_finished: kind == Kind::Omitted,
+            caller: None,
+            calls: 0,
+        });
+    }
+
+    pub(super) fn end(&self) -> i64 {
+        self.feed.len() as i64
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.floor == self.end() && self.feed.iter().all(|one| one.applied_at.is_some() != (one.kind == Kind::Omitted))
+    }
+
+    pub(super) fn entry(&self, position: i64) -> Entry {
+        let Event { envelope, slot, .. } = &self.feed[position as usize];
+        Entry { position, slot: *slot, event: Arc::clone(envelope), bytes: 1, read_at: now() }
+    }
+
+    pub(super) fn store_cursor(&mut self, cursor: Cursor, ttl: Duration) {
+        for position in self.floor..cursor.next_position {
+            let event = &self.feed[position as usize];
+            assert!(event.is_finished || cursor.slots >> event.slot & 1 == 0, "cursor passed unfinished {position}");
+        }
+        self.subscribers.insert((cursor.instance_id, cursor.slots), (cursor, now() + ttl));
+    }
+
+    /// Loads the cursors, raises the floor and deletes obsolete rows.
+    pub(super) fn progress(&mut self) -> Progress {
+        let mut progress = Progress::new(self.floor);
+        for (cursor, until) in self.subscribers.values() {
+            progress.add(*cursor, *until - now());
+        }
+        self.floor = progress.slots.into_iter().min().unwrap();
+        self.subscribers.retain(|_, (cursor, until)| *until > now() || cursor.next_position > self.floor);
+        progress
+    }
+
+    pub(super) fn expire_cursors(&mut self, ttl: Duration, filter: impl Fn(&Cursor) -> bool) {
+        for (_, until) in self.subscribers.values_mut().filter(|(cursor, _)| filter(cursor)) {
+            *until = (now() + ttl).min(*until);
+        }
+    }
+
+    pub(super) fn has_slots(&self, id: i64) -> bool {
+        self.subscribers.iter().any(|(&(owner, slots), (_, until))| owner == id && slots != 0 && *until > now())
+    }
+
+    /// Returns the generation of the instance's lease, or else when that of its owner expires.
+    pub(super) fn claim(&mut self, id: i64) -> Result<i64, Instant> {
+        if self.reader != Some(id) {
+            let owner = self.reader.and_then(|owner| self.instances.get(&owner));
+            if let Some(owner) = owner.filter(|owner| owner.expires_at > now() && !owner.is_withdrawn) {
+                return Err(owner.expires_at);
+            }
+            self.instances.insert(id, Heartbeat { expires_at: now() + LEASE, is_withdrawn: false });
+            self.reader = Some(id);
+            self.generation += 1;
+        }
+        Ok(self.generation)
+    }
+
+    /// Starts an idempotent call, unless a live peer is making it.
+    pub(super) fn try_call(&mut self, index: usize, id: i64) -> bool {
+        let event = &mut self.feed[index];
+        let peer = event.caller.filter(|caller| *caller != id).and_then(|caller| self.instances.get(&caller));
+        let is_free = peer.is_none_or(|peer| peer.expires_at <= now());
+        if is_free {
+            event.caller = Some(id);
+            event.calls += 1;
+        }
+        is_free
+    }
+
+    pub(super) fn decide(&self, index: usize) -> DeliveryDecision {
+        let event = &self.feed[index];
+        let Aggregate { events, position, parked } = &self.aggregates[&event.key];
+        let sequence = |index: usize| events.binary_search(&index).unwrap() as i64 + 1;
+        let decision = decide(&Arrival {
+            event_id: event.envelope.context.event_id,
+            sequence: sequence(index),
+            position: *position as i64,
+            head: parked.first().map(|head| (self.feed[*head].envelope.context.event_id, sequence(*head))),
+            is_ordered: true,
+            evidence: Evidence { is_processed: event.applied_at.is_some(), ..Evidence::default() },
+            ..Arrival::default()
+        });
+        assert!(sequence(index) as usize <= position + parked.len() + 1, "order: {index} follows a gap");
+        decision
+    }
+
+    pub(super) fn apply(&mut self, index: usize) {
+        let event = &mut self.feed[index];
+        let aggregate = self.aggregates.get_mut(&event.key).unwrap();
+        assert!(aggregate.events.get(aggregate.position) == Some(&index), "order: {index} is repeated or early");
+        if self.reader.is_some() && event.kind != Kind::Ignored {
+            assert!(self.last_handled.replace(index) < Some(index), "order: {index} was overtaken in the feed");
+        }
+        aggregate.position += 1;
+        aggregate.parked.remove(&index);
+        event.applied_at = Some(now());
+        event.is_finished = true;
+    }
+
+    pub(super) fn park(&mut self, index: usize) {
+        self.feed[index].is_finished = true;
+        self.aggregates.get_mut(&self.feed[index].key).unwrap().parked.insert(index);
+    }
+
+    pub(super) fn head(&self, key: &str) -> Option<usize> {
+        self.aggregates.get(key)?.parked.first().copied()
+    }
+
+    pub(super) fn due(&self) -> Vec<String> {
+        let due = self.aggregates.iter().filter(|(_, aggregate)| !self.is_paused && !aggregate.parked.is_empty());
+        due.map(|(key, _)| key.clone()).collect()
+    }
+}

@@ -1,0 +1,307 @@
+//! Deterministic simulation of a consumer's instances on the database transport.
+//!
+//! The production `LoopState`, `Presence`, `Subscriber`, `Buffer`, `Progress` and `arrival::decide` run against models
+//! of their I/O. A seed determines the configuration, the workload and every delay and fault. Each run must end with
+//! all events applied and acknowledged.
+//!
+//! `OUTBOX_TEST_SEED` runs one seed and prints its trace. A tenth of `OUTBOX_SIMULATION_SEEDS` is the number of seeds,
+//! because a run takes longer than the relay's.
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    clippy::print_stdout,
+    clippy::cast_possible_truncation,
+    clippy::cast_possible_wrap,
+    clippy::cast_sign_loss,
+    reason = "test code with small numbers"
+)]
+
+mod clock;
+mod database;
+mod origins;
+mod process;
+mod turn;
+
+use std::{cell::RefCell, panic::catch_unwind, time::Duration};
+
+use clock::{block_on, now, sleep, sleep_until};
+use database::{Event, Kind};
+use futures_util::{StreamExt as _, future::join, stream::FuturesUnordered};
+use process::{Process, SECOND, World, chance, up_to};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+use crate::{
+    consumer::api::config::Config,
+    fault::{Mutation, THREAD_MUTATION},
+};
+
+const FAULTY_PERIOD: Duration = Duration::from_mins(1);
+const RECOVERY_PERIOD: Duration = Duration::from_mins(20);
+const FAST: Kind = Kind::Handled(Duration::from_millis(2));
+const LONG: Kind = Kind::Handled(Duration::from_secs(28));
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    /// The process restarts after this time.
+    Kill(Duration),
+    Stop,
+    Freeze(Duration),
+    /// Jobs hang while the heartbeat continues.
+    Starve(Duration),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Append { aggregate: usize, kind: Kind },
+    Inject { replica: usize, fault: Fault },
+    SetPaused(bool),
+}
+
+#[derive(Debug, Default)]
+struct Scenario {
+    config: Config,
+    replicas: usize,
+    loss: f64,
+    script: Vec<(Duration, Action)>,
+}
+
+fn pick<T, const N: usize>(options: [T; N]) -> T {
+    fastrand::choice(options).unwrap()
+}
+
+fn env(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap())
+}
+
+impl Scenario {
+    fn random() -> Self {
+        let is_projection = chance(0.25);
+        let config = Config {
+            is_projection,
+            concurrency: (!is_projection).then(|| pick([1, 2, 16])),
+            batch_size: pick([None, Some(16)]),
+            rate_limit: pick([None, None, None, Some(5)]),
+            // Each event counts as one byte.
+            max_buffer_bytes: pick([4, 48, usize::MAX]),
+            shutdown_timeout: SECOND * pick([3, 30]),
+            ..Config::default()
+        };
+        let mut scenario = Self { config, replicas: pick([1, 2, 3]), loss: pick([0.0, 0.0, 0.05]), script: Vec::new() };
+        let aggregates = pick([2, 6, 30]);
+        for _ in 0..80 {
+            let kind = pick([FAST, FAST, Kind::Handled(up_to(SECOND)), Kind::Ignored, Kind::Omitted]);
+            let kind = if chance(0.02) { LONG } else { kind };
+            scenario.append(up_to(FAULTY_PERIOD), fastrand::usize(..aggregates), kind, 1);
+        }
+        scenario.append(up_to(FAULTY_PERIOD), 0, pick([FAST, Kind::Handled(SECOND / 8)]), pick([0, 0, 80, 80, 600]));
+        for _ in 0..pick([0, 4, 12]) {
+            let at = up_to(FAULTY_PERIOD);
+            let length = up_to(SECOND * pick([3, 15, 90]));
+            if chance(0.2) {
+                scenario.script.extend([(at, Action::SetPaused(true)), (at + length, Action::SetPaused(false))]);
+            } else {
+                let fault = pick([Fault::Kill(length), Fault::Stop, Fault::Freeze(length), Fault::Starve(length * 2)]);
+                scenario.inject(at, fastrand::usize(..scenario.replicas), fault);
+            }
+        }
+        scenario
+    }
+
+    /// Appends events of different aggregates for 20 seconds, and disturbs the first replica after about 5.
+    fn steady(config: Config, replicas: usize, fault: Fault) -> Self {
+        let mut scenario = Self { config, replicas, ..Self::default() };
+        (10..100).for_each(|index| scenario.append(SECOND * index / 5, index as usize, FAST, 1));
+        scenario.inject(SECOND * 4 + up_to(SECOND * 2), 0, fault);
+        scenario
+    }
+
+    fn append(&mut self, at: Duration, aggregate: usize, kind: Kind, count: usize) {
+        self.script.extend(vec![(at, Action::Append { aggregate, kind }); count]);
+    }
+
+    fn inject(&mut self, at: Duration, replica: usize, fault: Fault) {
+        self.script.push((at, Action::Inject { replica, fault }));
+    }
+
+    /// Runs until the feed has drained, and returns its events.
+    fn run(mut self) -> Vec<Event> {
+        self.script.sort_by_key(|(at, _)| *at);
+        let is_traced = env("OUTBOX_TEST_SEED").is_some();
+        if is_traced {
+            println!("{self:?}");
+        }
+        let Self { config, replicas, loss, script } = self;
+        let world = World { config, database: RefCell::default(), loss, start: now(), is_traced };
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..replicas).map(|_| unbounded_channel()).unzip();
+        let play = async {
+            for (at, action) in script {
+                sleep_until(world.start + at).await;
+                match action {
+                    Action::Append { aggregate, kind } => world.database.borrow_mut().append(aggregate, kind),
+                    Action::Inject { replica, fault } => senders[replica].send(fault).unwrap(),
+                    Action::SetPaused(is_paused) => world.database.borrow_mut().is_paused = is_paused,
+                }
+            }
+            while !world.database.borrow().is_drained() {
+                assert!(now() - world.start < RECOVERY_PERIOD, "delay: the feed did not drain");
+                sleep(SECOND).await;
+            }
+        };
+        block_on(async {
+            let mut replicas: FuturesUnordered<_> = receivers.into_iter().map(|one| supervise(&world, one)).collect();
+            tokio::select! {
+                biased;
+                () = play => {}
+                _ = replicas.next() => {}
+            }
+        });
+        world.database.into_inner().feed
+    }
+}
+
+/// Runs the successive processes of one replica. A kill drops their futures, and a freeze stops polling them.
+async fn supervise(world: &World, mut faults: UnboundedReceiver<Fault>) {
+    loop {
+        let process = Process::new(world);
+        let consumer = async {
+            process.register().await;
+            tokio::select! {
+                biased;
+                () = turn::take_turns(&process) => {}
+                () = process.keep_alive() => {}
+            }
+            process.buffer.close();
+            process.write_heartbeat(Duration::ZERO).await;
+        };
+        let mut running = Box::pin(join(consumer, process.read_feed()));
+        loop {
+            let fault = tokio::select! {
+                biased;
+                Some(fault) = faults.recv() => fault,
+                _ = &mut running => break,
+            };
+            process.trace(fault);
+            match fault {
+                Fault::Kill(downtime) => break sleep(downtime).await,
+                Fault::Stop => process.shutdown.cancel(),
+                Fault::Freeze(duration) => {
+                    process.obstruct(duration);
+                    sleep(duration).await;
+                    process.resting_since.set(process.resting_since.get().map(|_| now()));
+                }
+                Fault::Starve(duration) => {
+                    process.obstruct(duration);
+                    process.starved_until.set(now() + duration);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the message of the first seed that fails.
+fn first_failure(seeds: u64, test: fn()) -> Option<String> {
+    env("OUTBOX_TEST_SEED").map_or(0..=seeds.max(1) - 1, |seed| seed..=seed).find_map(|seed| {
+        fastrand::seed(seed);
+        let panic = catch_unwind(test).err()?;
+        let literal = panic.downcast_ref::<&str>().map(ToString::to_string);
+        let message = literal.or_else(|| panic.downcast_ref().cloned()).unwrap_or_default();
+        Some(format!("{message}; reproduce with OUTBOX_TEST_SEED={seed}"))
+    })
+}
+
+fn check(seeds: u64, test: fn()) {
+    if let Some(message) = first_failure(seeds, test) {
+        panic!("{message}");
+    }
+}
+
+fn assert_fast_events_within(limit: Duration, events: &[Event]) {
+    for (index, event) in events.iter().enumerate().filter(|(_, event)| event.kind == FAST) {
+        let delay = event.applied_at.unwrap() - event.appended_at;
+        assert!(delay < limit, "delay: {index} took {delay:?}");
+    }
+}
+
+#[test]
+fn invariants_hold_under_faults() {
+    check(env("OUTBOX_SIMULATION_SEEDS").map_or(40, |seeds| seeds / 10), || drop(Scenario::random().run()));
+}
+
+#[test]
+fn restart_after_a_kill_delays_events_by_less_than_four_seconds() {
+    check(12, || {
+        let config = Config { is_projection: chance(0.5), ..Config::default() };
+        assert_fast_events_within(SECOND * 4, &Scenario::steady(config, 1, Fault::Kill(Duration::ZERO)).run());
+    });
+}
+
+#[test]
+fn graceful_stop_during_a_long_call_neither_repeats_it_nor_delays_other_aggregates() {
+    check(6, || {
+        let mut scenario = Scenario::steady(Config::default(), 2, Fault::Stop);
+        (0..2).for_each(|aggregate| scenario.append(SECOND * 3, aggregate, LONG, 1));
+        let events = scenario.run();
+        assert_fast_events_within(SECOND * 4, &events);
+        assert!(events.iter().all(|event| event.calls == 1), "a call was repeated");
+    });
+}
+
+#[test]
+fn peer_takes_over_from_a_stalled_or_frozen_instance() {
+    check(8, || {
+        let config = Config { is_projection: chance(0.5), concurrency: Some(1), ..Config::default() };
+        let (fault, seconds) = pick([(Fault::Starve(SECOND * 90), 45), (Fault::Freeze(SECOND * 90), 12)]);
+        assert_fast_events_within(SECOND * seconds, &Scenario::steady(config, 2, fault).run());
+    });
+}
+
+#[test]
+fn slow_burst_does_not_delay_other_aggregates() {
+    check(1, || {
+        let mut scenario = Scenario { replicas: 1, ..Scenario::default() };
+        scenario.append(SECOND, 0, Kind::Handled(SECOND / 8), 1_000);
+        scenario.append(SECOND, 1, FAST, 1);
+        assert_fast_events_within(SECOND * 4, &scenario.run());
+    });
+}
+
+/// An erasure must not be outlived by a buffered copy.
+#[test]
+fn backlog_of_a_busy_rate_limited_or_paused_instance_is_read_again_without_a_stall() {
+    for (rate_limit, kind, count, pause) in [(None, LONG, 14, 0), (Some(1), FAST, 400, 0), (None, LONG, 3, 310)] {
+        fastrand::seed(0);
+        let config = Config { rate_limit, concurrency: Some(1), ..Config::default() };
+        let script = vec![(SECOND * 2, Action::SetPaused(true)), (SECOND * (2 + pause), Action::SetPaused(false))];
+        let mut scenario = Scenario { config, replicas: 1, loss: 0.0, script };
+        scenario.append(SECOND, 0, kind, count);
+        scenario.run();
+    }
+}
+
+#[test]
+fn a_seed_determines_the_whole_run() {
+    let delays = |seed| -> Vec<_> {
+        fastrand::seed(seed);
+        Scenario::random().run().iter().map(|event| Some(event.applied_at? - event.appended_at)).collect()
+    };
+    (0..3).for_each(|seed| assert_eq!(delays(seed), delays(seed), "seed {seed}"));
+}
+
+#[test]
+fn removing_a_rule_violates_an_invariant() {
+    let random: fn() = || drop(Scenario::random().run());
+    let backlog = backlog_of_a_busy_rate_limited_or_paused_instance_is_read_again_without_a_stall;
+    for (mutation, test, expected) in [
+        (Mutation::CursorIgnoresDelivered, random, "cursor"),
+        (Mutation::LeaveKeepsShare, random, "share"),
+        (Mutation::LeaveKeepsWaits, random, "waits"),
+        (Mutation::NoBufferExpiry, backlog, "expired"),
+        (Mutation::NoStall, peer_takes_over_from_a_stalled_or_frozen_instance, "delay"),
+        (Mutation::JoinKeepsTerm, backlog, "the driver would spin"),
+    ] {
+        THREAD_MUTATION.set(Some(mutation));
+        let message = first_failure(100, test).unwrap_or_default();
+        assert!(message.starts_with(expected), "{mutation:?} was not detected as expected: {message}");
+    }
+}

@@ -1,0 +1,59 @@
+//! Lets a consumer's loop decide when its instance has slots of the feed.
+//!
+//! The slots are held for a *term*. Each term starts at the stored cursors with an empty buffer, so the loop can drop
+//! any delivery of an earlier term without reordering the events.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::{sync::Notify, time::Instant};
+
+use crate::fault::{Mutation, is_mutated};
+
+/// Written by one instance of a consumer, and read by the database transport.
+#[derive(Debug, Default)]
+pub(crate) struct Share(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    term: u64,
+    is_held: bool,
+    valid_until: Option<Instant>,
+    reader: Arc<Notify>,
+}
+
+impl Share {
+    /// Starts a new term, which ends the current one.
+    pub(crate) fn join(&self) {
+        let mut state = self.state();
+        state.term += u64::from(!is_mutated(Mutation::JoinKeepsTerm));
+        state.is_held = true;
+        state.reader.notify_one();
+    }
+
+    pub(crate) fn leave(&self) {
+        let mut state = self.state();
+        state.is_held &= is_mutated(Mutation::LeaveKeepsShare);
+        state.reader.notify_one();
+    }
+
+    /// Records a heartbeat. The transport has its own task and connections, so it would otherwise keep the slots of an
+    /// instance that is blocked or cannot reach its inbox.
+    pub(crate) fn renew(&self, until: Instant) {
+        self.state().valid_until = Some(until);
+    }
+
+    /// Returns the current term, or `None` if the instance must have no slots.
+    pub(crate) fn term(&self, now: Instant) -> Option<u64> {
+        let state = self.state();
+        (state.is_held && Some(now) < state.valid_until).then_some(state.term)
+    }
+
+    /// Wakes `reader` when a term starts or ends.
+    pub(crate) fn watch(&self, reader: Arc<Notify>) {
+        self.state().reader = reader;
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,106 @@
+//! Which earlier events make a new consumer wait for a start, and which events it owes after one.
+
+use outbox_runtime::{Consumer, transport::StartFrom};
+
+use super::{
+    fixture::{Broker, until, within},
+    mailer::{open_tallies, start_on_feed},
+    shop::{book, booked, bookings, publish, raise, shop},
+};
+use crate::{
+    bus::fixture::{create_tables, move_all, open, record},
+    fixtures::order,
+    relay::{age, save_orders},
+    support::TestDb,
+};
+
+async fn seed_orders(db: &TestDb) {
+    create_tables(db).await;
+    db.create_table(order::Entity).await;
+    save_orders(db, 3, 2).await;
+}
+
+async fn seed_tallies(db: &TestDb) {
+    create_tables(db).await;
+    open_tallies(db, 3, 2).await;
+}
+
+async fn age_events(db: &TestDb) {
+    for column in ["occurred_at", "recorded_at"] {
+        age(db, "outbox_events", column, 25, "1 = 1").await;
+    }
+}
+
+async fn expire_events(db: &TestDb) {
+    db.run("INSERT INTO outbox_expired SELECT event_type, max(recorded_at) FROM outbox_events GROUP BY event_type")
+        .await;
+    db.run("DELETE FROM outbox_pending").await;
+    db.run("DELETE FROM outbox_events").await;
+}
+
+/// Runs a consumer of tallies that has no start. Returns whether it waits instead of applying an event.
+async fn waits_for_start(db: &TestDb) -> bool {
+    let consumer = start_on_feed(db, Consumer::builder(db.conn.clone(), "mailer").on(record)).await;
+    let _ = open(db, 0, 1).await;
+    let status = until(&mut consumer.status(), |status| status.waiting || status.applied > 0).await;
+    within(consumer.stop()).await.unwrap();
+    status.applied == 0
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn published_events_of_other_aggregates_need_no_start(db: TestDb) {
+    seed_orders(&db).await;
+    move_all(&db).await;
+    assert!(!waits_for_start(&db).await);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn expired_events_of_other_aggregates_need_no_start(db: TestDb) {
+    seed_orders(&db).await;
+    expire_events(&db).await;
+    assert!(!waits_for_start(&db).await);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn old_pending_events_of_other_aggregates_need_no_start(db: TestDb) {
+    seed_orders(&db).await;
+    age_events(&db).await;
+    assert!(!waits_for_start(&db).await);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn events_pending_for_over_a_day_need_a_start(db: TestDb) {
+    seed_tallies(&db).await;
+    age_events(&db).await;
+    assert!(waits_for_start(&db).await);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn recent_pending_events_need_no_start(db: TestDb) {
+    seed_tallies(&db).await;
+    assert!(!waits_for_start(&db).await);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn expired_events_need_a_start(db: TestDb) {
+    seed_tallies(&db).await;
+    expire_events(&db).await;
+    assert!(waits_for_start(&db).await);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn first_owed_event_is_applied_although_a_later_one_overtakes_it(db: TestDb) {
+    let (ids, _) = shop(&db, 1, 2).await;
+    let builder = Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Now).log(db.conn.clone());
+    let (mut broker, source) = Broker::new();
+    let consumer = within(builder.on(book).start(source)).await.unwrap();
+    db.until(r#"SELECT count(*) FROM consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 1).await;
+    raise(&db.conn, ids[0], 1).await;
+    raise(&db.conn, ids[0], 1).await;
+    for event in publish(&db).await.iter().rev() {
+        broker.settle(event).await;
+    }
+    db.until("SELECT count(*) FROM ledger WHERE seq = 4", 1).await;
+    assert_eq!(booked(&db, ids[0]).await, bookings("live", 3..=4));
+    within(consumer.stop()).await.unwrap();
+}
