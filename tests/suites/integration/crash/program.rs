@@ -289,6 +289,11 @@ async fn record_effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(),
     let is_batching = setting("BATCH").is_some();
     if is_batching {
         record_batch(tx).await?;
+        // The first backlog has a failing event in every aggregate, and the consumer then keeps up with the writer.
+        // An occasional pause lets further deliveries queue up.
+        if delivery.event_id().as_u128().is_multiple_of(16) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
     // A failure rolls back its whole batch, so failures must be rarer for some batches to commit.
     let failure_interval = if is_batching { 25 } else { 5 };
