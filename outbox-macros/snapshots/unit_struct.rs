@@ -109,7 +109,8 @@ impl CartLine {
     }
     /// Writes the changed columns and children and the queued events atomically, and refreshes the root.
     ///
-    /// Joins `db` if it is a transaction, and starts a new transaction otherwise.
+    /// Joins `db` if it is a transaction, and starts a new transaction otherwise. If nothing has changed and
+    /// nothing is queued, only checks that the root is current: no hook runs, and the version stays the same.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
@@ -123,7 +124,7 @@ impl CartLine {
         ::outbox_runtime::__private::save(self, db).await
     }
     /// Deletes the row and its children, cancels its saved timers, and writes the queued events and timers
-    /// atomically.
+    /// atomically. If you first delete or look for rows that refer to this one, begin with `load_exclusive`.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
@@ -162,18 +163,29 @@ impl CartLine {
     }
     /// Locks the row until the transaction ends, and loads it with its children.
     ///
-    /// The lock blocks other calls to `load` for this row, but not plain reads.
-    /// SQLite has no row locks, so `transact` serializes whole transactions instead.
+    /// The lock blocks other loads and updates of this row, but not `read` or plain queries. On PostgreSQL it is
+    /// `FOR NO KEY UPDATE`, so other rows can still refer to this one. SQLite has no row locks, so `transact`
+    /// serializes whole transactions instead.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
     pub async fn load<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<crate::children::line::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load(db, id).await
+    }
+    /// Loads the root like `load`, and also blocks new foreign key references to its row, with `FOR UPDATE`.
+    ///
+    /// Use it before deleting the rows that refer to this one. On MySQL, MariaDB and SQLite, `load` does the same.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn load_exclusive<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::load_exclusive(db, id).await
     }
     /// Loads the root like `load`, but returns `None` if it does not exist.
     ///
@@ -183,9 +195,7 @@ impl CartLine {
     /// See `LoadError`.
     pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<crate::children::line::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
@@ -218,6 +228,47 @@ impl CartLine {
     > {
         ::outbox_runtime::__private::find_all(db, query).await
     }
+    /// Reads the row and its children without a lock. Works in a read-only transaction and on a replica.
+    ///
+    /// On a pool, all rows come from one snapshot. In a transaction, its isolation level applies, so at
+    /// `READ COMMITTED` the children can be newer than the row. Use `load` to make a decision there.
+    ///
+    /// Saving the root returns `SaveError::Conflict` if the row or its children have changed since.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn read<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::read(db, id).await
+    }
+    /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_one<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<crate::children::line::Entity>,
+    ) -> ::core::result::Result<
+        ::core::option::Option<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_one(db, query).await
+    }
+    /// Reads every root that `query` selects, like `read_one`. Reads their children in batches.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_all<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<crate::children::line::Entity>,
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_all(db, query).await
+    }
     /// Locks and loads the root that `query` selects. If there is none, first saves the root or draft of `create`.
     ///
     /// Requires a unique index on the columns that `query` filters by, so that only one of several concurrent
@@ -234,21 +285,26 @@ impl CartLine {
     }
     /// Locks and loads the root, calls `method` and saves the root, in one transaction.
     ///
-    /// Retries like `transact`, with a fresh load, so `method` may run more than once. It returns `()` or
-    /// `Result<(), E>`.
+    /// `method` returns `()` or `Result<T, E>`. The result dereferences to the saved root, and its `returned` field
+    /// has the `T`.
+    ///
+    /// Joins `db` if it is a transaction, which stays usable after a rejection. On a pool, retries like `transact`
+    /// with a fresh load, so `method` may run more than once. It must therefore be `Clone`, so borrow values that
+    /// are not.
     ///
     /// # Errors
     /// See `ModifyError`. If `method` fails, saves nothing and returns its error as `ModifyError::Rejected`.
-    pub async fn modify<__O: ::outbox_runtime::aggregate::MethodResult>(
-        db: &::outbox_runtime::__private::DatabaseConnection,
-        id: impl ::core::convert::Into<
-            <<crate::children::line::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+    pub async fn modify<
+        __C: ::outbox_runtime::aggregate::OutboxConnection,
+        __O: ::outbox_runtime::aggregate::MethodResult,
+    >(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
         method: impl ::core::ops::FnOnce(
             &mut Self,
         ) -> __O + ::core::clone::Clone + ::core::marker::Send,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Saved<Self>,
+        ::outbox_runtime::aggregate::Saved<Self, __O::Value>,
         ::outbox_runtime::aggregate::ModifyError<__O::Error>,
     > {
         ::outbox_runtime::__private::modify(db, id, method).await
@@ -336,9 +392,7 @@ impl CartLine {
     /// See `LoadError`. An event that cannot be decoded is an error in its own entry.
     pub async fn history<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <Self as ::outbox_runtime::aggregate::Append>::Key,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
         before: ::core::option::Option<::core::primitive::i64>,
         limit: ::core::primitive::u32,
     ) -> ::core::result::Result<
@@ -349,7 +403,7 @@ impl CartLine {
             Self,
             CartLineEvent,
             __C,
-        >(db, id.into(), before, limit)
+        >(db, id, before, limit)
             .await
     }
 }
@@ -468,7 +522,8 @@ impl Trolley {
     }
     /// Writes the changed columns and children and the queued events atomically, and refreshes the root.
     ///
-    /// Joins `db` if it is a transaction, and starts a new transaction otherwise.
+    /// Joins `db` if it is a transaction, and starts a new transaction otherwise. If nothing has changed and
+    /// nothing is queued, only checks that the root is current: no hook runs, and the version stays the same.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
@@ -482,7 +537,7 @@ impl Trolley {
         ::outbox_runtime::__private::save(self, db).await
     }
     /// Deletes the row and its children, cancels its saved timers, and writes the queued events and timers
-    /// atomically.
+    /// atomically. If you first delete or look for rows that refer to this one, begin with `load_exclusive`.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
@@ -521,18 +576,29 @@ impl Trolley {
     }
     /// Locks the row until the transaction ends, and loads it with its children.
     ///
-    /// The lock blocks other calls to `load` for this row, but not plain reads.
-    /// SQLite has no row locks, so `transact` serializes whole transactions instead.
+    /// The lock blocks other loads and updates of this row, but not `read` or plain queries. On PostgreSQL it is
+    /// `FOR NO KEY UPDATE`, so other rows can still refer to this one. SQLite has no row locks, so `transact`
+    /// serializes whole transactions instead.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
     pub async fn load<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<crate::children::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load(db, id).await
+    }
+    /// Loads the root like `load`, and also blocks new foreign key references to its row, with `FOR UPDATE`.
+    ///
+    /// Use it before deleting the rows that refer to this one. On MySQL, MariaDB and SQLite, `load` does the same.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn load_exclusive<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::load_exclusive(db, id).await
     }
     /// Loads the root like `load`, but returns `None` if it does not exist.
     ///
@@ -542,9 +608,7 @@ impl Trolley {
     /// See `LoadError`.
     pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<crate::children::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
@@ -577,6 +641,47 @@ impl Trolley {
     > {
         ::outbox_runtime::__private::find_all(db, query).await
     }
+    /// Reads the row and its children without a lock. Works in a read-only transaction and on a replica.
+    ///
+    /// On a pool, all rows come from one snapshot. In a transaction, its isolation level applies, so at
+    /// `READ COMMITTED` the children can be newer than the row. Use `load` to make a decision there.
+    ///
+    /// Saving the root returns `SaveError::Conflict` if the row or its children have changed since.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn read<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::read(db, id).await
+    }
+    /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_one<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<crate::children::Entity>,
+    ) -> ::core::result::Result<
+        ::core::option::Option<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_one(db, query).await
+    }
+    /// Reads every root that `query` selects, like `read_one`. Reads their children in batches.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_all<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<crate::children::Entity>,
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_all(db, query).await
+    }
     /// Locks and loads the root that `query` selects. If there is none, first saves the root or draft of `create`.
     ///
     /// Requires a unique index on the columns that `query` filters by, so that only one of several concurrent
@@ -593,21 +698,26 @@ impl Trolley {
     }
     /// Locks and loads the root, calls `method` and saves the root, in one transaction.
     ///
-    /// Retries like `transact`, with a fresh load, so `method` may run more than once. It returns `()` or
-    /// `Result<(), E>`.
+    /// `method` returns `()` or `Result<T, E>`. The result dereferences to the saved root, and its `returned` field
+    /// has the `T`.
+    ///
+    /// Joins `db` if it is a transaction, which stays usable after a rejection. On a pool, retries like `transact`
+    /// with a fresh load, so `method` may run more than once. It must therefore be `Clone`, so borrow values that
+    /// are not.
     ///
     /// # Errors
     /// See `ModifyError`. If `method` fails, saves nothing and returns its error as `ModifyError::Rejected`.
-    pub async fn modify<__O: ::outbox_runtime::aggregate::MethodResult>(
-        db: &::outbox_runtime::__private::DatabaseConnection,
-        id: impl ::core::convert::Into<
-            <<crate::children::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+    pub async fn modify<
+        __C: ::outbox_runtime::aggregate::OutboxConnection,
+        __O: ::outbox_runtime::aggregate::MethodResult,
+    >(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
         method: impl ::core::ops::FnOnce(
             &mut Self,
         ) -> __O + ::core::clone::Clone + ::core::marker::Send,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Saved<Self>,
+        ::outbox_runtime::aggregate::Saved<Self, __O::Value>,
         ::outbox_runtime::aggregate::ModifyError<__O::Error>,
     > {
         ::outbox_runtime::__private::modify(db, id, method).await
@@ -744,7 +854,8 @@ impl Purse {
     }
     /// Writes the changed columns and children and the queued events atomically, and refreshes the root.
     ///
-    /// Joins `db` if it is a transaction, and starts a new transaction otherwise.
+    /// Joins `db` if it is a transaction, and starts a new transaction otherwise. If nothing has changed and
+    /// nothing is queued, only checks that the root is current: no hook runs, and the version stays the same.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
@@ -758,7 +869,7 @@ impl Purse {
         ::outbox_runtime::__private::save(self, db).await
     }
     /// Deletes the row and its children, cancels its saved timers, and writes the queued events and timers
-    /// atomically.
+    /// atomically. If you first delete or look for rows that refer to this one, begin with `load_exclusive`.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
@@ -806,18 +917,31 @@ impl Purse {
     pub fn pending_timers(&self) -> &[::outbox_runtime::aggregate::PendingTimer] {
         self.__outbox_state.timers()
     }
-    /// Loads the row and its children without locking. `save` detects concurrent changes through the version
-    /// column.
+    /// Locks the row until the transaction ends, and loads it with its children.
+    ///
+    /// The lock blocks other loads and updates of this row, but not `read` or plain queries. On PostgreSQL it is
+    /// `FOR NO KEY UPDATE`, so other rows can still refer to this one. SQLite has no row locks, so `transact`
+    /// serializes whole transactions instead.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<super::version::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load(db, id).await
+    }
+    /// Loads the root like `load`, and also blocks new foreign key references to its row, with `FOR UPDATE`.
+    ///
+    /// Use it before deleting the rows that refer to this one. On MySQL, MariaDB and SQLite, `load` does the same.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn load_exclusive<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::load_exclusive(db, id).await
     }
     /// Loads the root like `load`, but returns `None` if it does not exist.
     ///
@@ -825,11 +949,9 @@ impl Purse {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<super::version::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
@@ -840,7 +962,7 @@ impl Purse {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find_one<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn find_one<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         query: ::outbox_runtime::__private::Select<super::version::Entity>,
     ) -> ::core::result::Result<
@@ -853,7 +975,7 @@ impl Purse {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find_all<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn find_all<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         query: ::outbox_runtime::__private::Select<super::version::Entity>,
     ) -> ::core::result::Result<
@@ -861,6 +983,47 @@ impl Purse {
         ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::find_all(db, query).await
+    }
+    /// Reads the row and its children without a lock. Works in a read-only transaction and on a replica.
+    ///
+    /// On a pool, all rows come from one snapshot. In a transaction, its isolation level applies, so at
+    /// `READ COMMITTED` the children can be newer than the row. Use `load` to make a decision there.
+    ///
+    /// Saving the root returns `SaveError::Conflict` if the row or its children have changed since.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn read<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::read(db, id).await
+    }
+    /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_one<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<super::version::Entity>,
+    ) -> ::core::result::Result<
+        ::core::option::Option<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_one(db, query).await
+    }
+    /// Reads every root that `query` selects, like `read_one`. Reads their children in batches.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_all<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<super::version::Entity>,
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_all(db, query).await
     }
     /// Locks and loads the root that `query` selects. If there is none, first saves the root or draft of `create`.
     ///
@@ -878,21 +1041,26 @@ impl Purse {
     }
     /// Locks and loads the root, calls `method` and saves the root, in one transaction.
     ///
-    /// Retries like `transact`, with a fresh load, so `method` may run more than once. It returns `()` or
-    /// `Result<(), E>`.
+    /// `method` returns `()` or `Result<T, E>`. The result dereferences to the saved root, and its `returned` field
+    /// has the `T`.
+    ///
+    /// Joins `db` if it is a transaction, which stays usable after a rejection. On a pool, retries like `transact`
+    /// with a fresh load, so `method` may run more than once. It must therefore be `Clone`, so borrow values that
+    /// are not.
     ///
     /// # Errors
     /// See `ModifyError`. If `method` fails, saves nothing and returns its error as `ModifyError::Rejected`.
-    pub async fn modify<__O: ::outbox_runtime::aggregate::MethodResult>(
-        db: &::outbox_runtime::__private::DatabaseConnection,
-        id: impl ::core::convert::Into<
-            <<super::version::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+    pub async fn modify<
+        __C: ::outbox_runtime::aggregate::OutboxConnection,
+        __O: ::outbox_runtime::aggregate::MethodResult,
+    >(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
         method: impl ::core::ops::FnOnce(
             &mut Self,
         ) -> __O + ::core::clone::Clone + ::core::marker::Send,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Saved<Self>,
+        ::outbox_runtime::aggregate::Saved<Self, __O::Value>,
         ::outbox_runtime::aggregate::ModifyError<__O::Error>,
     > {
         ::outbox_runtime::__private::modify(db, id, method).await

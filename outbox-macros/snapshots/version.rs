@@ -158,7 +158,8 @@ impl Account {
     }
     /// Writes the changed columns and children and the queued events atomically, and refreshes the root.
     ///
-    /// Joins `db` if it is a transaction, and starts a new transaction otherwise.
+    /// Joins `db` if it is a transaction, and starts a new transaction otherwise. If nothing has changed and
+    /// nothing is queued, only checks that the root is current: no hook runs, and the version stays the same.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
@@ -172,7 +173,7 @@ impl Account {
         ::outbox_runtime::__private::save(self, db).await
     }
     /// Deletes the row and its children, cancels its saved timers, and writes the queued events and timers
-    /// atomically.
+    /// atomically. If you first delete or look for rows that refer to this one, begin with `load_exclusive`.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
@@ -220,18 +221,31 @@ impl Account {
     pub fn pending_timers(&self) -> &[::outbox_runtime::aggregate::PendingTimer] {
         self.__outbox_state.timers()
     }
-    /// Loads the row and its children without locking. `save` detects concurrent changes through the version
-    /// column.
+    /// Locks the row until the transaction ends, and loads it with its children.
+    ///
+    /// The lock blocks other loads and updates of this row, but not `read` or plain queries. On PostgreSQL it is
+    /// `FOR NO KEY UPDATE`, so other rows can still refer to this one. SQLite has no row locks, so `transact`
+    /// serializes whole transactions instead.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load(db, id).await
+    }
+    /// Loads the root like `load`, and also blocks new foreign key references to its row, with `FOR UPDATE`.
+    ///
+    /// Use it before deleting the rows that refer to this one. On MySQL, MariaDB and SQLite, `load` does the same.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn load_exclusive<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::load_exclusive(db, id).await
     }
     /// Loads the root like `load`, but returns `None` if it does not exist.
     ///
@@ -239,11 +253,9 @@ impl Account {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
@@ -254,7 +266,7 @@ impl Account {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find_one<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn find_one<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         query: ::outbox_runtime::__private::Select<Entity>,
     ) -> ::core::result::Result<
@@ -267,7 +279,7 @@ impl Account {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find_all<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn find_all<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         query: ::outbox_runtime::__private::Select<Entity>,
     ) -> ::core::result::Result<
@@ -275,6 +287,47 @@ impl Account {
         ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::find_all(db, query).await
+    }
+    /// Reads the row and its children without a lock. Works in a read-only transaction and on a replica.
+    ///
+    /// On a pool, all rows come from one snapshot. In a transaction, its isolation level applies, so at
+    /// `READ COMMITTED` the children can be newer than the row. Use `load` to make a decision there.
+    ///
+    /// Saving the root returns `SaveError::Conflict` if the row or its children have changed since.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn read<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::read(db, id).await
+    }
+    /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_one<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<Entity>,
+    ) -> ::core::result::Result<
+        ::core::option::Option<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_one(db, query).await
+    }
+    /// Reads every root that `query` selects, like `read_one`. Reads their children in batches.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_all<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<Entity>,
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_all(db, query).await
     }
     /// Locks and loads the root that `query` selects. If there is none, first saves the root or draft of `create`.
     ///
@@ -292,21 +345,26 @@ impl Account {
     }
     /// Locks and loads the root, calls `method` and saves the root, in one transaction.
     ///
-    /// Retries like `transact`, with a fresh load, so `method` may run more than once. It returns `()` or
-    /// `Result<(), E>`.
+    /// `method` returns `()` or `Result<T, E>`. The result dereferences to the saved root, and its `returned` field
+    /// has the `T`.
+    ///
+    /// Joins `db` if it is a transaction, which stays usable after a rejection. On a pool, retries like `transact`
+    /// with a fresh load, so `method` may run more than once. It must therefore be `Clone`, so borrow values that
+    /// are not.
     ///
     /// # Errors
     /// See `ModifyError`. If `method` fails, saves nothing and returns its error as `ModifyError::Rejected`.
-    pub async fn modify<__O: ::outbox_runtime::aggregate::MethodResult>(
-        db: &::outbox_runtime::__private::DatabaseConnection,
-        id: impl ::core::convert::Into<
-            <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+    pub async fn modify<
+        __C: ::outbox_runtime::aggregate::OutboxConnection,
+        __O: ::outbox_runtime::aggregate::MethodResult,
+    >(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
         method: impl ::core::ops::FnOnce(
             &mut Self,
         ) -> __O + ::core::clone::Clone + ::core::marker::Send,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Saved<Self>,
+        ::outbox_runtime::aggregate::Saved<Self, __O::Value>,
         ::outbox_runtime::aggregate::ModifyError<__O::Error>,
     > {
         ::outbox_runtime::__private::modify(db, id, method).await
@@ -390,9 +448,7 @@ impl Account {
     /// See `LoadError`. An event that cannot be decoded is an error in its own entry.
     pub async fn history<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <Self as ::outbox_runtime::aggregate::Append>::Key,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
         before: ::core::option::Option<::core::primitive::i64>,
         limit: ::core::primitive::u32,
     ) -> ::core::result::Result<
@@ -403,7 +459,7 @@ impl Account {
             Self,
             AccountEvent,
             __C,
-        >(db, id.into(), before, limit)
+        >(db, id, before, limit)
             .await
     }
 }
@@ -536,7 +592,8 @@ impl Lock {
     }
     /// Writes the changed columns and children and the queued events atomically, and refreshes the root.
     ///
-    /// Joins `db` if it is a transaction, and starts a new transaction otherwise.
+    /// Joins `db` if it is a transaction, and starts a new transaction otherwise. If nothing has changed and
+    /// nothing is queued, only checks that the root is current: no hook runs, and the version stays the same.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
@@ -550,7 +607,7 @@ impl Lock {
         ::outbox_runtime::__private::save(self, db).await
     }
     /// Deletes the row and its children, cancels its saved timers, and writes the queued events and timers
-    /// atomically.
+    /// atomically. If you first delete or look for rows that refer to this one, begin with `load_exclusive`.
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
@@ -598,18 +655,31 @@ impl Lock {
     pub fn pending_timers(&self) -> &[::outbox_runtime::aggregate::PendingTimer] {
         self.__outbox_state.timers()
     }
-    /// Loads the row and its children without locking. `save` detects concurrent changes through the version
-    /// column.
+    /// Locks the row until the transaction ends, and loads it with its children.
+    ///
+    /// The lock blocks other loads and updates of this row, but not `read` or plain queries. On PostgreSQL it is
+    /// `FOR NO KEY UPDATE`, so other rows can still refer to this one. SQLite has no row locks, so `transact`
+    /// serializes whole transactions instead.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load(db, id).await
+    }
+    /// Loads the root like `load`, and also blocks new foreign key references to its row, with `FOR UPDATE`.
+    ///
+    /// Use it before deleting the rows that refer to this one. On MySQL, MariaDB and SQLite, `load` does the same.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn load_exclusive<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::load_exclusive(db, id).await
     }
     /// Loads the root like `load`, but returns `None` if it does not exist.
     ///
@@ -617,11 +687,9 @@ impl Lock {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
-        id: impl ::core::convert::Into<
-            <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
@@ -632,7 +700,7 @@ impl Lock {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find_one<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn find_one<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         query: ::outbox_runtime::__private::Select<Entity>,
     ) -> ::core::result::Result<
@@ -645,7 +713,7 @@ impl Lock {
     ///
     /// # Errors
     /// See `LoadError`.
-    pub async fn find_all<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+    pub async fn find_all<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         db: &__C,
         query: ::outbox_runtime::__private::Select<Entity>,
     ) -> ::core::result::Result<
@@ -653,6 +721,47 @@ impl Lock {
         ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::find_all(db, query).await
+    }
+    /// Reads the row and its children without a lock. Works in a read-only transaction and on a replica.
+    ///
+    /// On a pool, all rows come from one snapshot. In a transaction, its isolation level applies, so at
+    /// `READ COMMITTED` the children can be newer than the row. Use `load` to make a decision there.
+    ///
+    /// Saving the root returns `SaveError::Conflict` if the row or its children have changed since.
+    ///
+    /// # Errors
+    /// Returns `LoadError::NotFound` if the row does not exist.
+    pub async fn read<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
+        ::outbox_runtime::__private::read(db, id).await
+    }
+    /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_one<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<Entity>,
+    ) -> ::core::result::Result<
+        ::core::option::Option<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_one(db, query).await
+    }
+    /// Reads every root that `query` selects, like `read_one`. Reads their children in batches.
+    ///
+    /// # Errors
+    /// See `LoadError`.
+    pub async fn read_all<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
+        query: ::outbox_runtime::__private::Select<Entity>,
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::aggregate::LoadError,
+    > {
+        ::outbox_runtime::__private::read_all(db, query).await
     }
     /// Locks and loads the root that `query` selects. If there is none, first saves the root or draft of `create`.
     ///
@@ -670,21 +779,26 @@ impl Lock {
     }
     /// Locks and loads the root, calls `method` and saves the root, in one transaction.
     ///
-    /// Retries like `transact`, with a fresh load, so `method` may run more than once. It returns `()` or
-    /// `Result<(), E>`.
+    /// `method` returns `()` or `Result<T, E>`. The result dereferences to the saved root, and its `returned` field
+    /// has the `T`.
+    ///
+    /// Joins `db` if it is a transaction, which stays usable after a rejection. On a pool, retries like `transact`
+    /// with a fresh load, so `method` may run more than once. It must therefore be `Clone`, so borrow values that
+    /// are not.
     ///
     /// # Errors
     /// See `ModifyError`. If `method` fails, saves nothing and returns its error as `ModifyError::Rejected`.
-    pub async fn modify<__O: ::outbox_runtime::aggregate::MethodResult>(
-        db: &::outbox_runtime::__private::DatabaseConnection,
-        id: impl ::core::convert::Into<
-            <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send,
+    pub async fn modify<
+        __C: ::outbox_runtime::aggregate::OutboxConnection,
+        __O: ::outbox_runtime::aggregate::MethodResult,
+    >(
+        db: &__C,
+        id: <Self as ::outbox_runtime::aggregate::Append>::Key,
         method: impl ::core::ops::FnOnce(
             &mut Self,
         ) -> __O + ::core::clone::Clone + ::core::marker::Send,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Saved<Self>,
+        ::outbox_runtime::aggregate::Saved<Self, __O::Value>,
         ::outbox_runtime::aggregate::ModifyError<__O::Error>,
     > {
         ::outbox_runtime::__private::modify(db, id, method).await

@@ -228,8 +228,8 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// - `reads(Retired, split(Old, with = path))`: additional events that the enum decodes. `split` converts an old event
 ///   into zero or more others, with a `fn(Old, &EventContext) -> Result<Vec<NameEvent>, BoxError>`.
 /// - `event_derives(Clone, PartialEq)`: derives for the enum, in addition to `Debug`.
-/// - `version = column`: enables optimistic locking with an integer column that every save increments. `load` takes no
-///   lock, and `save` reports a concurrent change as a conflict.
+/// - `version = column`: an integer column that each save of a change increments, and that `expect_version` checks.
+///   `load` still locks the row.
 /// - `formerly = "…"`: the aggregate's original `name`, so that its sequences continue after a rename. With
 ///   `sequence`, repeat it for each former name, so that an erasure finds the events.
 /// - `sequence = "…"`: numbers the events together with those of all aggregates that name this sequence, so that they

@@ -7,7 +7,7 @@ pub use chrono;
 pub use inventory;
 pub use schemars;
 #[cfg(feature = "_database")]
-pub use sea_orm::{ColumnTrait, DatabaseConnection, EntityTrait, PrimaryKeyTrait, Select};
+pub use sea_orm::{ColumnTrait, EntityTrait, PrimaryKeyTrait, Select};
 pub use serde;
 use serde::de::DeserializeOwned;
 pub use uuid::Uuid;

@@ -100,7 +100,7 @@ pub use backoff::RetryPolicy;
 #[doc(inline)]
 pub use consumer::{Consumer, Delivery, HandlerError, Projection};
 #[cfg(feature = "_database")]
-pub use db::{StoreError, Tx, TxError};
+pub use db::{StoreError, Tx, TxError, outside_transaction};
 #[doc(inline)]
 pub use event::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload};
 /// Derives `DomainEvent` for a struct with named fields, so that aggregates can emit it.

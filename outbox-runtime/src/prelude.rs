@@ -12,7 +12,10 @@ pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload
 pub use crate::{
     Consumer, Delivery, HandlerError, Projection, Relay, Service, Tx,
     aggregate::{Append, Draft, GeneratedKey, ModifyError, TxPolicy, WithChildren, save_all},
-    consumer::{ConsumerBuilder, ProjectionBuilder, effects::Effects},
+    consumer::{
+        ConsumerBuilder, ProjectionBuilder,
+        effects::{EffectOutcome, Effects},
+    },
     transact,
     transport::{DatabaseBus, PublishError, Publisher, Source, StartFrom, Transport},
 };

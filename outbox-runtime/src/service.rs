@@ -91,9 +91,9 @@ pub enum ServiceError {
 /// # struct OrderPaid { cents: i64 }
 /// # #[derive(Debug, EventSet)]
 /// # enum OrderEvent { Paid(OrderPaid) }
-/// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
+/// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
 ///
-/// async fn run(db: sea_orm::DatabaseConnection, shutdown: CancellationToken) -> Result<(), BoxError> {
+/// async fn run(db: sea_orm::DatabaseConnection, shutdown: CancellationToken) -> anyhow::Result<()> {
 ///     let service = Service::builder(db.clone(), DatabaseBus::new(db))
 ///         .consumer("billing", |consumer| consumer.on(bill))
 ///         .start()

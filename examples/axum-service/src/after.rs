@@ -16,7 +16,7 @@ pub(crate) struct OrderPlaced {
 #[aggregate(entity = entity::orders, events(OrderPlaced))]
 pub(crate) struct Order;
 
-async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     entity::tickets::ActiveModel { dish: Set(event.dish), ..Default::default() }.insert(tx).await?;
     Ok(())
 }
@@ -36,7 +36,7 @@ pub(crate) async fn serve(
     db: DatabaseConnection,
     listener: TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), axum::BoxError> {
+) -> anyhow::Result<()> {
     let app = Router::new().route("/orders", routing::post(post_order));
     outbox_runtime::migrate(&db).await?;
     let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()));

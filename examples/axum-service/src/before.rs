@@ -19,7 +19,7 @@ pub(crate) async fn serve(
     db: DatabaseConnection,
     listener: TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), axum::BoxError> {
+) -> anyhow::Result<()> {
     let app = Router::new().route("/orders", routing::post(post_order));
     let server = axum::serve(listener, app.with_state(db)).with_graceful_shutdown(shutdown);
     server.await?;

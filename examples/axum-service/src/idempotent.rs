@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use outbox_runtime::{
-    aggregate::{IdempotencyError, IdempotencyKey, SaveError, find_cause},
+    aggregate::{IdempotencyError, IdempotencyKey, SaveError},
     prelude::*,
     transact_once,
 };
@@ -40,23 +40,25 @@ pub(crate) async fn post_order(
 }
 
 /// An error with the HTTP status code to respond with.
-pub(crate) struct ApiError(StatusCode, BoxError);
+pub(crate) struct ApiError(StatusCode, anyhow::Error);
 
 impl From<DbErr> for ApiError {
     fn from(error: DbErr) -> Self {
-        let Some(cause) = find_cause::<IdempotencyError>(&error) else {
-            // The client should retry with the same key.
-            return Self(StatusCode::SERVICE_UNAVAILABLE, error.into());
-        };
-        let status = match cause {
+        // The client should retry with the same key.
+        Self(StatusCode::SERVICE_UNAVAILABLE, error.into())
+    }
+}
+
+impl From<IdempotencyError> for ApiError {
+    fn from(error: IdempotencyError) -> Self {
+        let status = match error {
             IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
             IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
             IdempotencyError::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
             // A retry would fail in the same way.
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        // The message of `error` would start with SeaORM's "Error converting".
-        Self(status, cause.to_string().into())
+        Self(status, error.into())
     }
 }
 

@@ -18,7 +18,7 @@ mod idempotent;
 
 use std::time::Duration;
 
-use axum::{BoxError, Router, routing::post};
+use axum::{Router, routing::post};
 use sea_orm::{ConnectionTrait, Database, DatabaseConnection, EntityTrait, PaginatorTrait};
 use tokio::{net::TcpListener, sync::oneshot};
 use tracing_subscriber::filter::LevelFilter;
@@ -40,7 +40,7 @@ async fn send(url: &str, key: &'static str, dish: &'static str) -> Result<(u16, 
 }
 
 /// Sends four requests to the idempotent route, which place one order.
-async fn send_retries(db: &DatabaseConnection) -> Result<(), BoxError> {
+async fn send_retries(db: &DatabaseConnection) -> anyhow::Result<()> {
     let (listener, url) = listen().await?;
     let app = Router::new().route("/orders", post(idempotent::post_order)).with_state(db.clone());
     tokio::spawn(async move { axum::serve(listener, app).await });
@@ -56,7 +56,7 @@ async fn send_retries(db: &DatabaseConnection) -> Result<(), BoxError> {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), BoxError> {
+async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
     db.execute_unprepared(include_str!("../schema.sql")).await?;
@@ -78,7 +78,7 @@ async fn main() -> Result<(), BoxError> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         drop(stop);
-        Ok::<_, BoxError>(())
+        anyhow::Ok(())
     };
     tokio::try_join!(server, client)?;
 

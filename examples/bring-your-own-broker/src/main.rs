@@ -65,7 +65,7 @@ mod track {
     impl ActiveModelBehavior for ActiveModel {}
 }
 
-async fn record_location(event: ParcelEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn record_location(event: ParcelEvent, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let ParcelEvent::Passed(Passed { town }) = event;
     let parcel = delivery.aggregate_id().to_owned();
     track::ActiveModel { parcel: Set(parcel), town: Set(town), ..Default::default() }.insert(tx).await?;
@@ -74,7 +74,7 @@ async fn record_location(event: ParcelEvent, delivery: Delivery, tx: &Tx) -> Res
 
 #[tokio::main]
 #[expect(clippy::print_stdout, reason = "the example prints its results")]
-async fn main() -> Result<(), BoxError> {
+async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
     outbox_runtime::migrate(&db).await?;

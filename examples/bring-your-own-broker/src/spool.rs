@@ -87,7 +87,7 @@ pub struct SpoolSource {
 }
 
 impl SpoolSource {
-    fn try_next(&mut self) -> Result<Option<Incoming>, BoxError> {
+    fn try_next(&mut self) -> anyhow::Result<Option<Incoming>> {
         if self.reader_lock.is_none() {
             let reader_lock = File::create(self.spool.dir.join("reader"))?;
             reader_lock.try_lock()?;

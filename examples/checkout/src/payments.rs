@@ -61,7 +61,7 @@ pub async fn create_tables(db: &DatabaseConnection) -> Result<(), DbErr> {
     balance::ActiveModel { id: Set(1), cents: Set(0) }.insert(db).await.map(drop)
 }
 
-pub async fn handle(command: Command, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub async fn handle(command: Command, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     match command {
         Command::Charge(Charge { order, cents }) => {
             // A repeated command gets the same reply, even if the card was declined.

@@ -63,7 +63,7 @@ pub async fn create_tables(db: &DatabaseConnection, available: i32) -> Result<()
     stock::ActiveModel { id: Set(1), available: Set(available) }.insert(db).await.map(drop)
 }
 
-pub async fn handle(command: Command, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub async fn handle(command: Command, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     match command {
         Command::Reserve(ReserveStock { order, discs }) => {
             let reservation = if let Some(earlier) = reservation::Entity::find_by_id(order).one(tx).await? {

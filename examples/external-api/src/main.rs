@@ -16,6 +16,7 @@ mod gateway;
 
 use std::{collections::BTreeSet, time::Duration};
 
+use anyhow::Context as _;
 use outbox_runtime::{RetryPolicy, consumer::effects::CallError, prelude::*};
 use reqwest::Client;
 use sea_orm::{Database, Schema, Set, entity::prelude::*};
@@ -60,17 +61,18 @@ async fn charge(client: &Client, url: &str, key: Uuid, cents: i64) -> Result<i64
 }
 
 /// Stores the receipt. Runs in the inbox transaction after the call has succeeded.
-async fn store_receipt(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let id: i64 = delivery.aggregate_key()?;
-    let mut order = Order::load(tx, id).await?;
-    order.receipt = delivery.response("charge")?;
-    order.save(tx).await?;
+async fn store_receipt(_: OrderEvent, delivery: Delivery, outcome: EffectOutcome<i64>, tx: &Tx) -> anyhow::Result<()> {
+    let receipt = match outcome {
+        EffectOutcome::Completed(receipt) => receipt,
+        EffectOutcome::Erased | EffectOutcome::DatabaseCopy => return Ok(()),
+    };
+    Order::modify(tx, delivery.aggregate_key()?, |order| order.receipt = Some(receipt)).await?;
     Ok(())
 }
 
 #[tokio::main]
 #[expect(clippy::print_stdout, reason = "the example prints its results")]
-async fn main() -> Result<(), BoxError> {
+async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
     outbox_runtime::migrate(&db).await?;
@@ -81,17 +83,18 @@ async fn main() -> Result<(), BoxError> {
     let billing = move |consumer: ConsumerBuilder| {
         consumer
             .retries(RetryPolicy::default().backoff(Duration::from_millis(100), Duration::from_secs(1)))
-            .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
-                let OrderEvent::OrderPlaced(OrderPlaced { cents }) = event;
-                let effects = effects.timeout(Duration::from_secs(1)); // after this, the call is retried
-                effects.idempotent("charge", async |key| charge(&client, &url, key, cents).await).await?;
-                Ok(())
-            })
-            .on(store_receipt)
+            .on_with_effects(
+                async move |event: OrderEvent, _: Delivery, effects: Effects| {
+                    let OrderEvent::OrderPlaced(OrderPlaced { cents }) = event;
+                    let effects = effects.timeout(Duration::from_secs(1)); // after this, the call is retried
+                    Ok(effects.idempotent("charge", async |key| charge(&client, &url, key, cents).await).await?)
+                },
+                store_receipt,
+            )
     };
     let bus = DatabaseBus::new(db.clone());
     let service = Service::builder(db.clone(), bus).consumer("billing", billing).start().await?;
-    let mut billing_status = service.status().consumer("billing").ok_or("unknown consumer")?;
+    let mut billing_status = service.status().consumer("billing").context("unknown consumer")?;
 
     for cents in [4_200, 990, 15_000] {
         Order::place(cents).save(&db).await?;

@@ -42,7 +42,7 @@ struct Args {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), BoxError> {
+async fn main() -> anyhow::Result<()> {
     let Args { database_url, address, fault } = Args::parse();
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     // Install the recorder first, because metrics recorded before that are lost.

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
-use outbox_runtime::{BoxError, Health, admin::Sampler, consumer::ConsumerStatus, metrics, relay::RelayStatus};
+use outbox_runtime::{Health, admin::Sampler, consumer::ConsumerStatus, metrics, relay::RelayStatus};
 use sea_orm::DatabaseConnection;
 use tokio::{net::TcpListener, sync::watch};
 
@@ -39,7 +39,7 @@ impl AppState {
 }
 
 #[expect(clippy::print_stdout, reason = "prints the metrics URL")]
-pub async fn serve(address: SocketAddr, state: AppState) -> Result<(), BoxError> {
+pub async fn serve(address: SocketAddr, state: AppState) -> anyhow::Result<()> {
     let prometheus = state.prometheus.clone();
     tokio::spawn(async move {
         // Without upkeep, histogram samples accumulate in memory until the next scrape.

@@ -16,7 +16,7 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-pub async fn write(event: ParcelEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub async fn write(event: ParcelEvent, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let ParcelEvent::ParcelSent(ParcelSent { town }) = event;
     let words = format!("parcel {} was shipped to {town}", delivery.aggregate_id());
     ActiveModel { words: Set(words), ..Default::default() }.insert(tx).await?;

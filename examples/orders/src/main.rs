@@ -31,11 +31,10 @@
 mod ordering;
 mod service;
 
-use outbox_runtime::BoxError;
 use tracing_subscriber::filter::LevelFilter;
 
 #[tokio::main]
-async fn main() -> Result<(), BoxError> {
+async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let running = match std::env::args().nth(1).as_deref() {
         Some("ordering") => return ordering::run().await,
@@ -49,7 +48,7 @@ async fn main() -> Result<(), BoxError> {
             service::create_table(&db, orders_billing::Entity).await?;
             orders_billing::start(db, service::nats().await?).await?
         }
-        _ => return Err("usage: orders <ordering|inventory|billing>".into()),
+        _ => anyhow::bail!("usage: orders <ordering|inventory|billing>"),
     };
     running.run_until(service::shutdown_signal()).await?
 }

@@ -6,12 +6,11 @@ use outbox_brokers::{
     NatsTransport,
     async_nats::{self, jetstream::stream},
 };
-use outbox_runtime::BoxError;
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, EntityTrait, Schema};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Connects to the service's schema and creates the outbox and inbox tables if they do not exist.
-pub async fn database(service: &str) -> Result<DatabaseConnection, BoxError> {
+pub async fn database(service: &str) -> anyhow::Result<DatabaseConnection> {
     let url = env::var("DATABASE_URL").unwrap_or_else(|_| "postgres://postgres@127.0.0.1:5432/orders".into());
     // Identifiers cannot be bound as parameters, so quote the name and escape any quotes in it.
     let schema = format!("\"{}\"", service.replace('"', "\"\""));
@@ -24,7 +23,7 @@ pub async fn database(service: &str) -> Result<DatabaseConnection, BoxError> {
 }
 
 /// Creates the entity's table if it does not exist. A real application would use a migration.
-pub async fn create_table(db: &DatabaseConnection, entity: impl EntityTrait) -> Result<(), BoxError> {
+pub async fn create_table(db: &DatabaseConnection, entity: impl EntityTrait) -> anyhow::Result<()> {
     let table = Schema::new(db.get_database_backend()).create_table_from_entity(entity).if_not_exists().take();
     db.execute(&table).await?;
     Ok(())
@@ -32,7 +31,7 @@ pub async fn create_table(db: &DatabaseConnection, entity: impl EntityTrait) -> 
 
 /// Connects to NATS in the background, so a service starts while NATS is down. All services publish to one stream, in
 /// which each consumer tracks its own position.
-pub async fn nats() -> Result<NatsTransport, BoxError> {
+pub async fn nats() -> anyhow::Result<NatsTransport> {
     let url = env::var("NATS_URL").unwrap_or_else(|_| "127.0.0.1:4222".into());
     let nats = NatsTransport::connect(&url, async_nats::ConnectOptions::new()).await?;
     Ok(nats.create_stream(stream::Config::default()))
@@ -42,7 +41,7 @@ pub async fn nats() -> Result<NatsTransport, BoxError> {
 ///
 /// A relay that stops gracefully releases its lanes immediately. After `kill -9`, its replacement waits up to 15
 /// seconds for the leases to expire.
-pub async fn shutdown_signal() -> Result<(), BoxError> {
+pub async fn shutdown_signal() -> anyhow::Result<()> {
     let mut sigterm = signal(SignalKind::terminate())?;
     tokio::select! {
         _ = sigterm.recv() => Ok(()),

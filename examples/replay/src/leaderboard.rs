@@ -27,7 +27,7 @@ pub fn configure(projection: ProjectionBuilder) -> ProjectionBuilder {
     projection.entity(Entity).on(score).batch_size(64)
 }
 
-async fn score(purchase: PurchaseMade, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn score(purchase: PurchaseMade, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let buyer = Entity::find_by_id(purchase.customer).one(tx).await?;
     let (before, points) = buyer.map_or((0, 0), |row| (row.spent_cents, row.points));
     let after = before + purchase.cents;

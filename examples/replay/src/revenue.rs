@@ -46,11 +46,11 @@ pub async fn current_table(db: &DatabaseConnection) -> Result<&'static str> {
 }
 
 /// Adds a purchase with a deliberate bug: the cents are dropped.
-async fn add_whole_dollars(purchase: PurchaseMade, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn add_whole_dollars(purchase: PurchaseMade, _: Delivery, tx: &Tx) -> Result<()> {
     add(tx, OLD, PurchaseMade { cents: purchase.cents / 100 * 100, ..purchase }).await
 }
 
-async fn add_exact_amount(purchase: PurchaseMade, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn add_exact_amount(purchase: PurchaseMade, _: Delivery, tx: &Tx) -> Result<()> {
     add(tx, NEW, purchase).await
 }
 

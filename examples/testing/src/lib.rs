@@ -75,7 +75,7 @@ pub async fn migrate(db: &DatabaseConnection) -> Result<(), DbErr> {
 }
 
 /// Updates the reader's count of borrowed books.
-pub async fn update_loan_count(event: LoanEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub async fn update_loan_count(event: LoanEvent, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let (reader, delta) = match event {
         LoanEvent::Begun(begun) => (begun.reader, 1),
         LoanEvent::Ended(ended) => (ended.reader, -1),
@@ -95,7 +95,7 @@ pub async fn loan_count(db: &DatabaseConnection, reader: &str) -> Result<i64, Db
 }
 
 /// Starts a relay that tries each event three times.
-pub async fn start_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> Result<Relay, BoxError> {
+pub async fn start_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> anyhow::Result<Relay> {
     let relay = Relay::builder(db.clone(), publisher)
         .retries(RetryPolicy::default().max_attempts(3).backoff(Duration::from_mins(1), Duration::from_mins(10)));
     Ok(relay.start().await?)

@@ -13,13 +13,13 @@ pub mod renamed;
 pub mod retyped;
 pub mod split;
 
-use outbox_runtime::{BoxError, Envelope, EventSet};
+use outbox_runtime::{Envelope, EventSet, event::DecodeError};
 use serde_json::Value;
 
 /// Decodes a stored payload and upcasts it to the current version.
 ///
 /// # Errors
 /// Returns any error from [`EventSet::decode`].
-pub fn decode<E: EventSet>(event_type: &str, version: u16, payload: &Value) -> Result<Vec<E>, BoxError> {
-    Ok(E::decode(&Envelope::new(event_type, version, payload.clone()))?)
+pub fn decode<E: EventSet>(event_type: &str, version: u16, payload: &Value) -> Result<Vec<E>, DecodeError> {
+    E::decode(&Envelope::new(event_type, version, payload.clone()))
 }

@@ -5,14 +5,14 @@
 
 use std::fmt::Debug;
 
-use outbox_runtime::{BoxError, EventSet};
+use outbox_runtime::{EventSet, event::DecodeError};
 use serde_json::{Value, json};
 use versioning::{
     added::OrderEvent, custom::DeskEvent, decode, nested::DeliveryEvent, removed::BasketEvent, renamed::PaymentEvent,
     retyped::InvoiceEvent, split::CustomerEvent,
 };
 
-fn main() -> Result<(), BoxError> {
+fn main() -> Result<(), DecodeError> {
     show::<OrderEvent>(
         "added field",
         "order.placed",
@@ -57,7 +57,7 @@ fn main() -> Result<(), BoxError> {
     )
 }
 
-fn show<E: EventSet + Debug>(title: &str, event_type: &str, stored: &[(u16, Value)]) -> Result<(), BoxError> {
+fn show<E: EventSet + Debug>(title: &str, event_type: &str, stored: &[(u16, Value)]) -> Result<(), DecodeError> {
     println!("{title}: {event_type}");
     for (version, payload) in stored {
         println!("  version {version}  {payload}");

@@ -806,6 +806,19 @@ pub(super) enum SagaCommand {
         #[arg(long, value_name = "NAME/KEY")]
         after: Option<String>,
     },
+    /// List outside events that are waiting for their step, earliest deadline first
+    #[command(after_help = example("saga buffered --name checkout"))]
+    Buffered {
+        /// Filter by saga name
+        #[arg(long)]
+        name: Option<String>,
+        /// Filter by key
+        #[arg(long, requires = "name")]
+        key: Option<String>,
+        /// Maximum number of events to list
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        limit: u32,
+    },
     /// Show an instance's state and history
     #[command(after_help = example("saga show checkout 42"))]
     Show {

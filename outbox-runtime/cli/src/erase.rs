@@ -65,7 +65,11 @@ impl Summary<'_> {
         let mut lines = vec![format!("{} {}.", if dry_run { "Would erase" } else { "Erased" }, self.subject())];
         lines.extend(describe_fields(&self.total));
         lines.extend(self.unknown.iter().map(|target| format!("Unknown to this outbox: {target}")));
-        lines.extend(self.running_sagas.iter().map(|target| format!("Not erased, because it is running: {target}")));
+        lines.extend(
+            self.running_sagas
+                .iter()
+                .map(|target| format!("Not erased, because it is running or has buffered events: {target}")),
+        );
         if !self.total.markers.is_empty() {
             lines.push(format!("Run {report} to see which consumers have cleared their copies."));
         }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use outbox_runtime::{
     admin::{
-        sagas::{self, SagaFilter, SagaInstance, SagaSummary},
+        sagas::{self, BufferedEvent, SagaFilter, SagaInstance, SagaSummary},
         unstable::redacted_error,
     },
     saga::{Phase, Repair},
@@ -29,6 +29,9 @@ pub(super) async fn run(db: &DatabaseConnection, command: &SagaCommand) -> Resul
             filter.stuck = *stuck;
             filter.after = after.as_deref().map(|after| after.split_once('/').unwrap_or((after, "")));
             list(db, &filter, *limit).await
+        }
+        SagaCommand::Buffered { name, key, limit } => {
+            Ok(buffered(&sagas::buffered(db, name.as_deref(), key.as_deref(), *limit).await?))
         }
         SagaCommand::Show { instance, display } => show(&find(db, instance).await?, display),
         SagaCommand::Retry { instance, args } => repair(db, &find(db, instance).await?, Repair::Retry, args).await,
@@ -96,6 +99,27 @@ async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> R
         })
     });
     Ok(Output::new(text, json.collect()))
+}
+
+fn buffered(events: &[BufferedEvent]) -> Output {
+    if events.is_empty() {
+        return Output::new("No matching buffered events.", json!([]));
+    }
+    let rows = events.iter().map(|BufferedEvent { name, key, event_id, event_type, deadline, last_error, .. }| {
+        let error = last_error.clone().unwrap_or_default();
+        vec![name.clone(), key.clone(), event_id.to_string(), event_type.clone(), format_time(*deadline), error]
+    });
+    let json = events.iter().map(|event| {
+        json!({
+            "saga": event.name,
+            "key": event.key,
+            "event_id": event.event_id,
+            "event_type": event.event_type,
+            "deadline": event.deadline,
+            "last_error": event.last_error,
+        })
+    });
+    Output::new(table(&["SAGA", "KEY", "EVENT", "TYPE", "DEADLINE", "ERROR"], rows), json.collect())
 }
 
 /// Hides the error of a saga's own code, which may quote its state.

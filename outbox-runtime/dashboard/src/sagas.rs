@@ -70,11 +70,12 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
     filter.phase = PHASES.into_iter().find(|phase| phase.to_string() == search.phase);
     filter.stuck = search.phase == STUCK;
     filter.after = Some((&search.after_name, &search.after_key));
-    let instances = if context.has(Schema::Inbox).await? {
-        sagas::list(&context.db, &filter, PAGE_SIZE).await?
-    } else {
-        Vec::new()
-    };
+    let mut instances = Vec::new();
+    let mut buffered = Vec::new();
+    if context.has(Schema::Inbox).await? {
+        instances = sagas::list(&context.db, &filter, PAGE_SIZE).await?;
+        buffered = sagas::buffered(&context.db, filter.name, None, PAGE_SIZE).await?;
+    }
     let rows = html! {
         @for SagaSummary { name, key, phase, step, stuck_reason, started_at, .. } in &instances {
             tr {
@@ -106,6 +107,21 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
         @if let Some(last) = instances.last().filter(|_| instances.len() == PAGE_SIZE as usize) {
             @let next = [("name", &*search.name), ("phase", &search.phase), ("after_name", &last.name), ("after_key", &last.key)];
             p { a.button href=(url("sagas", &next)) { "Next page" } }
+        }
+        @if !buffered.is_empty() {
+            h2 { "Buffered events with the earliest deadlines" }
+            (table(&["Saga", "Key", "Event", "Type", "Deadline", "Error"], &html! {
+                @for event in &buffered {
+                    tr {
+                        td { (event.name) }
+                        td { (event.key) }
+                        td { (event.event_id) }
+                        td { (event.event_type) }
+                        td { (time(event.deadline)) }
+                        td { (event.last_error.as_deref().unwrap_or_default()) }
+                    }
+                }
+            }))
         }
     };
     Ok(context.page("sagas", "Sagas", &body))

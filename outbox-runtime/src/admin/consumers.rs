@@ -60,7 +60,7 @@ async fn set_paused(
     is_paused: bool,
     audit: Audit<'_>,
 ) -> Result<bool, AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     let name = find(db, name).await?.name;
     // The pause of a removed consumer would be invisible.
     if !list(db).await?.iter().any(|consumer| consumer.name == name) {
@@ -82,7 +82,7 @@ pub async fn start_consumer(
     start: StartFrom,
     audit: Audit<'_>,
 ) -> Result<(), AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     let entry = find(db, name).await?;
     if entry.record.is_projection {
         return Err(AdminError::IsProjection(name.to_owned()));
@@ -106,7 +106,7 @@ pub async fn drop_event_type(
     event_type: &str,
     audit: Audit<'_>,
 ) -> Result<Option<u64>, AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     let name = find(db, name).await?.name;
     let parked = Box::pin(repair::count_parked(db, &name, event_type)).await?;
     let change = |record: &mut Record, _| record.drop_event_type(event_type);
@@ -130,7 +130,7 @@ pub async fn remove_consumer(
     inbox: InboxPolicy,
     audit: Audit<'_>,
 ) -> Result<(), AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     let entry = find(db, name).await?;
     let is_leased = entry.is_leased();
     let Entry { name, record, .. } = entry;

@@ -77,7 +77,7 @@ impl From<Recorded> for Consumption {
 /// use std::time::Duration;
 /// use outbox_runtime::admin::{self, Consumption};
 ///
-/// async fn place(db: &sea_orm::DatabaseConnection) -> Result<bool, outbox_runtime::BoxError> {
+/// async fn place(db: &sea_orm::DatabaseConnection) -> anyhow::Result<bool> {
 ///     let saved = Order::place(4_200).save(db).await?;
 ///     let Some(event) = saved.events.last() else { return Ok(true) };
 ///     let result = admin::wait_for_consumer(db, "billing", event.event_id, Duration::from_secs(2)).await?;

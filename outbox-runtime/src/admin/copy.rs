@@ -15,7 +15,7 @@ use crate::{db::StoreError, store::copy};
 /// Returns [`AdminError::DatabaseInUse`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 #[doc(alias("staging", "OUTBOX_COPY"))]
 pub async fn set_copy(db: &DatabaseConnection, is_copy: bool, audit: Audit<'_>) -> Result<(), AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     let schemas = Box::pin(installed_schemas(db)).await?;
     if schemas.is_empty() {
         return Err(StoreError::NotMigrated.into());

@@ -51,7 +51,8 @@ const MAX_PROJECTION_LAG: Duration = Duration::from_mins(5);
 /// A running consumer is reported once it has kept cleanup from deleting anything for this long.
 const MAX_LOG_PROTECTION: Duration = Duration::from_hours(24);
 /// The growing tables that no retention applies to.
-const PERMANENT_TABLES: [&str; 4] = ["outbox_sequences", "outbox_audit", "consumer_positions", "consumer_repairs"];
+const PERMANENT_TABLES: [&str; 5] =
+    ["outbox_sequences", "outbox_audit", "consumer_positions", "consumer_repairs", "consumer_saga_keys"];
 
 /// The severity of a [`Finding`], ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -696,7 +697,7 @@ fn check_projection_lag(consumer: &ConsumerHealth) -> Option<Finding> {
 fn check_saga(SagaProblems { name, stuck, overdue }: &SagaProblems) -> impl Iterator<Item = Finding> {
     let problems = [
         (*stuck, "stuck", format!("run `outbox saga list --name {name} --stuck`")),
-        (*overdue, "overdue", "start a consumer that runs this saga, or check why it is not ready".to_owned()),
+        (*overdue, "overdue", "check that a ready consumer runs this saga, and see `outbox saga buffered`".to_owned()),
     ];
     problems.into_iter().filter(|(number, ..)| *number > 0).map(move |(number, state, remedy)| {
         let found = format!("saga `{name}` has {}", count(number, &format!("{state} instance")));

@@ -82,7 +82,7 @@ pub async fn erase(
     audit: Audit<'_>,
     options: EraseOptions,
 ) -> Result<Erasure, AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     let (aggregate, sequence_name, saga) = Box::pin(resolve(db, aggregate_type)).await?;
     if id.chars().count() > MAX_AGGREGATE_ID || id.contains('\0') {
         let problem = "key is too long or contains U+0000".into();
@@ -93,7 +93,7 @@ pub async fn erase(
     let work = Box::pin(async {
         // Deliveries also lock the instance before its sequence. The empty key is that of the registration.
         if let Some(store) = saga.as_ref().filter(|_| !id.is_empty()) {
-            erase_instance(&tx, store, id, is_partial).await?;
+            erase_instance(&tx, store, aggregate, id, is_partial).await?;
         }
         let aggregate_id = Ok(id.to_owned());
         let request = EraseRequest { aggregate, sequence_name, aggregate_id, audit, is_partial };
@@ -187,17 +187,19 @@ async fn resolve(
 }
 
 /// Locks and clears a saga instance.
-async fn erase_instance(tx: &Tx, store: &Sagas, key: &str, is_partial: bool) -> Result<(), AdminError> {
+async fn erase_instance(tx: &Tx, store: &Sagas, name: &str, key: &str, is_partial: bool) -> Result<(), AdminError> {
     let instance = store.lock(tx, key).await?;
     store.erase_reasons(tx, key).await.map_err(StoreError::from)?;
-    let Some(mut instance) = instance else { return Ok(()) };
+    let has_buffered = store.has_buffered(tx, key).await.map_err(StoreError::from)?;
+    let running = || AdminError::SagaRunning { name: name.to_owned(), key: key.to_owned() };
+    let Some(mut instance) = instance else { return if has_buffered { Err(running()) } else { Ok(()) } };
     if instance.headers.get(TENANT_HEADER) != propagation::headers().headers().get(TENANT_HEADER) {
         // Another tenant can reuse the key of a deleted instance, whose commands must remain erasable.
         let error = AdminError::SagaTenant { name: instance.name, key: instance.key };
         return if is_partial { Ok(()) } else { Err(error) };
     }
-    if !instance.progress.phase().is_finished() {
-        return Err(AdminError::SagaRunning { name: instance.name, key: instance.key });
+    if has_buffered || !instance.progress.phase().is_finished() {
+        return Err(running());
     }
     instance.progress.erase();
     erase_headers(&mut instance.headers);

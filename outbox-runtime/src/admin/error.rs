@@ -183,8 +183,11 @@ pub enum AdminError {
     /// Neither this program nor the database declares the aggregate type, and no readable saga has that name.
     #[error("unknown aggregate type `{0}`: it is neither declared nor a saga that this role can read")]
     UnknownAggregate(String),
-    /// The saga instance is running or compensating, so it would send the erased values again.
-    #[error("cannot erase saga `{name}` with key `{key}`: it is running; let it finish, or abandon it")]
+    /// The saga instance is unfinished, or its key has buffered events, so the erased values would be sent again.
+    #[error(
+        "cannot erase saga `{name}` with key `{key}`: it is running or has buffered events; let it finish or abandon \
+         it, and wait until `outbox saga buffered` no longer lists the key"
+    )]
     #[non_exhaustive]
     SagaRunning {
         /// The name of the saga.

@@ -14,6 +14,6 @@ use crate::store::outbox::owner::delete_owner;
 /// # Errors
 /// Returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 pub async fn reset_owner(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     Ok(Box::pin(delete_owner(db, audit.actor, audit.reason)).await?)
 }

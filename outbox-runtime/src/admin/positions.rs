@@ -51,7 +51,7 @@ pub async fn reset_positions(
     logs: &[DatabaseConnection],
     audit: Audit<'_>,
 ) -> Result<ResetPositions, AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
     let entry = find(db, name).await?;
     if entry.record.is_projection {

@@ -20,12 +20,16 @@ use uuid::Uuid;
 use super::{error::AdminError, repair::Audit};
 pub use crate::store::inbox::sagas::SagaInstance;
 #[doc(hidden)]
-pub use crate::store::inbox::sagas::{SagaFilter, SagaProblems, SagaSummary};
+pub use crate::store::inbox::{
+    saga_buffer::BufferedEvent,
+    sagas::{SagaFilter, SagaProblems, SagaSummary},
+};
 use crate::{
     db::{Dialect, StoreError, Tx, read_committed},
     saga::Repair,
     store::inbox::{
         repair::audit_statement,
+        saga_buffer::{self, SagaBuffer},
         sagas::{self, Sagas},
     },
 };
@@ -43,6 +47,20 @@ pub async fn list(
     limit: u32,
 ) -> Result<Vec<SagaSummary>, AdminError> {
     Ok(sagas::list(db, filter, limit).await?)
+}
+
+/// Returns up to `limit` buffered outside events, earliest deadline first. Reads no payloads.
+///
+/// # Errors
+/// Returns [`AdminError::Store`] if the query fails.
+#[doc(hidden)]
+pub async fn buffered(
+    db: &DatabaseConnection,
+    name: Option<&str>,
+    key: Option<&str>,
+    limit: u32,
+) -> Result<Vec<BufferedEvent>, AdminError> {
+    Ok(saga_buffer::list(db, name, key, limit).await?)
 }
 
 /// Returns the instance of the saga `name` that has this key.
@@ -69,7 +87,8 @@ pub fn check(instance: &SagaInstance, repair: Repair, audit: Audit<'_>) -> Resul
 /// Requests a repair and records `audit` in the instance's history and the audit log. Returns without waiting for a consumer.
 ///
 /// A running consumer carries out the repair within about a second. If a reply or another request comes first, this
-/// one is discarded, which the history shows. [`Repair::Abandon`] takes effect immediately.
+/// one is discarded, which the history shows. [`Repair::Abandon`] takes effect immediately, and a consumer then
+/// reports the instance's buffered events as unused.
 ///
 /// # Errors
 /// Returns [`AdminError::SagaChanged`] if `instance` is out of date, [`AdminError::InvalidAudit`],
@@ -95,6 +114,11 @@ pub async fn repair(
         let entry = [&format!("saga_{repair}"), audit.actor, audit.reason];
         let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(key), entry);
         tx.execute_raw(entry).await.map_err(StoreError::from)?;
+        if repair == Repair::Abandon {
+            // Only a consumer has the closures for unused events.
+            let buffer = SagaBuffer::new(db, name)?;
+            buffer.expire(&tx, key).await.map_err(StoreError::from)?;
+        }
         let timeout = (!progress.phase().is_finished()).then_some(Duration::ZERO);
         Ok(store.update(&tx, key, &progress, &headers, timeout).await.map_err(StoreError::from)?)
     };

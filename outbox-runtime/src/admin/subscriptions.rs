@@ -31,7 +31,7 @@ pub async fn subscriptions(db: &DatabaseConnection) -> Result<Vec<SubscriptionIn
 /// Returns [`AdminError::NotSubscribed`], [`AdminError::SubscriptionInUse`] while an instance has a current heartbeat,
 /// [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 pub async fn unsubscribe(db: &DatabaseConnection, consumer: &str, audit: Audit<'_>) -> Result<u64, AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
     let found = Box::pin(list(db)).await?.into_iter().find(|found| found.consumer == consumer);
     let backlog = found.ok_or_else(|| AdminError::NotSubscribed(consumer.to_owned()))?.backlog;
@@ -48,7 +48,7 @@ pub async fn unsubscribe(db: &DatabaseConnection, consumer: &str, audit: Audit<'
 /// # Errors
 /// Returns [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 pub async fn close_feed(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
     Ok(Box::pin(store::close_feed(db, audit.actor, audit.reason)).await?)
 }
@@ -63,7 +63,7 @@ pub async fn close_feed(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(),
 /// Returns [`AdminError::FeedNotReopened`] if one of those steps is missing, events are held or Debezium is enabled,
 /// and otherwise [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 pub async fn reopen_feed(db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
     let obstacle = Box::pin(store::reopen_feed(db, audit.actor, audit.reason)).await?;
     obstacle.map_or(Ok(()), |obstacle| Err(AdminError::FeedNotReopened(obstacle)))

@@ -56,7 +56,7 @@ async fn intervene(
     intervention: Intervention,
     audit: Audit<'_>,
 ) -> Result<(), AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     let is_changed = Box::pin(timers::intervene(db, timer_id, intervention, audit.actor, audit.reason)).await?;
     is_changed.then_some(()).ok_or(AdminError::NoTimer(timer_id))
 }

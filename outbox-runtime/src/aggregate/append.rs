@@ -41,7 +41,7 @@ use crate::{
 /// #[aggregate(name = "login", key = String, events(LoginFailed))]
 /// pub struct Login;
 ///
-/// async fn record_failure(tx: &Tx, user: &str) -> Result<(), sea_orm::DbErr> {
+/// async fn record_failure(tx: &Tx, user: String) -> anyhow::Result<()> {
 ///     Login::append(tx, user, LoginFailed {}).await?;
 ///     Ok(())
 /// }
@@ -73,7 +73,7 @@ pub trait Append: Sized {
     /// Dropping the future after it has been polled has the same effect on the transaction as an error.
     fn append<C: OutboxTransaction, E: EventOf<Self>>(
         tx: &C,
-        id: impl Into<Self::Key>,
+        id: Self::Key,
         event: E,
     ) -> BoxFuture<'_, Result<StoredEvent, SaveError>> {
         let aggregate = Self::__NAME;
@@ -113,13 +113,13 @@ pub trait Append: Sized {
     #[doc(alias("schedule", "delayed message"))]
     fn schedule_timer_for<'t, C: OutboxTransaction, E: EventOf<Self>>(
         tx: &'t C,
-        id: impl Into<Self::Key>,
+        id: Self::Key,
         name: &str,
         due_at: DateTime<Utc>,
         event: E,
     ) -> BoxFuture<'t, Result<(), SaveError>> {
         let (aggregate, sequence_name) = (Self::__NAME, Self::__SEQUENCE_NAME);
-        let (id, name): (ValueTuple, _) = (id.into().into(), name.to_owned());
+        let (id, name): (ValueTuple, _) = (id.into(), name.to_owned());
         // The event takes its headers from the scope in which the future runs.
         Box::pin(async move {
             let timer = PendingTimer::scheduled(&name, due_at, &event);
@@ -135,11 +135,11 @@ pub trait Append: Sized {
     #[doc(alias = "unschedule")]
     fn cancel_timer_for<'t, C: OutboxTransaction>(
         tx: &'t C,
-        id: impl Into<Self::Key>,
+        id: Self::Key,
         name: &str,
     ) -> BoxFuture<'t, Result<bool, SaveError>> {
         let timer = PendingTimer::cancelled(name);
-        Box::pin(timers::change(tx, Self::__NAME, Self::__SEQUENCE_NAME, id.into().into(), timer))
+        Box::pin(timers::change(tx, Self::__NAME, Self::__SEQUENCE_NAME, id.into(), timer))
     }
 
     /// Returns the saved timers of the aggregate `id`, earliest first, without locking them.
@@ -147,11 +147,8 @@ pub trait Append: Sized {
     /// # Errors
     ///
     /// Returns a [`SaveError`] if the key is invalid, a required tenant is missing or the query fails.
-    fn timers_for<C: OutboxTransaction>(
-        tx: &C,
-        id: impl Into<Self::Key>,
-    ) -> BoxFuture<'_, Result<Vec<Timer>, SaveError>> {
-        timers::list(tx, Self::__NAME, Self::__SEQUENCE_NAME, id.into().into())
+    fn timers_for<C: OutboxTransaction>(tx: &C, id: Self::Key) -> BoxFuture<'_, Result<Vec<Timer>, SaveError>> {
+        timers::list(tx, Self::__NAME, Self::__SEQUENCE_NAME, id.into())
     }
 
     /// Permanently clears the fields in `#[event(redact(…))]` from all stored events of the aggregate `id`, adds an
@@ -184,8 +181,7 @@ pub trait Append: Sized {
     /// and the ID has unerased events from before that. Otherwise fails like [`append`](Self::append). An error or a
     /// cancellation has the same effect on the transaction as there.
     #[doc(alias("GDPR", "forget", "anonymize"))]
-    fn erase<C: OutboxTransaction>(tx: &C, id: impl Into<Self::Key>) -> BoxFuture<'_, Result<Erasure, SaveError>> {
-        let id: Self::Key = id.into();
+    fn erase<C: OutboxTransaction>(tx: &C, id: Self::Key) -> BoxFuture<'_, Result<Erasure, SaveError>> {
         let request = EraseRequest {
             aggregate: Self::__NAME,
             sequence_name: Self::__SEQUENCE_NAME,

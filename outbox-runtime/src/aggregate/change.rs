@@ -2,7 +2,7 @@
 //!
 //! A root keeps the copy that it loaded. A save writes the differences, so that copy must be current. A version proves
 //! this, as does a lock in the same `Tx` scope with no other save of the row since. Otherwise the save locks the row
-//! and compares it first.
+//! and compares it first. It always does so after a read without a lock.
 
 use std::{slice, sync::Arc};
 
@@ -14,7 +14,9 @@ use super::{
     error::SaveError,
     pending::PendingEvent,
     root::{Aggregate, Loaded, RootState, adopt},
-    row::{Write, WriteError, delete_row, diff, has_zero_key, lock_row, same_row, write_row},
+    row::{
+        VersionCheck, Write, WriteError, delete_row, diff, has_changes, has_zero_key, lock_row, same_row, write_row,
+    },
     save_transaction::SaveFailure,
 };
 use crate::db::{ConnectionRef, Tx};
@@ -28,11 +30,13 @@ pub struct Change<A: Aggregate> {
     loaded: Option<Arc<Loaded<A>>>,
     /// Neither a lock nor a version protects `loaded`, so it must be compared with the tables.
     may_be_stale: bool,
+    /// The root is unchanged and has no events or timers, so a save only checks the row.
+    is_empty: bool,
 }
 
 impl<A: Aggregate> Change<A> {
     pub(super) fn insert(row: A::Row, children: A::Children) -> Self {
-        Self { row, children, loaded: None, may_be_stale: false }
+        Self { row, children, loaded: None, may_be_stale: false, is_empty: false }
     }
 
     /// Compares `root` with its loaded copy, for a save in `tx`.
@@ -59,12 +63,11 @@ impl<A: Aggregate> Change<A> {
         if version_of::<A>(model) != version_of::<A>(&loaded.model) {
             return Err(SaveError::Version { aggregate });
         }
-        let change = Self {
-            row: diff::<A::Row>(model, Some(&loaded.model)),
-            children: root.__children(),
-            loaded: Some(Arc::clone(loaded)),
-            may_be_stale: A::__VERSION.is_none() && !tx.is_some_and(|tx| state.is_current_in(tx)),
-        };
+        let row = diff::<A::Row>(model, Some(&loaded.model));
+        let children = root.__children();
+        let is_empty = !state.has_pending() && !has_changes(&row) && children.same(&loaded.children);
+        let change =
+            Self { row, children, loaded: Some(Arc::clone(loaded)), may_be_stale: state.may_be_stale(tx), is_empty };
         change.check_placeholders(state)
     }
 
@@ -93,7 +96,13 @@ impl<A: Aggregate> Change<A> {
         Box::pin(async move {
             let failure = move |error| SaveFailure::from_write::<A>(error, wrote);
             let partial = |error| SaveFailure::from_write::<A>(error, true);
-            self.verify(tx).await.map_err(failure)?;
+            if self.is_empty {
+                let model = self.lock(tx).await.map_err(failure)?;
+                return Ok(adopt::<A>(model, self.children, None));
+            }
+            if self.may_be_stale {
+                self.lock(tx).await.map_err(failure)?;
+            }
             let kind = self.kind();
             let Self { mut row, mut children, loaded, .. } = self;
             let version_check = A::__advance_version(&mut row, kind).map_err(failure)?;
@@ -114,10 +123,13 @@ impl<A: Aggregate> Change<A> {
     pub(super) fn delete(self, tx: ConnectionRef<'_>) -> BoxFuture<'_, Result<(), SaveFailure>> {
         Box::pin(async move {
             let failure = |error| SaveFailure::from_write::<A>(error, false);
-            self.verify(tx).await.map_err(failure)?;
+            if self.may_be_stale {
+                self.lock(tx).await.map_err(failure)?;
+            }
+            let version_check = self.version_check();
             let Self { row, loaded, .. } = self;
             let loaded = loaded.ok_or(WriteError::NotFound { hook_ran_sql: false }).map_err(failure)?;
-            let version_check = A::__VERSION.map(|column| ColumnTrait::eq(&column, loaded.model.get(column)));
+
             let empty = A::Children::default();
             let has_children = !empty.same(&loaded.children);
             let partial = move |error| SaveFailure::from_write::<A>(error, has_children);
@@ -130,12 +142,17 @@ impl<A: Aggregate> Change<A> {
         })
     }
 
-    /// Locks the row of a root that may be stale, and fails if the row or its children have changed.
-    async fn verify(&self, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
-        let (true, Some(loaded)) = (self.may_be_stale, &self.loaded) else { return Ok(()) };
-        let model = lock_row(&self.row, None, tx).await?;
+    fn version_check(&self) -> VersionCheck {
+        let column = A::__VERSION?;
+        Some(ColumnTrait::eq(&column, self.loaded.as_ref()?.model.get(column)))
+    }
+
+    /// Locks and returns the row. Fails if the loaded copy is stale.
+    async fn lock(&self, tx: ConnectionRef<'_>) -> Result<A::Model, WriteError> {
+        let model = lock_row(&self.row, self.version_check(), tx).await?;
+        let (true, Some(loaded)) = (self.may_be_stale, &self.loaded) else { return Ok(model) };
         if same_row(&model, &loaded.model) && read_children::<A>(&model, true, tx).await?.same(&loaded.children) {
-            return Ok(());
+            return Ok(model);
         }
         Err(WriteError::Conflict { hook_ran_sql: false })
     }
@@ -154,7 +171,7 @@ async fn read_children<A: Aggregate>(
 }
 
 /// Returns the value of the version column, if the aggregate has one.
-pub(super) fn version_of<A: Aggregate>(model: &A::Model) -> Option<i128> {
+fn version_of<A: Aggregate>(model: &A::Model) -> Option<i128> {
     match model.get(A::__VERSION?) {
         Value::SmallInt(number) => number.map(i128::from),
         Value::Int(number) => number.map(i128::from),

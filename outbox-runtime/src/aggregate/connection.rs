@@ -13,6 +13,8 @@ use crate::db::Tx;
 /// Saving on a `DatabaseConnection` begins and commits a new transaction. Saving on a [`Tx`] or `DatabaseTransaction`
 /// joins that transaction. A `DatabaseExecutor` behaves like the connection that it wraps.
 ///
+/// Inside a handler or `transact` closure, saving on its pool fails with [`TxError::Nested`](crate::TxError::Nested).
+///
 /// In generic code, use this bound in place of `ConnectionTrait`, which it implies.
 ///
 /// # Using `DatabaseTransaction`
@@ -51,6 +53,7 @@ use crate::db::Tx;
     message = "`{Self}` cannot be used to load or save an aggregate",
     label = "expected `DatabaseConnection`, `DatabaseTransaction`, `DatabaseExecutor` or `Tx`",
     note = "the row and its events must be written in one transaction",
+    note = "in a handler or `transact` closure, pass `tx`, not `&tx`; for an `Arc`, pass `&*db`",
     note = "in generic code, replace the bound `ConnectionTrait` with `outbox_runtime::aggregate::OutboxConnection`"
 )]
 pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
@@ -75,7 +78,8 @@ pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
     message = "`{Self}` is not a transaction",
     label = "expected `Tx` or `DatabaseTransaction`",
     note = "row locks and `append` require a transaction: use \
-            `transact(&db, TxPolicy::default(), async |tx| …)`"
+            `transact(&db, TxPolicy::default(), async |tx| …)`",
+    note = "to change one root, use `modify`; to read one without a lock, use `read`, `read_one` or `read_all`"
 )]
 pub trait OutboxTransaction: OutboxConnection {}
 
@@ -134,6 +138,10 @@ impl OutboxConnection for DatabaseExecutor<'_> {}
 impl OutboxConnection for Tx {}
 impl OutboxTransaction for DatabaseTransaction {}
 impl OutboxTransaction for Tx {}
+
+pub(super) fn as_tx(db: &impl OutboxConnection) -> Option<&Tx> {
+    if let sealed::ConnectionKind::Tx(tx) = db.connection_kind() { Some(tx) } else { None }
+}
 
 pub(super) mod sealed {
     use super::{DatabaseConnection, DatabaseExecutor, DatabaseTransaction, NotCancelSafe, Tx};

@@ -1,13 +1,13 @@
 //! Errors from loading and saving aggregate roots.
 
-use std::{error::Error, iter::successors, sync::Arc};
+use std::{any::Any, convert::Infallible, error::Error, fmt, iter::successors, sync::Arc};
 
 use sea_orm::DbErr;
 use uuid::Uuid;
 
 use crate::{
-    db::{TxError, may_be_missing_table, setup_hint, wrap_in_db_err},
-    event::{HeaderError, PayloadError},
+    db::{TxError, is_read_only, may_be_missing_table, setup_hint, wrap_in_db_err},
+    event::{BoxError, HeaderError, PayloadError},
 };
 
 /// An error returned by `save`, `save_all`, `delete` or [`append`](crate::aggregate::Append::append).
@@ -83,11 +83,22 @@ pub enum SaveError {
     },
     /// The row or its children changed after they were read, or the version differs from `expect_version`.
     /// `transact` retries on this error, except after `expect_version` or if the previous attempt expected the same
-    /// version.
+    /// rows.
     #[error("aggregate `{aggregate}` has changed since it was read; load it again, or report the conflict")]
     #[doc(alias("optimistic locking", "optimistic concurrency"))]
     #[non_exhaustive]
     Conflict {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
+    /// The same [`Tx`](crate::Tx) has changed the row through another root since it loaded this one. A retry would
+    /// fail again.
+    #[error(
+        "cannot save aggregate `{aggregate}`: this transaction has since changed it through `modify` or another root; \
+         make all changes on one root, or load it again"
+    )]
+    #[non_exhaustive]
+    Superseded {
         /// The aggregate's name.
         aggregate: &'static str,
     },
@@ -155,13 +166,25 @@ pub enum SaveError {
         aggregate: &'static str,
     },
     /// The `transact` closure or handler that awaits this save has loaded, saved or appended to the aggregate or its
-    /// shared sequence, but the save uses another connection of the pool. It would wait forever.
+    /// shared sequence, but the save runs in [`outside_transaction`](crate::outside_transaction). It would wait
+    /// forever.
     ///
     /// A lock taken with a plain query is not recorded, so such a save also fails if its statements take more than 10
     /// seconds. Nothing is saved.
-    #[error("cannot save aggregate `{aggregate}` outside the enclosing transaction, which blocks it; pass `tx`")]
+    #[error(
+        "cannot save aggregate `{aggregate}` outside the enclosing transaction, which blocks it; write after that \
+         transaction has ended, or to another aggregate"
+    )]
     #[non_exhaustive]
     OutsideTransaction {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
+    /// A write in [`outside_transaction`](crate::outside_transaction) was given the enclosing transaction, so it would
+    /// not have survived a rollback. Nothing was written.
+    #[error("cannot save aggregate `{aggregate}` on the enclosing `tx` inside `outside_transaction`; pass the pool")]
+    #[non_exhaustive]
+    EnclosingTransaction {
         /// The aggregate's name.
         aggregate: &'static str,
     },
@@ -311,7 +334,7 @@ fn hint(error: &DbErr) -> &'static str {
     }
 }
 
-/// An error returned by a root's `load`, `find`, `find_one`, `find_all` or `history`.
+/// An error returned by a root's `load`, `find` and `read` methods, or by `history`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
@@ -335,7 +358,10 @@ pub enum LoadError {
     },
     /// An enclosing `transact` closure or handler has locked the aggregate or its shared sequence in another
     /// transaction. The load would wait forever.
-    #[error("cannot lock aggregate `{aggregate}` outside the enclosing transaction, which has locked it; pass `tx`")]
+    #[error(
+        "cannot lock aggregate `{aggregate}` outside the enclosing transaction, which has locked it; write after that \
+         transaction has ended, or to another aggregate"
+    )]
     #[non_exhaustive]
     OutsideTransaction {
         /// The aggregate's name.
@@ -375,8 +401,11 @@ pub enum LoadError {
         /// The cause.
         problem: String,
     },
+    /// The transaction of a `read` or of `transact` could not begin or commit.
+    #[error(transparent)]
+    Tx(#[from] TxError),
     /// A query failed, the database was unreachable, or a row of the log is corrupt.
-    #[error("failed to load aggregate `{aggregate}`{}", setup_hint(.source))]
+    #[error("failed to load aggregate `{aggregate}`{}", load_hint(.source))]
     #[non_exhaustive]
     Db {
         /// The aggregate's name.
@@ -387,14 +416,104 @@ pub enum LoadError {
     },
 }
 
+fn load_hint(error: &DbErr) -> &'static str {
+    if is_read_only(error) {
+        ": a read-only transaction or server cannot lock it; use `read` if you do not save it"
+    } else {
+        setup_hint(error)
+    }
+}
+
 /// Returns the database's error unchanged. A missing row becomes [`DbErr::RecordNotFound`].
 impl From<LoadError> for DbErr {
     fn from(error: LoadError) -> Self {
         match error {
             LoadError::Db { source, .. } => source,
+            LoadError::Tx(error) => error.into(),
             LoadError::NotFound { .. } => Self::RecordNotFound(error.to_string()),
             error => wrap_in_db_err("LoadError", error),
         }
+    }
+}
+
+/// An error returned by a root's `modify`.
+///
+/// A rejection displays as the method's error. The error of a load or save is the source. After `?` has converted this
+/// into an [`anyhow::Error`], [`find_cause`] finds any of the three.
+///
+/// ```
+/// use outbox_runtime::aggregate::{LoadError, ModifyError, SaveError};
+///
+/// fn http_status<E>(error: &ModifyError<E>) -> u16 {
+///     match error {
+///         ModifyError::Rejected(_) => 422,
+///         ModifyError::Load(LoadError::NotFound { .. }) => 404,
+///         ModifyError::Save(SaveError::Conflict { .. }) => 412,
+///         ModifyError::Load(_) | ModifyError::Save(_) => 500,
+///     }
+/// }
+/// # assert_eq!(http_status(&ModifyError::Rejected("too late")), 422);
+/// ```
+#[derive(Debug)]
+pub enum ModifyError<E> {
+    /// The method returned an error. Nothing was saved.
+    Rejected(E),
+    /// The root does not exist or could not be loaded.
+    Load(LoadError),
+    /// The save failed, or the transaction could not begin or commit. After [`TxError::Commit`] the outcome is unknown.
+    Save(SaveError),
+}
+
+impl<E: fmt::Display> fmt::Display for ModifyError<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            // Passing `f` on would make anyhow append its sources after `{:#}`, and a report would then repeat them.
+            Self::Rejected(error) => write!(f, "{error}"),
+            Self::Load(_) => f.write_str("cannot load the root to modify"),
+            Self::Save(SaveError::Tx(TxError::Nested)) => f.write_str("`modify` was given the pool instead of `tx`"),
+            Self::Save(_) => f.write_str("cannot store the modified root"),
+        }
+    }
+}
+
+impl<E: fmt::Debug + fmt::Display + 'static> Error for ModifyError<E> {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        match self {
+            // The bound `E: Error` would exclude these two types. Their sources carry marks such as `permanent`.
+            Self::Rejected(error) => match <dyn Any>::downcast_ref::<anyhow::Error>(error) {
+                Some(error) => error.source(),
+                None => <dyn Any>::downcast_ref::<BoxError>(error)?.source(),
+            },
+            Self::Load(error) => Some(error),
+            Self::Save(error) => Some(error),
+        }
+    }
+}
+
+impl<E> From<LoadError> for ModifyError<E> {
+    fn from(error: LoadError) -> Self {
+        Self::Load(error)
+    }
+}
+
+impl<E> From<SaveError> for ModifyError<E> {
+    fn from(error: SaveError) -> Self {
+        Self::Save(error)
+    }
+}
+
+impl From<ModifyError<Infallible>> for SaveError {
+    fn from(error: ModifyError<Infallible>) -> Self {
+        match error {
+            ModifyError::Load(error) => error.into(),
+            ModifyError::Save(error) => error,
+        }
+    }
+}
+
+impl From<ModifyError<Infallible>> for DbErr {
+    fn from(error: ModifyError<Infallible>) -> Self {
+        SaveError::from(error).into()
     }
 }
 
@@ -402,6 +521,7 @@ impl From<LoadError> for DbErr {
 ///
 /// `error` can be the `DbErr` itself, or any error that has it as a source or wraps it transparently, as Loco's error
 /// does. A transparent wrapper around `T` itself hides it, so match on such a wrapper directly.
+/// The error of a method that was passed to `modify` is found too. For an [`anyhow::Error`], pass `&*error`.
 ///
 /// ```
 /// use outbox_runtime::{
@@ -422,13 +542,25 @@ impl From<LoadError> for DbErr {
 /// ```
 #[doc(alias("downcast", "is_conflict"))]
 pub fn find_cause<'e, T: Error + 'static>(error: &'e (dyn Error + 'static)) -> Option<&'e T> {
-    successors(Some(error), |&error| direct_cause(error)).find_map(<dyn Error>::downcast_ref::<T>)
+    successors(Some(error), |&error| direct_cause(error)).find_map(|cause| match cause.downcast_ref() {
+        Some(ModifyError::<T>::Rejected(rejection)) => Some(rejection),
+        _ => cause.downcast_ref(),
+    })
 }
 
-/// Like `source`, but does not skip the error inside an `Arc` or a transparent variant of [`SaveError`].
+/// Like `source`, but does not skip the error inside an `Arc` or a transparent variant of our errors.
 fn direct_cause<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e (dyn Error + 'static)> {
     if let Some(shared) = error.downcast_ref::<Arc<dyn Error + Send + Sync>>() {
         return Some(&**shared);
+    }
+    if let Some(ModifyError::<anyhow::Error>::Rejected(inner)) = error.downcast_ref() {
+        return Some(&**inner);
+    }
+    if let Some(ModifyError::<BoxError>::Rejected(inner)) = error.downcast_ref() {
+        return Some(&**inner);
+    }
+    if let Some(LoadError::Tx(inner)) = error.downcast_ref() {
+        return Some(inner);
     }
     match error.downcast_ref::<SaveError>() {
         Some(SaveError::Tx(inner)) => Some(inner),

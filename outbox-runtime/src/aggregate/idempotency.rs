@@ -1,10 +1,12 @@
 //! Deduplicates retried requests by storing their responses under an idempotency key.
 
+use std::mem::discriminant;
+
 use sea_orm::{DatabaseConnection, DbErr};
 use serde::{Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
-use super::transact::{TxPolicy, transact};
+use super::transact::{FromTxError, TxPolicy, transact};
 use crate::{
     db::{StoreError, Tx, may_be_missing_table, wrap_in_db_err},
     store::outbox::idempotency,
@@ -84,20 +86,19 @@ impl IdempotencyKey {
 ///
 /// # Errors
 ///
-/// Fails like [`transact`], or with an [`IdempotencyError`]. That error reaches `E` inside a [`DbErr`], where
-/// [`find_cause`](crate::aggregate::find_cause) finds it.
+/// Fails like [`transact`], or with an [`IdempotencyError`]. `E` must convert from that error, as
+/// [`anyhow::Error`] does. Give an error enum of your own a variant for it.
 ///
 /// # Examples
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// use outbox_runtime::{
-///     BoxError,
 ///     aggregate::{IdempotencyKey, TxPolicy},
 ///     transact_once,
 /// };
 ///
-/// async fn place(db: &sea_orm::DatabaseConnection, key: &str, body: &str) -> Result<i64, BoxError> {
+/// async fn place(db: &sea_orm::DatabaseConnection, key: &str, body: &str) -> anyhow::Result<i64> {
 ///     let cents: i64 = body.parse()?;
 ///     transact_once(db, IdempotencyKey::new(key, body), TxPolicy::default(), async move |tx| {
 ///         Ok(Order::place(cents).save(tx).await?.id)
@@ -105,7 +106,7 @@ impl IdempotencyKey {
 ///     .await
 /// }
 /// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), BoxError> {
+/// # async fn main() -> anyhow::Result<()> {
 /// # use sea_orm::ConnectionTrait as _;
 /// # let db = sea_orm::Database::connect("sqlite::memory:").await?;
 /// # outbox_runtime::migrate(&db).await?;
@@ -124,14 +125,14 @@ pub async fn transact_once<T, E, F>(
 ) -> Result<T, E>
 where
     T: Serialize + DeserializeOwned,
-    E: From<DbErr>,
+    E: FromTxError + From<IdempotencyError>,
     F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
 {
     // The first check rejects an empty key, which the prefix would hide.
-    request.validate().map_err(DbErr::from)?;
+    request.validate()?;
     let request = IdempotencyKey { key: propagation::tenant_sequence_id(&request.key), ..request };
-    request.validate().map_err(DbErr::from)?;
-    let attempt = async move |tx: &Tx| -> Result<T, WorkError<E>> {
+    request.validate()?;
+    let attempt = async move |tx: &Tx| -> Result<T, E> {
         let IdempotencyKey { key, fingerprint } = request;
         if let Some(stored) = idempotency::claim(tx, &key, &fingerprint).await.map_err(IdempotencyError::Store)? {
             if stored.fingerprint != fingerprint {
@@ -140,52 +141,44 @@ where
             let response = serde_json::from_str(&stored.response);
             return response.map_err(|source| IdempotencyError::Changed { key, source }.into());
         }
-        let response =
-            serde_json::to_string(&work(tx).await.map_err(WorkError)?).map_err(IdempotencyError::Response)?;
+        let response = encode_response(&work(tx).await?).map_err(IdempotencyError::Response)?;
         if response.len() > MAX_STORED_RESPONSE {
             return Err(IdempotencyError::TooLarge { bytes: response.len() }.into());
         }
         // In an aborted transaction, the next statement would fail with a less helpful error.
-        tx.check_committable().await.map_err(DbErr::from)?;
+        tx.check_committable().await.map_err(E::from_tx_error)?;
         // MySQL does not undo `USE`, so the next request could otherwise claim its key in another database.
         let failed = tx.discard_on_interrupt();
         idempotency::store_response(tx, &key, &response).await.map_err(IdempotencyError::Store)?;
         failed.disarm();
         Ok(serde_json::from_str(&response).map_err(IdempotencyError::Response)?)
     };
-    transact(db, policy, attempt).await.map_err(|WorkError(error)| error)
+    transact(db, policy, attempt).await
 }
 
-/// Adds a conversion from [`IdempotencyError`] to the caller's error type.
-struct WorkError<E>(E);
-
-impl<E: From<DbErr>> From<IdempotencyError> for WorkError<E> {
-    fn from(error: IdempotencyError) -> Self {
-        Self(E::from(DbErr::from(error)))
+/// Serializes `response`. Refuses `Some(())`, which is written as `null` and would reach the caller as `None`.
+fn encode_response<T: Serialize + DeserializeOwned>(response: &T) -> serde_json::Result<String> {
+    let json = serde_json::to_string(response)?;
+    if json == "null" && discriminant(response) != discriminant(&serde_json::from_str::<T>(&json)?) {
+        return Err(serde::ser::Error::custom("JSON cannot tell this value from `None`; return a `bool` or an enum"));
     }
-}
-
-impl<E: From<DbErr>> From<DbErr> for WorkError<E> {
-    fn from(error: DbErr) -> Self {
-        Self(E::from(error))
-    }
+    Ok(json)
 }
 
 /// A reason for [`transact_once`] to fail. The call committed nothing.
 ///
 /// ```
-/// use outbox_runtime::aggregate::{IdempotencyError, find_cause};
+/// use outbox_runtime::aggregate::IdempotencyError;
 ///
-/// fn http_status(error: &sea_orm::DbErr) -> u16 {
-///     match find_cause::<IdempotencyError>(error) {
-///         Some(IdempotencyError::Key { .. }) => 400,
-///         Some(IdempotencyError::Reused { .. }) => 422,
-///         Some(IdempotencyError::Store(_)) | None => 503, // The client should retry.
+/// fn http_status(error: &IdempotencyError) -> u16 {
+///     match error {
+///         IdempotencyError::Key { .. } => 400,
+///         IdempotencyError::Reused { .. } => 422,
+///         IdempotencyError::Store(_) => 503, // The client should retry.
 ///         // Retrying cannot help. After `Changed`, the original request has committed.
-///         Some(_) => 500,
+///         _ => 500,
 ///     }
 /// }
-/// # assert_eq!(http_status(&sea_orm::DbErr::RecordNotInserted), 503);
 /// ```
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

@@ -11,55 +11,74 @@ use sea_orm::{
 
 use super::{
     children::Children,
-    connection::{OutboxConnection, sealed::ConnectionKind},
+    connection::{OutboxConnection, OutboxTransaction, as_tx, sealed::ConnectionKind},
     error::LoadError,
     key, locks,
     root::{Aggregate, adopt},
-    row::WriteError,
+    row::{WriteError, update_lock},
 };
 use crate::{
-    db::{ConnectionRef, Tx},
+    db::{ConnectionRef, Tx, begin, read_only_snapshot},
     event::is_shared_sequence,
     store::outbox::append::lock_shared_sequence,
 };
 
 pub(super) type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
 
-/// Calls [`find`] and fails if the row does not exist.
-pub async fn load<A, C, K>(db: &C, id: K) -> Result<A, LoadError>
-where
-    A: Aggregate,
-    C: OutboxConnection,
-    K: Into<KeyOf<A>> + Send,
-{
-    find::<A, C, K>(db, id).await?.ok_or(LoadError::NotFound { aggregate: A::NAME })
+/// Implements the generated `load` method.
+pub async fn load<A: Aggregate, C: OutboxTransaction>(tx: &C, id: KeyOf<A>) -> Result<A, LoadError> {
+    required(find::<A, C>(tx, id).await?)
+}
+
+/// Implements the generated `load_exclusive` method.
+pub async fn load_exclusive<A: Aggregate, C: OutboxTransaction>(tx: &C, id: KeyOf<A>) -> Result<A, LoadError> {
+    required(Box::pin(lock_with::<A, C>(tx, Lookup::key(id.into_value_tuple()), LockType::Update)).await?.pop())
 }
 
 /// Implements the generated `find` method.
-pub async fn find<A, C, K>(db: &C, id: K) -> Result<Option<A>, LoadError>
-where
-    A: Aggregate,
-    C: OutboxConnection,
-    K: Into<KeyOf<A>> + Send,
-{
-    let id: KeyOf<A> = id.into();
-    Ok(Box::pin(read::<A, C>(db, Lookup::key(id.into_value_tuple()))).await?.pop())
+pub async fn find<A: Aggregate, C: OutboxTransaction>(tx: &C, id: KeyOf<A>) -> Result<Option<A>, LoadError> {
+    Ok(read_locked::<A, C>(tx, Lookup::key(id.into_value_tuple())).await?.pop())
 }
 
 /// Implements the generated `find_one` method.
-pub async fn find_one<A: Aggregate, C: OutboxConnection>(
-    db: &C,
+pub async fn find_one<A: Aggregate, C: OutboxTransaction>(
+    tx: &C,
     query: Select<A::Entity>,
 ) -> Result<Option<A>, LoadError> {
-    Ok(find_all::<A, C>(db, query.limit(1)).await?.pop())
+    Ok(find_all::<A, C>(tx, query.limit(1)).await?.pop())
 }
 
 /// Implements the generated `find_all` method.
-pub async fn find_all<A: Aggregate, C: OutboxConnection>(
+pub async fn find_all<A: Aggregate, C: OutboxTransaction>(
+    tx: &C,
+    query: Select<A::Entity>,
+) -> Result<Vec<A>, LoadError> {
+    read_locked::<A, C>(tx, Lookup::matching(query)).await
+}
+
+/// Implements the generated `read` method.
+pub async fn read<A: Aggregate, C: OutboxConnection>(db: &C, id: KeyOf<A>) -> Result<A, LoadError> {
+    required(Box::pin(read_unlocked::<A, C>(db, Lookup::key(id.into_value_tuple()))).await?.pop())
+}
+
+/// Implements the generated `read_one` method.
+pub async fn read_one<A: Aggregate, C: OutboxConnection>(
+    db: &C,
+    query: Select<A::Entity>,
+) -> Result<Option<A>, LoadError> {
+    Ok(read_all::<A, C>(db, query.limit(1)).await?.pop())
+}
+
+/// Implements the generated `read_all` method.
+pub async fn read_all<A: Aggregate, C: OutboxConnection>(
     db: &C,
     query: Select<A::Entity>,
 ) -> Result<Vec<A>, LoadError> {
-    Box::pin(read::<A, C>(db, Lookup::matching(query))).await
+    Box::pin(read_unlocked::<A, C>(db, Lookup::matching(query))).await
+}
+
+pub(super) fn required<A: Aggregate>(root: Option<A>) -> Result<A, LoadError> {
+    root.ok_or(LoadError::NotFound { aggregate: A::NAME })
 }
 
 /// The rows to load.
@@ -81,27 +100,46 @@ impl<A: Aggregate> Lookup<A> {
     }
 }
 
-/// Reads roots, and locks them unless they have a version.
-async fn read<A: Aggregate, C: OutboxConnection>(db: &C, lookup: Lookup<A>) -> Result<Vec<A>, LoadError> {
-    if A::__VERSION.is_none() {
-        return read_locked(db, lookup).await;
+async fn read_unlocked<A: Aggregate, C: OutboxConnection>(db: &C, lookup: Lookup<A>) -> Result<Vec<A>, LoadError> {
+    let mut roots = match db.connection_kind() {
+        ConnectionKind::Pool(pool) if <A::Children as Children<A::Model>>::IS_NONE => {
+            select::<A, _>(&ConnectionRef::pool(pool), lookup.query).await?
+        }
+        ConnectionKind::Pool(pool) => {
+            let snapshot = begin(pool, read_only_snapshot(pool)).await?.in_session_schema();
+            let roots = select::<A, _>(&snapshot, lookup.query).await?;
+            // Monitoring counts rollbacks as failures.
+            snapshot.commit().await.map_err(failed::<A>)?;
+            roots
+        }
+        _ => select::<A, C>(db, lookup.query).await?,
+    };
+    for root in &mut roots {
+        root.__parts_mut().1.mark_unlocked_read(as_tx(db));
     }
-    if let ConnectionKind::Pool(pool) = db.connection_kind() {
-        let pool = ConnectionRef::pool(pool);
-        let models = lookup.query.all(&pool).await.map_err(failed::<A>)?;
-        return assemble::<A, _>(models, &pool, false, None).await;
-    }
-    let models = lookup.query.all(db).await.map_err(failed::<A>)?;
+    Ok(roots)
+}
+
+async fn select<A: Aggregate, C: ConnectionTrait>(db: &C, query: Select<A::Entity>) -> Result<Vec<A>, LoadError> {
+    let models = query.all(db).await.map_err(failed::<A>)?;
     assemble::<A, C>(models, db, false, None).await
 }
 
-/// Reads roots and locks their rows until the transaction ends.
+/// Reads roots, and locks their rows against updates until the transaction ends.
 pub(super) async fn read_locked<A: Aggregate, C: OutboxConnection>(
     db: &C,
     lookup: Lookup<A>,
 ) -> Result<Vec<A>, LoadError> {
+    Box::pin(lock_with::<A, C>(db, lookup, update_lock(db))).await
+}
+
+async fn lock_with<A: Aggregate, C: OutboxConnection>(
+    db: &C,
+    lookup: Lookup<A>,
+    lock: LockType,
+) -> Result<Vec<A>, LoadError> {
     let Lookup { mut query, aggregate_id } = lookup;
-    let tx = if let ConnectionKind::Tx(tx) = db.connection_kind() { Some(tx) } else { None };
+    let tx = as_tx(db);
     if tx.is_some_and(Tx::has_open_savepoint) {
         return Err(LoadError::SavepointOpen { aggregate: A::NAME });
     }
@@ -116,7 +154,7 @@ pub(super) async fn read_locked<A: Aggregate, C: OutboxConnection>(
     // PostgreSQL refuses to lock all tables of an outer join. SQLite has no row locks, but a `Tx` begins with
     // `BEGIN IMMEDIATE`, which already excludes other writers.
     let table = (is_postgres && aggregate_id.is_none()).then(|| A::Entity::default().table_name());
-    QuerySelect::query(&mut query).lock_with_tables(LockType::Update, table);
+    QuerySelect::query(&mut query).lock_with_tables(lock, table);
     let models = query.all(db).await.map_err(failed::<A>)?;
     for model in &models {
         locks::record(db, A::SEQUENCE_NAME, &key::encode(A::NAME, model.get_primary_key_value()).unwrap_or_default());

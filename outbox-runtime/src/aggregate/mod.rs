@@ -33,10 +33,10 @@ pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
 pub use draft::Draft;
 pub use erase::Erasure;
 pub(crate) use erase::{EraseRequest, erase_aggregate};
-pub use error::{LoadError, SaveError, find_cause};
+pub use error::{LoadError, ModifyError, SaveError, find_cause};
 pub use history::{History, HistoryEntry};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
-pub use modify::{MethodResult, ModifyError};
+pub use modify::MethodResult;
 pub use pending::{Emit, PendingEvent, PendingTimer};
 pub use root::Aggregate;
 #[cfg(feature = "testing")]
@@ -52,7 +52,7 @@ pub(crate) mod generated {
         children::Children,
         draft::new_draft,
         history::history,
-        load::{find, find_all, find_one, load},
+        load::{find, find_all, find_one, load, load_exclusive, read, read_all, read_one},
         modify::{find_or_create, modify},
         pending::{Emit, refused_event},
         root::RootState,

@@ -5,34 +5,40 @@ use std::convert::Infallible;
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
-    DatabaseConnection, DbErr, QuerySelect as _, Select, SqlErr, TransactionSession as _,
+    DbErr, QuerySelect as _, Select, SqlErr, TransactionSession as _,
     sea_query::{IntoValueTuple as _, ValueTuple},
 };
 
 use super::{
-    error::{LoadError, SaveError},
-    load::{KeyOf, Lookup, read_locked},
+    connection::{OutboxConnection, sealed::ConnectionKind},
+    error::{ModifyError, SaveError},
+    load::{KeyOf, Lookup, read_locked, required},
     root::Aggregate,
     save::{Save, Saved, save},
     transact::{FromTxError, TxPolicy, transact},
 };
 use crate::db::{Tx, TxError};
 
-/// The return type of a method that is passed to a root's `modify`: `()` or `Result<(), E>`.
+/// The return type of a method that is passed to a root's `modify`: `()` or `Result<T, E>`.
 #[diagnostic::on_unimplemented(
-    message = "a method that is passed to `modify` cannot return `{Self}`",
-    label = "expected `()` or `Result<(), E>`",
-    note = "read values from the root that `modify` returns, or use `transact`"
+    message = "the method of `modify` cannot return `{Self}`; end it with a semicolon, or return a `Result`",
+    label = "expected `()` or `Result<T, E>`",
+    note = "to ignore the value, end the closure with a semicolon: `|root| {{ root.emit(event); }}`",
+    note = "to receive it as `Saved::returned`, return `anyhow::Ok(value)`",
+    note = "to await something, use `load` and `save` in a transaction"
 )]
 pub trait MethodResult {
+    /// The value in [`Saved::returned`].
+    type Value: Send;
     /// The error in [`ModifyError::Rejected`].
     type Error: Send;
 
-    /// Returns the method's error, if any.
-    fn into_result(self) -> Result<(), Self::Error>;
+    /// Returns the method's value or error.
+    fn into_result(self) -> Result<Self::Value, Self::Error>;
 }
 
 impl MethodResult for () {
+    type Value = ();
     type Error = Infallible;
 
     fn into_result(self) -> Result<(), Infallible> {
@@ -40,41 +46,13 @@ impl MethodResult for () {
     }
 }
 
-impl<E: Send> MethodResult for Result<(), E> {
+impl<T: Send, E: Send> MethodResult for Result<T, E> {
+    type Value = T;
     type Error = E;
 
     fn into_result(self) -> Self {
         self
     }
-}
-
-/// An error returned by a root's `modify`. Displays the message of the error that it contains.
-///
-/// [`find_cause`](crate::aggregate::find_cause) finds the error of the load or save, but not that of the method.
-///
-/// ```
-/// use outbox_runtime::aggregate::{LoadError, ModifyError, SaveError};
-///
-/// fn http_status<E>(error: &ModifyError<E>) -> u16 {
-///     match error {
-///         ModifyError::Rejected(_) => 422,
-///         ModifyError::Load(LoadError::NotFound { .. }) => 404,
-///         ModifyError::Save(SaveError::Conflict { .. }) => 412,
-///         ModifyError::Load(_) | ModifyError::Save(_) => 500,
-///     }
-/// }
-/// # assert_eq!(http_status(&ModifyError::Rejected("too late")), 422);
-/// ```
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub enum ModifyError<E> {
-    /// The method returned an error. Nothing was saved.
-    // Not a source, because the bound `E: Error` would exclude `BoxError`.
-    Rejected(E),
-    /// The root does not exist or could not be loaded.
-    Load(#[source] LoadError),
-    /// The save failed, or the transaction could not begin or commit. After [`TxError::Commit`] the outcome is unknown.
-    Save(#[source] SaveError),
 }
 
 impl<E> FromTxError for ModifyError<E> {
@@ -83,43 +61,41 @@ impl<E> FromTxError for ModifyError<E> {
     }
 }
 
+type ModifyResult<A, O> = Result<Saved<A, <O as MethodResult>::Value>, ModifyError<<O as MethodResult>::Error>>;
+
 /// Implements the generated `modify` method.
-pub async fn modify<A, K, F, O>(db: &DatabaseConnection, id: K, method: F) -> Result<Saved<A>, ModifyError<O::Error>>
+pub async fn modify<A, C, F, O>(db: &C, id: KeyOf<A>, method: F) -> ModifyResult<A, O>
 where
     A: Aggregate,
-    K: Into<KeyOf<A>> + Send,
+    C: OutboxConnection,
     F: FnOnce(&mut A) -> O + Clone + Send,
     O: MethodResult,
 {
-    let id: KeyOf<A> = id.into();
     // Each attempt needs a copy, but a key need not be `Clone`.
     let id = id.into_value_tuple();
-    let attempt = async move |tx: &Tx| modify_in::<A, F, O>(tx, id, method).await;
-    Box::pin(transact(db, TxPolicy::default(), attempt)).await
+    let ConnectionKind::Pool(pool) = db.connection_kind() else { return modify_in::<A, C, F, O>(db, id, method).await };
+    let attempt = async move |tx: &Tx| modify_in::<A, Tx, F, O>(tx, id, method).await;
+    Box::pin(transact(pool, TxPolicy::default(), attempt)).await
 }
 
-fn modify_in<'t, A, F, O>(
-    tx: &'t Tx,
-    id: ValueTuple,
-    method: F,
-) -> BoxFuture<'t, Result<Saved<A>, ModifyError<O::Error>>>
+fn modify_in<'t, A, C, F, O>(tx: &'t C, id: ValueTuple, method: F) -> BoxFuture<'t, ModifyResult<A, O>>
 where
     A: Aggregate,
+    C: OutboxConnection,
     F: FnOnce(&mut A) -> O + Send + 't,
     O: MethodResult,
 {
     Box::pin(async move {
-        // A versioned root is locked too. Its children could otherwise be newer than its row, and a rejection is not
-        // followed by a version check.
-        let found = read_locked::<A, Tx>(tx, Lookup::key(id)).await.map_err(ModifyError::Load)?.pop();
-        let Some(mut root) = found else { return Err(ModifyError::Load(LoadError::NotFound { aggregate: A::NAME })) };
-        if let Err(error) = method(&mut root).into_result() {
+        let mut root = required(read_locked::<A, C>(tx, Lookup::key(id)).await?.pop())?;
+        let result = method(&mut root).into_result();
+        // The caller can continue after a rejection or a failed `expect_version`, but has no root to discard.
+        let returned = result.inspect_err(|_| root.__parts_mut().1.clear()).map_err(ModifyError::Rejected)?;
+        let result = save(&mut root, tx).await;
+        if matches!(result, Err(SaveError::Conflict { .. })) {
             root.__parts_mut().1.clear();
-            return Err(ModifyError::Rejected(error));
         }
-        let Saved { aggregate_id, events, cancelled_timers, .. } =
-            save(&mut root, tx).await.map_err(ModifyError::Save)?;
-        Ok(Saved { model: root, aggregate_id, events, cancelled_timers })
+        let Saved { aggregate_id, events, cancelled_timers, .. } = result?;
+        Ok(Saved { model: root, aggregate_id, events, cancelled_timers, returned })
     })
 }
 
@@ -131,12 +107,12 @@ where
     F: FnOnce() -> S + Send,
 {
     let query = query.limit(1);
-    if let Some(root) = Box::pin(read_locked::<A, Tx>(tx, Lookup::matching(query.clone()))).await?.pop() {
+    if let Some(root) = read_locked::<A, Tx>(tx, Lookup::matching(query.clone())).await?.pop() {
         return Ok(root);
     }
     let violation = Box::pin(try_insert(A::NAME, create(), tx)).await?;
     // A root that was saved on a savepoint cannot be saved again, so the new row is loaded too.
-    if let Some(root) = Box::pin(read_locked::<A, Tx>(tx, Lookup::matching(query))).await?.pop() {
+    if let Some(root) = read_locked::<A, Tx>(tx, Lookup::matching(query)).await?.pop() {
         return Ok(root);
     }
     if let Some(source) = violation {

@@ -1,6 +1,9 @@
 //! The aggregate root trait and the state that each root keeps between saves.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ActiveModelBehavior, EntityName as _, EntityTrait, FromQueryResult, IntoActiveModel, ModelTrait};
@@ -13,7 +16,7 @@ use super::{
     row::{VersionCheck, Write, WriteError},
 };
 use crate::{
-    db::{Scope, Tx},
+    db::{CommitBlocker, Scope, Tx, Unsaved},
     event::EventOf,
 };
 
@@ -63,7 +66,8 @@ pub(crate) fn adopt<A: Aggregate>(model: A::Model, children: A::Children, locked
     let mut state = RootState::<A>::fresh();
     state.loaded = Some(Arc::new(Loaded { model: model.clone(), children: children.clone() }));
     if let (Some(tx), Some(row)) = (locked_in, state.row_id()) {
-        state.lock = Some((tx.scope().clone(), tx.locks().write_count(&row)));
+        state.access = Access::Locked(tx.scope().clone(), tx.locks().write_count(&row));
+        state.unsaved = Arc::downgrade(tx.unsaved());
     }
     A::__assemble(model, children, state)
 }
@@ -80,8 +84,11 @@ pub(super) struct Loaded<A: Aggregate> {
 pub struct RootState<A: Aggregate> {
     /// `None` until the row is inserted.
     loaded: Option<Arc<Loaded<A>>>,
-    /// The transaction or savepoint that locked the row, and how often roots had written the row by then.
-    lock: Option<(Scope, u64)>,
+    access: Access,
+    /// Belongs to the [`Tx`] that last read or saved the row.
+    unsaved: Weak<Unsaved>,
+    /// The entries in `unsaved` for the queued events and timers. A clone of the root shares them.
+    blockers: Vec<Arc<CommitBlocker>>,
     expected_version: Option<i128>,
     is_deleted: bool,
     /// The status of the transaction that last saved or deleted the root.
@@ -92,6 +99,17 @@ pub struct RootState<A: Aggregate> {
     timers: Vec<PendingTimer>,
     /// Whether a timer was queued after the last event, so that a header belongs to it.
     is_timer_last: bool,
+}
+
+/// How the loaded copy was obtained.
+#[derive(Clone)]
+enum Access {
+    /// Without a lock, so the children may be newer than the row.
+    Read,
+    /// Under a lock of this transaction or savepoint, after roots had written the row this many times.
+    Locked(Scope, u64),
+    /// Outside a [`Tx`], so any lock may have ended.
+    Untracked,
 }
 
 /// The status of the transaction at the time a save returned.
@@ -109,7 +127,9 @@ impl<A: Aggregate> RootState<A> {
     pub fn fresh() -> Self {
         Self {
             loaded: None,
-            lock: None,
+            access: Access::Untracked,
+            unsaved: Weak::new(),
+            blockers: Vec::new(),
             expected_version: None,
             is_deleted: false,
             commit_status: CommitStatus::Committed,
@@ -133,6 +153,31 @@ impl<A: Aggregate> RootState<A> {
     pub(super) fn push_event(&mut self, event: PendingEvent<A>) {
         (self.save_attempted, self.is_timer_last) = (false, false);
         self.pending.push(event);
+        self.block_commit();
+    }
+
+    fn block_commit(&mut self) {
+        if let Some(unsaved) = self.unsaved.upgrade() {
+            let (_, aggregate_id) = self.row_id().unwrap_or_default();
+            self.blockers.push(Arc::new(unsaved.block_commit(A::NAME, aggregate_id)));
+        }
+    }
+
+    /// Stops the queued events and timers from preventing a commit, also in clones of the root.
+    pub(super) fn unblock_commit(&mut self) {
+        self.blockers.drain(..).for_each(|blocker| blocker.release());
+    }
+
+    /// Treats the events and timers as queued in the innermost savepoint, so that its rollback forgets them.
+    pub(super) fn move_to_savepoint(&mut self) {
+        if let Some(unsaved) = self.unsaved.upgrade() {
+            self.blockers.iter().for_each(|blocker| unsaved.move_to_end(blocker));
+        }
+    }
+
+    /// Returns whether any event or timer change is queued.
+    pub(super) fn has_pending(&self) -> bool {
+        !self.pending.is_empty() || !self.timers.is_empty()
     }
 
     /// Builds the payloads of `emit_with` from `root`.
@@ -162,6 +207,7 @@ impl<A: Aggregate> RootState<A> {
         (self.save_attempted, self.is_timer_last) = (false, true);
         self.timers.retain(|other| other.name() != timer.name());
         self.timers.push(timer);
+        self.block_commit();
     }
 
     /// Sets a custom header on the last unsaved event. Logs a warning if there is none.
@@ -179,6 +225,9 @@ impl<A: Aggregate> RootState<A> {
     pub fn retract(&mut self, event_id: Uuid) -> bool {
         let before = self.pending.len();
         self.pending.retain(|event| event.event_id() != event_id);
+        if !self.has_pending() {
+            self.clear();
+        }
         self.pending.len() < before
     }
 
@@ -186,6 +235,8 @@ impl<A: Aggregate> RootState<A> {
     pub fn clear(&mut self) {
         self.pending.clear();
         self.timers.clear();
+        // A clone that has the same events must still be saved or discarded.
+        self.blockers.drain(..).filter_map(Arc::into_inner).for_each(|blocker| blocker.release());
     }
 
     /// Makes the next save or delete fail unless the root was loaded with `version`.
@@ -211,11 +262,35 @@ impl<A: Aggregate> RootState<A> {
         Some((A::Entity::default().table_name(), key))
     }
 
+    /// Records that the row was read without a lock, in `tx` or on another connection.
+    pub(super) fn mark_unlocked_read(&mut self, tx: Option<&Tx>) {
+        self.access = Access::Read;
+        self.report_to(tx);
+    }
+
+    fn report_to(&mut self, tx: Option<&Tx>) {
+        self.unsaved = tx.map(|tx| Arc::downgrade(tx.unsaved())).unwrap_or_default();
+    }
+
+    /// Returns whether a save in `tx` must compare the loaded copy with the tables.
+    pub(super) fn may_be_stale(&self, tx: Option<&Tx>) -> bool {
+        matches!(self.access, Access::Read) || (A::__VERSION.is_none() && !tx.is_some_and(|tx| self.is_current_in(tx)))
+    }
+
+    /// Returns whether the row was read in `tx` without a lock, so that a retry reads it again.
+    pub(super) fn is_unlocked_read_in(&self, tx: &Tx) -> bool {
+        matches!(self.access, Access::Read) && self.unsaved.as_ptr() == Arc::as_ptr(tx.unsaved())
+    }
+
+    /// Returns whether `tx` holds the row's lock, but has since written the row through another root.
+    pub(super) fn is_superseded_in(&self, tx: &Tx) -> bool {
+        matches!(&self.access, Access::Locked(scope, _) if  scope.is_same(tx.scope())) && !self.is_current_in(tx)
+    }
+
     /// Returns whether `tx` has held the row's lock since the row was read, and no other root has written it.
-    pub(super) fn is_current_in(&self, tx: &Tx) -> bool {
-        self.lock.as_ref().is_some_and(|(scope, count)| {
-            scope.is_same(tx.scope()) && self.row_id().is_some_and(|row| tx.locks().write_count(&row) == *count)
-        })
+    fn is_current_in(&self, tx: &Tx) -> bool {
+        let Access::Locked(scope, count) = &self.access else { return false };
+        scope.is_same(tx.scope()) && self.row_id().is_some_and(|row| tx.locks().write_count(&row) == *count)
     }
 
     /// Returns whether the last save, if any, has committed or belongs to the `current` transaction.
@@ -235,9 +310,12 @@ impl<A: Aggregate> RootState<A> {
 
     /// Records a successful save and clears the pending events. Other roots of the row are no longer current in `tx`.
     pub(super) fn mark_saved(&mut self, commit_status: CommitStatus, tx: Option<&Tx>) {
+        self.unblock_commit();
         self.clear();
+        self.report_to(tx);
         self.commit_status = commit_status;
-        self.lock = tx.and_then(|tx| Some((tx.scope().clone(), tx.locks().record_write(self.row_id()?))));
+        let lock = |tx: &Tx| Some(Access::Locked(tx.scope().clone(), tx.locks().record_write(self.row_id()?)));
+        self.access = tx.and_then(lock).unwrap_or(Access::Untracked);
     }
 
     pub(super) fn mark_deleted(&mut self, commit_status: CommitStatus, tx: Option<&Tx>) {
@@ -259,11 +337,12 @@ impl<A: Aggregate> fmt::Debug for RootState<A> {
 
 impl<A: Aggregate> Drop for RootState<A> {
     fn drop(&mut self) {
-        if (!self.pending.is_empty() || !self.timers.is_empty()) && !self.save_attempted && !std::thread::panicking() {
+        // A transaction reports the events of its own roots when it commits.
+        if self.has_pending() && self.blockers.is_empty() && !self.save_attempted && !std::thread::panicking() {
             tracing::warn!(
                 events = ?self.pending,
                 timers = ?self.timers,
-                "aggregate root dropped with unsaved events; call `.save(&db).await?` or `.discard()`"
+                "aggregate root dropped with unsaved events; call `save` or `discard`"
             );
         }
     }

@@ -2,7 +2,7 @@
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
 use sea_orm::{
-    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ColumnTrait as _, ColumnType, ConnectionTrait as _, DbBackend,
+    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ColumnTrait as _, ColumnType, ConnectionTrait, DbBackend,
     DbErr, EntityTrait, IdenStatic as _, IntoActiveModel, Iterable as _, ModelTrait, PrimaryKeyToColumn as _,
     PrimaryKeyTrait, QueryFilter as _, QuerySelect as _, Value,
     sea_query::{FromValueTuple, LockType, SimpleExpr, ValueTuple},
@@ -197,9 +197,14 @@ pub(super) fn check_scale<R: ActiveModelTrait>(row: &R) -> Result<(), WriteError
 }
 
 /// Returns whether a column outside the primary key is set. Otherwise SeaORM skips the `UPDATE`.
-fn has_changes<R: ActiveModelTrait>(row: &R) -> bool {
+pub(super) fn has_changes<R: ActiveModelTrait>(row: &R) -> bool {
     let is_key = |column| <R::Entity as EntityTrait>::PrimaryKey::from_column(column).is_some();
     <R::Entity as EntityTrait>::Column::iter().any(|column| row.get(column).is_set() && !is_key(column))
+}
+
+/// Returns the lock that an `UPDATE` takes. On PostgreSQL, it does not conflict with inserts that reference the row.
+pub(super) fn update_lock(db: &impl ConnectionTrait) -> LockType {
+    if db.get_database_backend() == DbBackend::Postgres { LockType::NoKeyUpdate } else { LockType::Update }
 }
 
 /// Reads the current row and locks it until the transaction ends.
@@ -210,10 +215,7 @@ async fn select_for_update<E: EntityTrait>(
 ) -> Result<Option<E::Model>, DbErr> {
     let key = key.ok_or(DbErr::UpdateGetPrimaryKey)?;
     let key = <<E::PrimaryKey as PrimaryKeyTrait>::ValueType as FromValueTuple>::from_value_tuple(key);
-    // Like `UPDATE`, `FOR NO KEY UPDATE` does not block inserts that reference the row. MySQL has no equivalent.
-    let is_postgres = tx.get_database_backend() == DbBackend::Postgres;
-    let kind = if is_postgres { LockType::NoKeyUpdate } else { LockType::Update };
-    let mut select = E::find_by_id(key).lock(kind);
+    let mut select = E::find_by_id(key).lock(update_lock(&tx));
     if let Some(version_check) = version_check {
         select = select.filter(version_check);
     }

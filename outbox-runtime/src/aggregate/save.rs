@@ -4,12 +4,13 @@ use std::{collections::HashSet, ops::Deref};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{ActiveModelTrait as _, ConnectionTrait as _, ModelTrait as _};
+use sha2::{Digest as _, Sha256};
 use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
-    change::{Change, version_of},
-    connection::{OutboxConnection, sealed::ConnectionKind},
+    change::Change,
+    connection::{OutboxConnection, as_tx, sealed::ConnectionKind},
     error::SaveError,
     key, locks,
     pending::{PendingEvent, PendingTimer},
@@ -18,7 +19,7 @@ use super::{
     save_transaction::{self, EventIds, SaveFailure},
 };
 use crate::{
-    db::{ConnectionRef, Tx},
+    db::{ConnectionRef, Tx, check_not_nested},
     event::{MAX_AGGREGATE_ID, with_tenant_prefix},
     store::outbox::{
         append::{NewEvent, append, is_duplicate_event, lock_shared_sequence},
@@ -52,7 +53,7 @@ pub struct StoredEvent {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Saved<M> {
+pub struct Saved<M, T = ()> {
     /// The row as returned by the database, including generated keys and defaults. For a draft and for `modify`, this
     /// is the root. For `delete`, it is `()`.
     pub model: M,
@@ -63,16 +64,18 @@ pub struct Saved<M> {
     /// The names passed to `cancel_timer` whose timers were still waiting. Any other has already fired, or was never
     /// saved. Always empty for `delete`, which first cancels all timers.
     pub cancelled_timers: Vec<String>,
+    /// The value that the method of a `modify` has returned.
+    pub returned: T,
 }
 
-impl<M> Saved<M> {
+impl<M, T> Saved<M, T> {
     /// Returns the saved model or root.
     pub fn into_inner(self) -> M {
         self.model
     }
 }
 
-impl<M> Deref for Saved<M> {
+impl<M, T> Deref for Saved<M, T> {
     type Target = M;
     fn deref(&self) -> &M {
         &self.model
@@ -164,12 +167,15 @@ pub async fn save_all<S: Save, C: OutboxConnection>(
     let (written, commit_status) = save_transaction::run(aggregate, db, events, work)
         .instrument(span)
         .await
-        .inspect_err(|error| record_conflict(error, shared, db))?;
+        .map_err(|error| classify_conflict(error, shared, db))?;
     let mut results = Vec::with_capacity(roots.len());
-    for (root, Saved { model: mut stored, aggregate_id, events, cancelled_timers }) in roots.iter_mut().zip(written) {
+    for (root, Saved { model: mut stored, aggregate_id, events, cancelled_timers, returned }) in
+        roots.iter_mut().zip(written)
+    {
         locks::record(db, S::Root::SEQUENCE_NAME, &aggregate_id);
         stored.__parts_mut().1.mark_saved(commit_status.clone(), as_tx(db));
-        results.push(Saved { model: root.__finish(stored), aggregate_id, events, cancelled_timers });
+        root.__state_mut().unblock_commit();
+        results.push(Saved { model: root.__finish(stored), aggregate_id, events, cancelled_timers, returned });
     }
     Ok(results)
 }
@@ -195,43 +201,52 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
         change.delete(tx).await?;
         let events = append_events(A::NAME, tx, new_events).await?;
         let cancelled_timers = change_timers(A::NAME, tx, timers).await?;
-        Ok(Saved { model: (), aggregate_id: id.to_owned(), events, cancelled_timers })
+        Ok(Saved { model: (), aggregate_id: id.to_owned(), events, cancelled_timers, returned: () })
     };
     let events = EventIds::of(std::iter::once(state.pending()));
     let span = span::save(A::NAME, state.pending().len());
     let (deleted, commit_status) = save_transaction::run(A::NAME, db, events, work)
         .instrument(span)
         .await
-        .inspect_err(|error| record_conflict(error, std::slice::from_ref(&*root), db))?;
+        .map_err(|error| classify_conflict(error, std::slice::from_ref(&*root), db))?;
     locks::record(db, A::SEQUENCE_NAME, &deleted.aggregate_id);
     root.__parts_mut().1.mark_deleted(commit_status, as_tx(db));
     Ok(deleted)
 }
 
-fn as_tx(db: &impl OutboxConnection) -> Option<&Tx> {
-    match db.connection_kind() {
-        ConnectionKind::Tx(tx) => Some(tx),
-        ConnectionKind::Pool(_) | ConnectionKind::Transaction(_) | ConnectionKind::NotCancelSafe(_) => None,
+/// Tells a conflict within `db` from one with another transaction, and records whether a retry may succeed.
+fn classify_conflict<S: Save, C: OutboxConnection>(error: SaveError, roots: &[S], db: &C) -> SaveError {
+    let (&SaveError::Conflict { aggregate }, Some(tx)) = (&error, as_tx(db)) else { return error };
+    if roots.iter().any(|root| root.__state().is_superseded_in(tx)) {
+        return SaveError::Superseded { aggregate };
     }
-}
-
-/// Records which versions a conflicting save expected, so that `transact` can detect that a retry expects them again.
-fn record_conflict<S: Save, C: OutboxConnection>(error: &SaveError, roots: &[S], db: &C) {
-    let (SaveError::Conflict { aggregate }, Some(tx)) = (error, as_tx(db)) else { return };
     // A retry cannot restore the version that the caller has stated.
     let retryable = roots.iter().map(S::__state).filter(|state| state.expected_version().is_none());
-    let expected: Vec<_> =
-        retryable.filter_map(|state| Some((state.row_id(), version_of::<S::Root>(&state.loaded()?.model)))).collect();
-    if !expected.is_empty() {
-        tx.record_version_conflict(format!("{aggregate} {expected:?}"));
+    if retryable.clone().any(|state| state.is_unlocked_read_in(tx)) {
+        tx.mark_transient();
     }
+    // `transact` stops when a retry expects the same rows again.
+    let expected: Vec<_> = retryable.filter_map(RootState::loaded).collect();
+    if !expected.is_empty() {
+        // The rows may be large, or contain personal data.
+        let digest = Sha256::digest(format!("{expected:?}"));
+        tx.record_version_conflict(format!("{aggregate} {digest:x}"));
+    }
+    error
 }
 
 /// Runs the checks that need no SQL, and returns the change to write.
 fn prepare<A: Aggregate, S: Save<Root = A>, C: OutboxConnection>(root: &mut S, db: &C) -> Result<Change<A>, SaveError> {
     let state = root.__state_mut();
     state.mark_save_attempted();
-    if !state.pending().is_empty() || !state.timers().is_empty() {
+    let tx = as_tx(db);
+    if tx.is_some_and(|tx| tx.is_savepoint() && !tx.has_open_savepoint()) {
+        state.move_to_savepoint();
+    }
+    if let ConnectionKind::Pool(pool) = db.connection_kind() {
+        check_not_nested(pool)?;
+    }
+    if state.has_pending() {
         check_may_append(db, A::NAME)?;
     }
     for event in state.pending() {
@@ -244,7 +259,6 @@ fn prepare<A: Aggregate, S: Save<Root = A>, C: OutboxConnection>(root: &mut S, d
     if propagation::is_tenant_missing(A::NAME) {
         return Err(SaveError::TenantRequired { aggregate: A::NAME });
     }
-    let tx = as_tx(db);
     if tx.is_some_and(Tx::has_open_savepoint) {
         return Err(SaveError::SavepointOpen { aggregate: A::NAME });
     }
@@ -294,7 +308,10 @@ async fn write_all<A: Aggregate, S: Save<Root = A>>(
     for (index, change) in in_key_order {
         let root = change.write(!written.is_empty(), tx).await?;
         let aggregate_id = key::encode(A::NAME, root.__parts().0.get_primary_key_value())?;
-        written.push((index, Saved { model: root, aggregate_id, events: Vec::new(), cancelled_timers: Vec::new() }));
+        written.push((
+            index,
+            Saved { model: root, aggregate_id, events: Vec::new(), cancelled_timers: Vec::new(), returned: () },
+        ));
     }
     written.sort_by_key(|(index, _)| *index);
 

@@ -124,6 +124,10 @@ where
             tx.mark_lost();
             Err(SaveError::SavepointOpen { aggregate })
         }
+        ConnectionKind::Tx(tx) if tx.locks().is_suspended() => {
+            tx.mark_lost();
+            Err(SaveError::EnclosingTransaction { aggregate })
+        }
         ConnectionKind::Tx(tx) => {
             // Taken before the first await, because the caller of `append` may already have written the row.
             let guard = tx.begin_save();

@@ -1,17 +1,21 @@
 //! Transactions that are retried after transient failures.
 //!
 //! `transact` requires only `From<DbErr>`, because an application cannot add conversions to a framework's error type.
-//! Our errors travel in `DbErr::TryIntoErr`, the only variant that keeps its source's type. A version conflict is
-//! retried until two attempts expect the same version, which needs no knowledge of where the version came from.
+//! Our errors reach such a type in `DbErr::TryIntoErr`, the only variant that keeps its source's type. A conflict is
+//! retried until two attempts expect the same rows, which needs no knowledge of where the root came from.
 
-use std::time::Duration;
+use std::{any::Any, error::Error, time::Duration};
 
 use sea_orm::{AccessMode, DatabaseConnection, DbErr, IsolationLevel, TransactionOptions};
 
-use super::{error::SaveError, locks::open_with_limit};
+use super::{
+    error::{LoadError, SaveError},
+    locks::open_with_limit,
+};
 use crate::{
     backoff::Backoff,
     db::{Tx, TxError, default_options},
+    event::BoxError,
     fault::{FaultPoint, reach},
 };
 
@@ -72,24 +76,47 @@ impl TxPolicy {
     }
 }
 
-/// An error type that [`transact`] can return: any type that converts from [`DbErr`], [`SaveError`] and
-/// [`ModifyError`](crate::aggregate::ModifyError).
+/// An error type that [`transact`] can return: [`anyhow::Error`] or any other type that converts from [`DbErr`], and
+/// [`LoadError`], [`SaveError`] and [`ModifyError`](crate::aggregate::ModifyError).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be the error type of `transact`",
-    note = "implement `From<sea_orm::DbErr>` for `{Self}`"
+    note = "end the closure with `anyhow::Ok(value)`, or use a type of your own that implements `From<sea_orm::DbErr>`"
 )]
 pub trait FromTxError {
     /// Converts a failure to begin or commit the transaction.
     fn from_tx_error(error: TxError) -> Self;
 }
 
-impl<E: From<DbErr>> FromTxError for E {
+#[diagnostic::do_not_recommend]
+impl<E: From<DbErr> + 'static> FromTxError for E {
     fn from_tx_error(error: TxError) -> Self {
         if matches!(error, TxError::Begin(_)) {
             // The message suggests a remedy, which the driver's error lacks.
             tracing::warn!(%error, "transaction could not begin");
         }
-        Self::from(DbErr::from(error))
+        let mut converted = Self::from(DbErr::from(error.clone()));
+        if !matches!(error, TxError::Begin(_) | TxError::Rejected(_)) {
+            replace_if_dynamic(&mut converted, error);
+        }
+        converted
+    }
+}
+
+/// Stores `error` in `target` if its type can hold any error. A [`DbErr`] would start the message with "Error
+/// converting", and separate implementations of [`FromTxError`] would overlap with the general one.
+fn replace_if_dynamic(target: &mut dyn Any, error: TxError) {
+    if let Some(target) = target.downcast_mut::<anyhow::Error>() {
+        *target = error.into();
+    } else if let Some(target) = target.downcast_mut::<BoxError>() {
+        *target = error.into();
+    } else if let Some(target) = target.downcast_mut::<Box<dyn Error>>() {
+        *target = error.into();
+    }
+}
+
+impl FromTxError for LoadError {
+    fn from_tx_error(error: TxError) -> Self {
+        Self::Tx(error)
     }
 }
 
@@ -106,10 +133,11 @@ impl FromTxError for SaveError {
 /// outside the transaction is safe to repeat. To change a single root, use its `modify` method instead.
 ///
 /// A conflict after `expect_version` is never retried. Any other is returned as soon as two consecutive attempts expect
-/// the same version, because the root then comes from outside the transaction and no retry can succeed.
+/// the same rows, because the root then comes from outside the transaction and no retry can succeed.
 ///
-/// Inside another `transact` closure or a handler, this opens a second transaction, which can wait for a lock of the
-/// first. On PostgreSQL, its `lock_timeout` is therefore 10 seconds unless the session has one.
+/// Inside a handler or another `transact` closure of the same pool, this fails with [`TxError::Nested`]. Use their `tx`
+/// instead. [`outside_transaction`](crate::outside_transaction) allows a second transaction, which can wait for a lock
+/// of the first. On PostgreSQL, its `lock_timeout` is therefore 10 seconds unless the session has one.
 ///
 /// # Cancel safety
 ///
@@ -127,19 +155,17 @@ impl FromTxError for SaveError {
 ///
 /// # Examples
 ///
-/// If `?` follows the call, the compiler cannot infer `E`, so name it in the closure's last line. [`SaveError`] covers
-/// loads and saves, and [`BoxError`](crate::BoxError) covers any error.
+/// If `?` follows the call, the compiler cannot infer `E`, so name it in the closure's last line.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{aggregate::SaveError, prelude::*};
+/// use outbox_runtime::prelude::*;
 ///
-/// async fn raise(db: &sea_orm::DatabaseConnection, id: i64) -> Result<(), BoxError> {
+/// async fn raise_both(db: &sea_orm::DatabaseConnection, first: i64, second: i64) -> anyhow::Result<()> {
 ///     transact(db, TxPolicy::default(), async |tx| {
-///         let mut order = Order::load(tx, id).await?; // locks the row
-///         order.raise(100);
-///         order.save(tx).await?;
-///         Ok::<_, SaveError>(())
+///         Order::modify(tx, first, |order| order.raise(100)).await?;
+///         Order::modify(tx, second, |order| order.raise(100)).await?;
+///         anyhow::Ok(())
 ///     })
 ///     .await?;
 ///     Ok(())

@@ -34,9 +34,9 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 /// # struct OrderPaid { cents: i64 }
 /// # #[derive(Debug, EventSet)]
 /// # enum OrderEvent { Paid(OrderPaid) }
-/// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
+/// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
 ///
-/// async fn start(db: sea_orm::DatabaseConnection) -> Result<Service, BoxError> {
+/// async fn start(db: sea_orm::DatabaseConnection) -> anyhow::Result<Service> {
 ///     let bus = DatabaseBus::new(db.clone());
 ///     Ok(Service::builder(db, bus).consumer("billing", |consumer| consumer.on(bill)).start().await?)
 /// }

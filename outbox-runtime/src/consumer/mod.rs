@@ -22,7 +22,7 @@ pub use api::{
     config::OrderPolicy,
     delivery::Delivery,
     error::{ConsumerError, HandlerError, permanent, safe, unavailable, unavailable_for},
-    handler::{BatchHandler, Handled, Handler, Next},
+    handler::{BatchHandler, Handled, Handler, Next, OutcomeHandler},
     key::{FromAggregateId, KeyError},
     settings::ConsumerSettings,
     status::ConsumerStatus,

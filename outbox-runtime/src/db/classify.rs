@@ -122,7 +122,7 @@ pub(crate) fn may_be_missing_table(error: &DbErr) -> bool {
 }
 
 /// Returns whether a PostgreSQL or MySQL server, session or transaction is read-only.
-pub(super) fn is_read_only(error: &DbErr) -> bool {
+pub(crate) fn is_read_only(error: &DbErr) -> bool {
     matches!(mysql_number(error), Some(1290 | 1836 | 1874)) || code(error).as_deref() == Some("25006")
 }
 

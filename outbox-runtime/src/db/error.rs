@@ -151,6 +151,39 @@ pub enum TxError {
          every savepoint before returning `Ok`"
     )]
     Unfinished,
+    /// A root that the transaction has loaded or saved still has unsaved events or timer changes. The transaction was
+    /// rolled back.
+    #[error(
+        "transaction rolled back: aggregate `{aggregate}` with ID `{aggregate_id}` has unsaved events or timers; call \
+         `save(tx)` or `discard()` on it"
+    )]
+    #[non_exhaustive]
+    Unsaved {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The root's encoded primary key.
+        aggregate_id: String,
+    },
+    /// A write or transaction was started on a pool inside a handler or `transact` closure of that pool. No statement
+    /// was sent. If the write must survive a rollback, see [`outside_transaction`](crate::outside_transaction).
+    ///
+    /// Plain SeaORM calls, other pools and spawned tasks are not detected.
+    #[error(
+        "cannot write on the pool inside a handler or `transact`, because the write would commit separately; pass `tx` \
+         to `save` or `modify`, and do not start another `transact`"
+    )]
+    Nested,
+    /// A write or transaction was started on a consumer's pool inside its effects closure. No statement was sent. If
+    /// the write is safe to repeat, see [`outside_transaction`](crate::outside_transaction).
+    #[error(
+        "cannot write on the pool inside an effects closure, because a retry would repeat the write; return a value, \
+         and write in the handler of `on_with_effects`"
+    )]
+    InEffects,
+    /// A write in [`outside_transaction`](crate::outside_transaction) would wait forever for SQLite's write lock, which
+    /// the enclosing transaction holds. No statement was sent.
+    #[error("cannot write outside the enclosing transaction, because SQLite has one writer; write after it has ended")]
+    SingleWriter,
 }
 
 impl TxError {
@@ -165,7 +198,12 @@ impl TxError {
             Self::Begin(error) | Self::Commit(error) | Self::Rejected(error) => {
                 is_transient(db.get_database_backend(), error)
             }
-            Self::Aborted | Self::Unfinished => false,
+            Self::Aborted
+            | Self::Unfinished
+            | Self::Unsaved { .. }
+            | Self::Nested
+            | Self::InEffects
+            | Self::SingleWriter => false,
         }
     }
 }
@@ -176,7 +214,7 @@ impl From<TxError> for DbErr {
     fn from(error: TxError) -> Self {
         match error {
             TxError::Begin(source) | TxError::Rejected(source) => source,
-            error @ (TxError::Commit(_) | TxError::Aborted | TxError::Unfinished) => wrap_in_db_err("TxError", error),
+            error => wrap_in_db_err("TxError", error),
         }
     }
 }

@@ -19,7 +19,7 @@ mod transaction;
 
 pub(crate) use audited::execute_audited;
 pub(crate) use classify::{
-    database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_transient,
+    database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_read_only, is_transient,
     may_be_missing_table, mysql_number,
 };
 pub(crate) use deadline::{with_deadlines, without_deadlines};
@@ -34,11 +34,12 @@ pub(crate) use schemas::Schemas;
 pub(crate) use timeout::with_timeout;
 pub(crate) use transaction::{
     atomic::AtomicSection,
-    guard::{TransactionGuard, begin, default_options, read_committed},
+    guard::{TransactionGuard, begin, default_options, read_committed, read_only_snapshot},
     liveness::{Liveness, PROBE},
-    locks::Locks,
+    locks::{Locks, check_not_nested, in_effects},
     session::Session,
     spawn_on_drop::SpawnOnDrop,
     tx::Scope,
+    unsaved::{CommitBlocker, Unsaved},
 };
-pub use transaction::{connection::ConnectionRef, tx::Tx};
+pub use transaction::{connection::ConnectionRef, locks::outside_transaction, tx::Tx};

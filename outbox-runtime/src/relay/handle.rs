@@ -51,9 +51,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// their leases expire, and events in flight are published again.
 ///
 /// ```
-/// use outbox_runtime::{BoxError, Relay, transport::Publisher};
+/// use outbox_runtime::{Relay, transport::Publisher};
 ///
-/// # async fn run(db: sea_orm::DatabaseConnection, broker: impl Publisher) -> Result<(), BoxError> {
+/// # async fn run(db: sea_orm::DatabaseConnection, broker: impl Publisher) -> anyhow::Result<()> {
 /// let relay = Relay::builder(db, broker).start().await?;
 /// relay.status().wait_for(|status| status.caught_up).await?;
 /// relay.stop().await?;

@@ -5,11 +5,14 @@ use std::{collections::HashSet, fmt, marker::PhantomData, sync::Arc, time::Durat
 use uuid::Uuid;
 
 use super::{
-    definition::{Action, Definition, Message, Reply, Step, Subscription, TransitionError, Trigger, Undo, UpdateFn},
-    progress::{Cause, Phase, StoredState},
+    definition::{
+        Action, Definition, Message, Reply, Step, Subscription, TransitionError, Trigger, Undo, UnusedFn, UnusedRule,
+        UpdateFn, Work,
+    },
+    progress::{Cause, Phase, StoredState, UnusedReason},
 };
 use crate::event::{
-    AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload, has_type,
+    AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload,
     is_shared_sequence, to_payload,
 };
 
@@ -42,12 +45,15 @@ impl Saga {
     /// digits, `.`, `_` and `-`.
     ///
     /// Consumers that share a database can run the same saga. One whose saga has the name of another consumer's, but
-    /// none of its start events or none of its steps, fails to start.
+    /// none of its start events or none of its steps, fails to start. Only one consumer can run a saga that
+    /// [waits for outside events](SagaBuilder::wait_for).
     pub fn builder<S: DomainEvent, K: fmt::Display>(name: &'static str) -> SagaBuilder<S, K> {
         let mut definition = Definition {
             name,
             retention: None,
+            buffer_timeout: Duration::from_hours(24),
             steps: Vec::new(),
+            unused_rules: Vec::new(),
             subscriptions: Vec::new(),
             on_completed: None,
             on_compensated: None,
@@ -66,12 +72,21 @@ impl Saga {
         self.0.retention
     }
 
+    pub(crate) fn buffer_timeout(&self) -> Duration {
+        self.0.buffer_timeout
+    }
+
+    /// Returns whether any step, even a disabled one, waits for an outside event.
+    pub(crate) fn has_waits(&self) -> bool {
+        self.0.steps.iter().any(Step::is_wait)
+    }
+
     /// Returns the `external` upcaster steps of the state and of all events that the saga reads.
     pub(crate) fn external_steps(&self) -> &[ExternalStep] {
         &self.0.external_steps
     }
 
-    /// Returns the current and former types of the start events and replies.
+    /// Returns the current and former types of all events that the saga reads.
     pub(crate) fn event_types(&self) -> Vec<&'static str> {
         let subscriptions = self.0.subscriptions.iter();
         subscriptions.flat_map(|found| found.formerly.iter().copied().chain([found.event_type])).collect()
@@ -79,17 +94,26 @@ impl Saga {
 
     /// Returns the current and former types of the start events.
     pub(crate) fn start_types(&self) -> Vec<String> {
-        let starts = self.0.subscriptions.iter().filter(|found| matches!(found.trigger, Trigger::Start(_)));
-        starts.flat_map(|found| found.formerly.iter().copied().chain([found.event_type])).map(str::to_owned).collect()
+        self.types_of(|trigger| matches!(trigger, Trigger::Start(_)))
     }
 
+    /// Returns the current and former types of the outside events.
+    pub(crate) fn outside_types(&self) -> Vec<String> {
+        self.types_of(|trigger| matches!(trigger, Trigger::Outside(_)))
+    }
+
+    fn types_of(&self, is_selected: fn(&Trigger) -> bool) -> Vec<String> {
+        let selected = self.0.subscriptions.iter().filter(|found| is_selected(&found.trigger));
+        selected.flat_map(|found| found.formerly.iter().copied().chain([found.event_type])).map(str::to_owned).collect()
+    }
+
+    /// Returns the original names of the steps.
     pub(crate) fn step_names(&self) -> Vec<String> {
         self.0.steps.iter().map(|step| step.name.to_owned()).collect()
     }
 
     pub(crate) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
-        let mut subscriptions = self.0.subscriptions.iter();
-        subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
+        self.0.subscription(event).map(|found| &found.trigger)
     }
 }
 
@@ -153,22 +177,84 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// The timeout uses the database clock, is checked once per second and is capped at ten years. After a timeout the
     /// outcome is unknown, so this step is compensated along with the earlier ones.
     ///
-    /// Instances store `name`, so do not change it while any of them is unfinished.
+    /// Instances store `name`, so use [`formerly`](Self::formerly) to change it.
     pub fn step<C: DomainEvent>(
         mut self,
         name: &'static str,
         timeout: Duration,
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
-        let action = action(timeout, command);
-        self.definition.steps.push(Step { name, action, undo: None, is_disabled: false });
+        self.add_step(name, Work::Send(action(timeout, command)));
+        self
+    }
+
+    /// Adds a step that sends nothing and waits up to `timeout` for the *outside event* `E`, such as a payment that a
+    /// webhook reports. `key` returns the key of its instance. An event of another tenant is never used.
+    ///
+    /// An event that arrives before the step, or before the start event, is buffered. Each event is either used by the
+    /// step or passed to [`on_unused`](Self::on_unused), exactly once. The step is compensated only if it has
+    /// succeeded, so a timeout or an abort compensates just the earlier steps.
+    ///
+    /// After this method, [`done_on`](Self::done_on), [`done_with`](Self::done_with) and
+    /// [`failed_on`](Self::failed_on) declare further outside events. The first one to arrive decides the step. To send
+    /// a command first, put a [`step`](Self::step) before this one.
+    #[doc(alias("webhook", "signal"))]
+    pub fn wait_for<E: Payload>(
+        mut self,
+        name: &'static str,
+        timeout: Duration,
+        key: impl Fn(&E) -> K + Send + Sync + 'static,
+    ) -> Self {
+        self.add_step(name, Work::Wait(timeout));
+        self.done_on(key)
+    }
+
+    /// Adds a step like [`wait_for`](Self::wait_for), and copies data from its event to the state.
+    pub fn wait_for_with<E: Payload>(
+        mut self,
+        name: &'static str,
+        timeout: Duration,
+        key: impl Fn(&E) -> K + Send + Sync + 'static,
+        update: impl Fn(&mut S, &E) + Send + Sync + 'static,
+    ) -> Self {
+        self.add_step(name, Work::Wait(timeout));
+        self.done_with(key, update)
+    }
+
+    /// Sets the event that is emitted for each outside event `E` that no step uses, for example to refund it. Every
+    /// type of outside event needs this or [`ignore_unused`](Self::ignore_unused).
+    ///
+    /// Include the [`UnusedReason`] in the event. With any reason but `NotNeeded`, a payment may still be valid.
+    ///
+    /// The new event has the tenant and correlation ID of the unused one. Its aggregate type is the saga's name, and
+    /// its aggregate ID is the key, or the ID of the unused event if the key is invalid. The saga expects no reply.
+    pub fn on_unused<E: Payload, U: DomainEvent>(
+        mut self,
+        event: impl Fn(E, UnusedReason) -> U + Send + Sync + 'static,
+    ) -> Self {
+        let emit: UnusedFn = Box::new(move |unused, reason| message(&event(load_event(unused)?, reason)));
+        self.definition.unused_rules.push(UnusedRule { event_type: E::TYPE, emit: Some((U::TYPE, emit)) });
+        self
+    }
+
+    /// Discards each outside event `E` that no step uses. Use this for an event that leaves nothing to undo.
+    pub fn ignore_unused<E: Payload>(mut self) -> Self {
+        self.definition.unused_rules.push(UnusedRule { event_type: E::TYPE, emit: None });
+        self
+    }
+
+    /// Sets how long an outside event waits for its instance to start before it is [unused](Self::on_unused). The
+    /// default is 24 hours. Once the instance exists, the event is kept for as long as a step may use it.
+    pub fn buffer_timeout(mut self, timeout: Duration) -> Self {
+        self.definition.buffer_timeout = timeout;
         self
     }
 
     /// Declares `E` as a success reply to the step. `key` returns the key of the instance that the event belongs to.
     ///
-    /// Like all replies, the event counts only if it results from the command that the instance has sent. To
-    /// reply from a webhook, use [`in_reply_to`](crate::in_reply_to).
+    /// A reply counts only if it results from the command that the instance has sent. Any other `E` with the key makes
+    /// the instance stuck at the step's deadline, instead of compensated. For the event of a webhook, use
+    /// [`wait_for`](Self::wait_for) or [`in_reply_to`](crate::in_reply_to).
     pub fn done_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
         self.add_reply(Phase::Running, true, key, None);
         self
@@ -217,8 +303,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self
     }
 
-    /// Declares that the current step cannot be undone. If it times out, or a later step fails or times out, the
-    /// instance is stuck instead of compensated.
+    /// Declares that the current step cannot be undone. If its command times out, or a later step fails or times out,
+    /// the instance is stuck instead of compensated.
     #[doc(alias = "pivot")]
     pub fn irreversible(mut self) -> Self {
         self.set_undo(Undo::Irreversible);
@@ -228,6 +314,21 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// Declares that the current step has no effect to undo, such as a fraud check.
     pub fn read_only(mut self) -> Self {
         self.set_undo(Undo::ReadOnly);
+        self
+    }
+
+    /// Declares the original name of the current step. Keep it permanently, even after further renames.
+    ///
+    /// All instances store the original name, so releases before and after the rename can run them. It is also the
+    /// name in a [`Cause`], in logs and in the CLI.
+    #[doc(alias("alias", "rename"))]
+    pub fn formerly(mut self, name: &'static str) -> Self {
+        if let Some(step) = self.current_step()
+            && step.formerly.replace(name).is_some()
+        {
+            let current = step.name;
+            self.fail(Some(current), "call `formerly` only once, with the original name".into());
+        }
         self
     }
 
@@ -270,9 +371,9 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// # Errors
     ///
     /// Returns the first mistake, such as a repeated step name, an event type with two meanings, a command without a
-    /// success reply, or a compensation that can never run.
+    /// success reply, an outside event without `on_unused`, or a compensation that can never run.
     pub fn build(self) -> Result<Saga, DefinitionError> {
-        let Self { definition, error, .. } = self;
+        let Self { mut definition, error, .. } = self;
         let invalid = |step, problem: &str| DefinitionError { saga: definition.name, step, problem: problem.into() };
         if let Some(error) = error {
             return Err(error);
@@ -282,7 +383,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         }
         let (mut names, mut is_past_irreversible) = (HashSet::new(), false);
         for step in &definition.steps {
-            let problem = if names.insert(step.name) {
+            let problem = if step.names().all(|name| names.insert(name)) {
                 step_problem(&definition, step, is_past_irreversible)
             } else {
                 Some("another step has the same name")
@@ -292,7 +393,15 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
             }
             is_past_irreversible |= !step.is_disabled && matches!(step.undo, Some(Undo::Irreversible));
         }
+        if let Some(problem) = unused_problem(&definition) {
+            return Err(invalid(None, &problem));
+        }
+        use_original_names(&mut definition);
         Ok(Saga(Arc::new(definition)))
+    }
+
+    fn add_step(&mut self, name: &'static str, work: Work) {
+        self.definition.steps.push(Step { name, formerly: None, work, undo: None, is_disabled: false });
     }
 
     fn add_reply<E: Payload>(
@@ -304,6 +413,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     ) {
         let Some(step) = self.current_step() else { return };
         let (name, is_compensated) = (step.name, matches!(step.undo, Some(Undo::Compensate(_))));
+        let is_outside = step.is_wait() && phase == Phase::Running;
         if is_compensated && phase == Phase::Running {
             // A reader would take this for a reply to the compensation.
             let problem = "a reply to the step follows `compensate`; move it up, or use `compensation_done_on` or \
@@ -314,16 +424,13 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         }
         let key = Box::new(move |event: &Envelope| encode_key(&key(&load_event(event)?)));
         let reply = Reply { step: name, phase, is_success, key, update };
-        self.subscribe::<E>(Trigger::Reply(reply));
+        self.subscribe::<E>(if is_outside { Trigger::Outside(reply) } else { Trigger::Reply(reply) });
     }
 
     fn subscribe<E: Payload>(&mut self, trigger: Trigger) {
-        let is_taken = |name: &&str| {
-            let mut known = self.definition.subscriptions.iter();
-            known.any(|known| known.event_type == *name || known.formerly.contains(name))
-        };
+        let is_taken = |name: &&str| self.definition.reads(name);
         if let Some(name) = E::FORMERLY.iter().copied().chain([E::TYPE]).find(is_taken) {
-            let step = if let Trigger::Reply(reply) = &trigger { Some(reply.step) } else { None };
+            let step = trigger.reply().map(|reply| reply.step);
             self.fail(step, format!("`{name}` is already a start event or a reply; use a separate event type"));
         }
         E::external_steps(&mut self.definition.external_steps);
@@ -350,6 +457,21 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     }
 }
 
+/// Undoes the renames of steps. All current and original names must be distinct.
+fn use_original_names(definition: &mut Definition) {
+    for step in &mut definition.steps {
+        let Some(original) = step.formerly.take() else { continue };
+        for subscription in &mut definition.subscriptions {
+            if let Trigger::Reply(reply) | Trigger::Outside(reply) = &mut subscription.trigger
+                && reply.step == step.name
+            {
+                reply.step = original;
+            }
+        }
+        step.name = original;
+    }
+}
+
 const INVALID_NAME: &str = "the name must have 1 to 64 ASCII letters, digits, `.`, `_` or `-`";
 
 fn is_valid_name(name: &str) -> bool {
@@ -371,6 +493,8 @@ fn saga_problem(definition: &Definition) -> Option<&'static str> {
         "there is no enabled step; call `step`"
     } else if definition.retention.is_some_and(|retention| retention.is_zero()) {
         "`retention` must be greater than zero"
+    } else if definition.buffer_timeout.is_zero() {
+        "`buffer_timeout` must be greater than zero"
     } else {
         return None;
     })
@@ -378,13 +502,17 @@ fn saga_problem(definition: &Definition) -> Option<&'static str> {
 
 fn step_problem(definition: &Definition, step: &Step, is_past_irreversible: bool) -> Option<&'static str> {
     let has_success_reply = |phase| definition.has_success_reply(step.name, phase);
-    let is_read = |action: &Action| definition.subscriptions.iter().any(|read| read.event_type == action.event_type);
+    let is_read = |action: &Action| definition.reads(action.event_type);
+    let (timeout, is_command_read) = match &step.work {
+        Work::Send(action) => (action.timeout, is_read(action)),
+        Work::Wait(timeout) => (*timeout, false),
+    };
     Some(match &step.undo {
-        _ if is_read(&step.action) || matches!(&step.undo, Some(Undo::Compensate(action)) if is_read(action)) => {
+        _ if is_command_read || matches!(&step.undo, Some(Undo::Compensate(action)) if is_read(action)) => {
             "a command is also a start event or a reply; use a separate event type"
         }
-        _ if !is_valid_name(step.name) => INVALID_NAME,
-        _ if step.action.timeout.is_zero() => "the timeout must be greater than zero",
+        _ if !step.names().all(is_valid_name) => INVALID_NAME,
+        _ if timeout.is_zero() => "the timeout must be greater than zero",
         _ if !has_success_reply(Phase::Running) => "there is no success reply; call `done_on` after `step`",
         None => "call `compensate`, `irreversible` or `read_only`",
         Some(Undo::Compensate(action)) if action.timeout.is_zero() => {
@@ -398,6 +526,27 @@ fn step_problem(definition: &Definition, step: &Step, is_past_irreversible: bool
         }
         Some(_) => return None,
     })
+}
+
+fn unused_problem(definition: &Definition) -> Option<String> {
+    let outside = definition.subscriptions.iter().filter(|found| matches!(found.trigger, Trigger::Outside(_)));
+    let outside: Vec<_> = outside.map(|found| found.event_type).collect();
+    let mut covered = HashSet::new();
+    for UnusedRule { event_type, emit } in &definition.unused_rules {
+        if !outside.contains(event_type) {
+            return Some(format!("`{event_type}` is not an outside event, so it cannot be unused; call `wait_for`"));
+        }
+        if !covered.insert(*event_type) {
+            return Some(format!("call `on_unused` or `ignore_unused` only once for `{event_type}`"));
+        }
+        if let Some((emitted, _)) = emit
+            && definition.reads(emitted)
+        {
+            return Some(format!("`on_unused` emits `{emitted}`, which the saga reads; use a separate event type"));
+        }
+    }
+    let name = outside.into_iter().find(|name| !covered.contains(name))?;
+    Some(format!("`{name}` may arrive when no step can use it; call `on_unused` to undo it, or `ignore_unused`"))
 }
 
 fn action<S: DomainEvent, C: DomainEvent>(

@@ -6,13 +6,10 @@ use chrono::{DateTime, Utc};
 
 use super::{
     builder::Saga,
-    definition::{Action, Definition, Message, Reply, StartFn, Step, TransitionError, Trigger, Undo},
+    definition::{Action, Definition, Message, Reply, StartFn, Step, TransitionError, Undo, Work},
     progress::{Cause, HistoryChange, Phase, PlannedStep, Progress, Repair, StepKind, StoredState},
 };
 use crate::event::{Envelope, reply_to};
-
-/// The number of ignored replies that an instance's history records.
-const MAX_IGNORED_ENTRIES: usize = 16;
 
 /// The changes to commit together.
 #[derive(Debug)]
@@ -24,11 +21,18 @@ pub(crate) struct Transition {
     pub(crate) timeout: Option<Duration>,
 }
 
+impl Transition {
+    /// Returns a transition without a message or a deadline.
+    pub(crate) fn idle(progress: Progress) -> Self {
+        Self { progress, message: None, timeout: None }
+    }
+}
+
 /// The result of a reply.
 #[derive(Debug)]
 pub(crate) enum Reaction {
     Changed(Transition),
-    /// The event is ignored for this reason. There is a new `Progress` if its history records that.
+    /// The event is ignored for this reason. There is a new `Progress` if the instance records that.
     Ignored(&'static str, Option<Progress>),
 }
 
@@ -37,8 +41,8 @@ type Outcome = Result<Transition, TransitionError>;
 /// A saga at one point in time.
 #[derive(Clone, Copy)]
 pub(crate) struct Machine<'a> {
-    definition: &'a Definition,
-    now: DateTime<Utc>,
+    pub(super) definition: &'a Definition,
+    pub(super) now: DateTime<Utc>,
 }
 
 impl<'a> Machine<'a> {
@@ -55,30 +59,50 @@ impl<'a> Machine<'a> {
                 Some(Undo::Irreversible) | None => StepKind::Irreversible,
                 Some(Undo::ReadOnly) => StepKind::ReadOnly,
             };
-            PlannedStep { name: step.name.to_owned(), kind }
+            PlannedStep { name: step.name.to_owned(), kind, is_wait: step.is_wait(), unrelated_reply: None }
         });
         let mut progress = Progress::new(plan.collect(), Some(state));
         progress.record(self.now, HistoryChange::Started(event.context.event_id));
         Ok((key, self.send(progress)?))
     }
 
-    /// Applies or ignores a reply that has the instance's key.
+    /// Applies or ignores a reply that has the instance's key. It `is_foreign` if it has another tenant.
     pub(crate) fn reply(
         self,
-        progress: Progress,
+        mut progress: Progress,
         reply: &Reply,
         event: &Envelope,
+        is_foreign: bool,
     ) -> Result<Reaction, TransitionError> {
+        // A newer deployment has turned the step into a wait, and must use or report the event.
+        if reply.phase == Phase::Running && progress.plan.iter().any(|step| step.is_wait && step.name == reply.step) {
+            return Err(TransitionError::UnknownStep(reply.step.to_owned()));
+        }
         if progress.phase.is_finished() {
             return Ok(self.ignore(progress, event, "late_reply"));
         }
         check_intact(&progress)?;
         // In another deployment, the event may be the reply to a step that this one does not know.
         self.step(&progress)?;
-        if !is_current(&progress, reply) {
+        let command = reply_to(&event.context.headers).filter(|id| progress.commands.contains(id));
+        if command.is_none()
+            && !is_foreign
+            && (progress.phase, reply.phase) == (Phase::Running, Phase::Running)
+            && let Some(step) =
+                progress.plan.iter_mut().skip(progress.position).find(|step| self.definition.is_step_of(step, reply))
+            && step.unrelated_reply.is_none()
+        {
+            // The real reply may still arrive, so this has no effect before the step's deadline.
+            let event_id = event.context.event_id;
+            let reason = "unrelated_reply";
+            step.unrelated_reply = Some(event_id);
+            progress.record_ignored(self.now, HistoryChange::Ignored { event_id, reason: reason.to_owned() });
+            return Ok(Reaction::Ignored(reason, Some(progress)));
+        }
+        if !self.is_current(&progress, reply) {
             return Ok(self.ignore(progress, event, "late_reply"));
         }
-        let Some(command) = reply_to(&event.context.headers).filter(|id| progress.commands.contains(id)) else {
+        let Some(command) = command else {
             return Ok(self.ignore(progress, event, "unrelated_reply"));
         };
         // The success of any attempt counts. A failure counts only for the last one, because a later one may succeed.
@@ -88,11 +112,11 @@ impl<'a> Machine<'a> {
         self.apply(progress, reply, event).map(Reaction::Changed)
     }
 
-    /// Returns the current and former event types of the replies that the instance is waiting for.
+    /// Returns the current and former types of the events that the instance is waiting for.
     pub(crate) fn awaited_types(self, progress: &Progress) -> Vec<&'static str> {
         let mut types = Vec::new();
         for subscription in &self.definition.subscriptions {
-            if matches!(&subscription.trigger, Trigger::Reply(reply) if is_current(progress, reply)) {
+            if subscription.trigger.reply().is_some_and(|reply| self.is_current(progress, reply)) {
                 types.push(subscription.event_type);
                 types.extend_from_slice(subscription.formerly);
             }
@@ -100,18 +124,20 @@ impl<'a> Machine<'a> {
         types
     }
 
+    /// Returns whether `reply` belongs to the instance's current step and phase.
+    pub(crate) fn is_current(self, progress: &Progress, reply: &Reply) -> bool {
+        progress.phase == reply.phase
+            && progress.plan.get(progress.position).is_some_and(|step| self.definition.is_step_of(step, reply))
+    }
+
     fn ignore(self, mut progress: Progress, event: &Envelope, reason: &'static str) -> Reaction {
-        let recorded = progress.history.iter().filter(|entry| matches!(entry.change, HistoryChange::Ignored { .. }));
-        if progress.is_corrupt || recorded.count() >= MAX_IGNORED_ENTRIES {
-            return Reaction::Ignored(reason, None);
-        }
-        let event_id = event.context.event_id;
-        progress.record(self.now, HistoryChange::Ignored { event_id, reason: reason.to_owned() });
-        Reaction::Ignored(reason, Some(progress))
+        let change = HistoryChange::Ignored { event_id: event.context.event_id, reason: reason.to_owned() };
+        let is_recorded = progress.record_ignored(self.now, change);
+        Reaction::Ignored(reason, is_recorded.then_some(progress))
     }
 
     /// Applies a reply that the instance is waiting for.
-    fn apply(self, mut progress: Progress, reply: &Reply, event: &Envelope) -> Outcome {
+    pub(super) fn apply(self, mut progress: Progress, reply: &Reply, event: &Envelope) -> Outcome {
         progress.discard_request(self.now);
         progress.stuck_reason = None;
         if !reply.is_success {
@@ -134,10 +160,24 @@ impl<'a> Machine<'a> {
             // The reply to an unknown step cannot be recognized, and may be parked.
             self.step(&progress)?;
         }
-        let (step, count) = (progress.step().to_owned(), progress.position + 1);
+        let step = progress.step().to_owned();
+        let count = progress.effective_steps();
         let repair = progress.requested.take();
         progress.stuck_reason = None;
         progress.record(self.now, repair.map_or(HistoryChange::TimedOut, HistoryChange::RepairApplied));
+        if repair.is_none()
+            && progress.phase == Phase::Running
+            && let Some(event_id) = progress.plan.get(progress.position).and_then(|step| step.unrelated_reply)
+        {
+            let reason = format!(
+                "step `{step}` timed out, but event {event_id} may be its reply without the command's ID; resolve the \
+                 step if it has succeeded, or else retry or abort it; in the code, emit the event inside \
+                 `in_reply_to`, or, if the command is not needed, replace `step` with a `wait_for` that has the same \
+                 name and compensation"
+            );
+            progress.mark_stuck(reason, self.now);
+            return Ok(Transition::idle(progress));
+        }
         match repair {
             None => self.fail(progress, Cause::TimedOut(step), count),
             Some(Repair::Abort) => self.fail(progress, Cause::Aborted(step), count),
@@ -172,7 +212,7 @@ impl<'a> Machine<'a> {
             return self.compensate(progress, count);
         };
         progress.mark_stuck(reason, self.now);
-        Ok(Transition { progress, message: None, timeout: None })
+        Ok(Transition::idle(progress))
     }
 
     /// Compensates the last of the first `count` steps that has an effect, or finishes if there is none.
@@ -186,7 +226,7 @@ impl<'a> Machine<'a> {
         Ok(self.finish(progress, Phase::Compensated, event))
     }
 
-    /// Sends the command of the current step and phase.
+    /// Sends the command of the current step and phase, or starts its wait.
     fn send(self, mut progress: Progress) -> Outcome {
         progress.commands.clear();
         self.resend(progress)
@@ -195,9 +235,17 @@ impl<'a> Machine<'a> {
     /// Sends the command of the current step and phase, and keeps waiting for its earlier attempts.
     fn resend(self, mut progress: Progress) -> Outcome {
         let step = self.step(&progress)?;
-        let action: &Action = match (progress.phase, &step.undo) {
-            (Phase::Running, _) => &step.action,
-            (_, Some(Undo::Compensate(action))) => action,
+        let action: &Action = match (progress.phase, &step.work, &step.undo) {
+            (Phase::Running, Work::Wait(timeout), _) => {
+                // An earlier deployment may have planned this step as a command, and may have sent it.
+                if let Some(planned) = progress.plan.get_mut(progress.position) {
+                    planned.is_wait = progress.commands.is_empty();
+                }
+                return Ok(Transition { progress, message: None, timeout: Some(*timeout) });
+            }
+            (Phase::Running, Work::Send(action), _) | (Phase::Compensating, _, Some(Undo::Compensate(action))) => {
+                action
+            }
             // A deployment has removed the compensation since the instance started.
             _ => return Err(TransitionError::UnknownStep(step.name.to_owned())),
         };
@@ -211,19 +259,14 @@ impl<'a> Machine<'a> {
         Transition { progress, message, timeout: None }
     }
 
-    fn step(self, progress: &Progress) -> Result<&'a Step, TransitionError> {
+    pub(super) fn step(self, progress: &Progress) -> Result<&'a Step, TransitionError> {
         let name = progress.step();
-        let found = self.definition.steps.iter().find(|step| step.name == name);
+        let found = progress.plan.get(progress.position).and_then(|planned| self.definition.step(planned));
         found.ok_or_else(|| TransitionError::UnknownStep(name.to_owned()))
     }
 }
 
-/// Returns whether `reply` belongs to the command that the instance is waiting for.
-fn is_current(progress: &Progress, reply: &Reply) -> bool {
-    progress.phase == reply.phase && progress.step() == reply.step
-}
-
-fn check_intact(progress: &Progress) -> Result<(), TransitionError> {
+pub(super) fn check_intact(progress: &Progress) -> Result<(), TransitionError> {
     if progress.is_corrupt { Err(TransitionError::Corrupt) } else { Ok(()) }
 }
 

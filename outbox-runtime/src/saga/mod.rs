@@ -1,6 +1,7 @@
 //! Workflows that span several services and compensate their completed steps after a failure.
 //!
-//! A [`Saga`] defines a sequence of steps. Each step sends a command and waits for a reply.
+//! A [`Saga`] defines a sequence of steps. Each step sends a command and waits for a reply, or
+//! [waits for an outside event](SagaBuilder::wait_for).
 //! [`ConsumerBuilder::saga`](crate::consumer::ConsumerBuilder::saga) runs it, with one instance per key. Every instance
 //! completes, is compensated in reverse order, or becomes *stuck* until a late reply or a [repair](crate::admin::sagas)
 //! resumes it.
@@ -20,9 +21,11 @@
 mod builder;
 mod definition;
 mod machine;
+mod outside;
 mod progress;
 
 pub use builder::{DefinitionError, Saga, SagaBuilder};
 pub(crate) use definition::{Message, Reply, StartFn, TransitionError, Trigger};
 pub(crate) use machine::{Machine, Reaction, Transition};
-pub use progress::{Cause, HistoryEntry, Phase, Progress, Repair};
+pub(crate) use outside::{Decision, Origin, OutsideEvent, has_used, is_foreign, settle, unreadable};
+pub use progress::{Cause, HistoryEntry, Phase, Progress, Repair, UnusedReason};

@@ -1,11 +1,15 @@
 //! The stored form of a saga instance. It can be read and repaired without the saga's definition.
 
 use chrono::{DateTime, Utc};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::event::{ERASED_TEXT, Envelope};
+
+/// The number of ignored replies and unused events that an instance's history records.
+const MAX_IGNORED_ENTRIES: usize = 16;
 
 pub(super) const CORRUPT: &str =
     "the instance's `record` cannot be decoded; end it with `outbox saga abandon NAME KEY --reason TEXT`";
@@ -16,7 +20,7 @@ pub(super) const CORRUPT: &str =
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Phase {
-    /// The instance is waiting for the reply to a step.
+    /// The instance is waiting for the reply to a step, or for an outside event.
     Running,
     /// The instance is waiting for the reply to a compensation.
     Compensating,
@@ -51,16 +55,36 @@ pub enum Cause {
     Aborted(String),
 }
 
+/// The reason why no step uses an outside event. See [`on_unused`](super::SagaBuilder::on_unused).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::Display)]
+#[strum(serialize_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum UnusedReason {
+    /// The instance has passed the step, is compensating or has finished.
+    NotNeeded,
+    /// The instance has not waited for the event, because the step was disabled, missing or still a command.
+    NoStep,
+    /// The key is invalid, or no instance had it within the [`buffer_timeout`](super::SagaBuilder::buffer_timeout).
+    NoInstance,
+    /// The event and the instance have different tenants.
+    OtherTenant,
+    /// The buffer already has 16 events with this key and tenant.
+    BufferFull,
+}
+
 /// An operator's intervention in a saga instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Repair {
-    /// Sends the command or compensation of a stuck instance again, as a new event with a new timeout.
+    /// Sends the command or compensation of a stuck instance again, as a new event with a new timeout. A step
+    /// without a command only gets a new timeout.
     Retry,
     /// Continues a stuck instance as if its command or compensation had succeeded. There is no reply, so
-    /// [`done_with`](super::SagaBuilder::done_with) does not update the state.
+    /// [`done_with`](super::SagaBuilder::done_with) does not update the state. A wait cannot be resolved, because its
+    /// event would then be reported as unused.
     Resolve,
     /// Compensates the current step and all earlier ones. Requires a running instance that has not reached an
     /// irreversible step.
@@ -103,7 +127,7 @@ pub(super) enum HistoryChange {
     /// The event with this ID reported failure.
     #[strum(to_string = "failed with event {0}")]
     Failed(Uuid),
-    /// A reply was ignored. An instance records up to 16 of these.
+    /// A reply was ignored.
     #[strum(to_string = "ignored event {event_id}: {reason}")]
     Ignored {
         /// The ID of the reply.
@@ -111,6 +135,12 @@ pub(super) enum HistoryChange {
         /// `late_reply` or `unrelated_reply`.
         reason: String,
     },
+    /// The outside event with this ID arrived before its step.
+    #[strum(to_string = "buffered event {0}")]
+    Buffered(Uuid),
+    /// No step uses an outside event.
+    #[strum(to_string = "unused event {event_id}: {reason}")]
+    Unused { event_id: Uuid, reason: UnusedReason },
     /// No reply arrived in time.
     #[strum(to_string = "timed out")]
     TimedOut,
@@ -166,6 +196,20 @@ pub(super) enum StepKind {
 pub(super) struct PlannedStep {
     pub(super) name: String,
     pub(super) kind: StepKind,
+    /// Whether the step waits for an outside event instead of sending a command.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_wait: bool,
+    /// An event that had the type and key of a reply to this step, but not the ID of its command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) unrelated_reply: Option<Uuid>,
+}
+
+impl PlannedStep {
+    /// Returns whether the step has an effect only if it uses an outside event. A wait that has replaced a command may
+    /// have lost its event to the earlier deployment.
+    pub(super) fn depends_on_event(&self) -> bool {
+        self.is_wait && self.unrelated_reply.is_none()
+    }
 }
 
 /// The position, state and history of a saga instance.
@@ -187,13 +231,14 @@ pub struct Progress {
     pub(crate) stuck_reason: Option<String>,
     /// Whether this is a [placeholder](Self::placeholder).
     #[serde(skip)]
-    pub(super) is_corrupt: bool,
+    pub(crate) is_corrupt: bool,
 }
 
 impl Progress {
     /// Returns a substitute for an instance at `step` whose stored form is corrupt.
     pub(crate) fn placeholder(phase: Phase, step: String) -> Self {
-        let plan = vec![PlannedStep { name: step, kind: StepKind::Irreversible }];
+        let plan =
+            vec![PlannedStep { name: step, kind: StepKind::Irreversible, is_wait: false, unrelated_reply: None }];
         let stuck_reason = (!phase.is_finished()).then(|| CORRUPT.to_owned());
         Self { phase, stuck_reason, is_corrupt: true, ..Self::new(plan, None) }
     }
@@ -267,12 +312,14 @@ impl Progress {
             None
         } else if self.is_corrupt {
             Some(CORRUPT.to_owned())
+        } else if repair == Repair::Resolve && self.is_waiting() {
+            Some("it is waiting for an outside event; emit or repair that event, or retry or abort the step".to_owned())
         } else if repair != Repair::Abort {
             self.stuck_reason.is_none().then(|| "it is not stuck".to_owned())
         } else if self.phase == Phase::Compensating {
             Some("it is already compensating".to_owned())
         } else {
-            self.irreversible_step(self.position + 1).map(|step| format!("step `{step}` is irreversible"))
+            self.irreversible_step(self.effective_steps()).map(|step| format!("step `{step}` is irreversible"))
         }
     }
 
@@ -317,6 +364,38 @@ impl Progress {
 
     pub(super) fn record(&mut self, at: DateTime<Utc>, change: HistoryChange) {
         self.history.push(HistoryEntry { at, phase: self.phase, step: self.step().to_owned(), change });
+    }
+
+    /// Returns whether the history shows that the event has ended a step or was unused.
+    pub(crate) fn has_settled(&self, id: Uuid) -> bool {
+        self.history.iter().any(|entry| match entry.change {
+            HistoryChange::Succeeded(event_id)
+            | HistoryChange::Failed(event_id)
+            | HistoryChange::Unused { event_id, .. } => event_id == id,
+            _ => false,
+        })
+    }
+
+    /// Records an ignored reply or an unused event. Returns `false` if the history has no room for it.
+    pub(super) fn record_ignored(&mut self, at: DateTime<Utc>, change: HistoryChange) -> bool {
+        let is_ignored = |entry: &&HistoryEntry| {
+            matches!(entry.change, HistoryChange::Ignored { .. } | HistoryChange::Unused { .. })
+        };
+        let has_room = !self.is_corrupt && self.history.iter().filter(is_ignored).count() < MAX_IGNORED_ENTRIES;
+        if has_room {
+            self.record(at, change);
+        }
+        has_room
+    }
+
+    /// Returns the number of steps that may have taken effect. A step that is still waiting for an outside event has
+    /// not, whereas a command without a reply may have.
+    pub(super) fn effective_steps(&self) -> usize {
+        self.position + usize::from(!self.is_waiting())
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.phase == Phase::Running && self.plan.get(self.position).is_some_and(PlannedStep::depends_on_event)
     }
 
     /// Returns an irreversible step among the first `count` steps.

@@ -78,8 +78,10 @@ pub fn redacted_error(event_type: Option<&str>, error: &str) -> String {
 
 /// Classifies a stored error. The result is a constant, so misleading text cannot disclose a value.
 fn error_kind(error: &str) -> &'static str {
-    const KINDS: [(&str, &[&str]); 5] = [
+    const KINDS: [(&str, &[&str]); 7] = [
         ("panic", &["the handler panicked"]),
+        ("write on the pool instead of `tx`", &["cannot write on the pool inside"]),
+        ("unsaved root", &["has unsaved events or timers"]),
         ("permanent", &["permanent error"]),
         ("unavailable", &["dependency is unavailable"]),
         ("external call", &["step `"]),
@@ -106,7 +108,7 @@ pub(crate) fn handler_error(text: String, safe: Option<&str>) -> String {
 
 /// Recognizes the library's explanations. One that is missing here is merely hidden.
 fn is_library_error(error: &str) -> bool {
-    const STARTS: [&str; 9] = [
+    const STARTS: [&str; 12] = [
         "a procedure committed the handler's transaction",
         "event was not produced by an outbox",
         "received sequence ",
@@ -114,16 +116,20 @@ fn is_library_error(error: &str) -> bool {
         "the handler blocked its thread",
         "the handler did not finish within `handler_timeout`",
         "the process crashed ",
+        "this deployment cannot read buffered event ",
+        "this deployment cannot run or compensate step `",
         "this event is older than `inbox_retention`",
+        "too many events are parked ",
         "unknown event type `",
     ];
     const DECODING: [&str; 3] = ["does not match its schema at `", "is newer than the", "is older than the"];
+    let error = error.strip_prefix("cannot decode the saga's state: ").unwrap_or(error);
     let after_version = error.strip_prefix('`').and_then(|rest| rest.split_once('`')?.1.strip_prefix(" version "));
     let problem = after_version.and_then(|rest| rest.split_once(' ')).map_or("", |(_, problem)| problem);
     STARTS.iter().any(|start| error.starts_with(*start))
         || DECODING.iter().any(|start| problem.starts_with(*start))
         || (error.starts_with("event ")
-            && error.ends_with(" is parked and may be the reply; see `outbox quarantine list`"))
+            && error.ends_with(" is parked and may belong to this instance; see `outbox quarantine list`"))
 }
 
 /// SQL for [`QuarantinedEvent::aggregate_type`] in the outbox.
@@ -282,6 +288,8 @@ mod tests {
             ("permanent error: secret", Some("HTTP\n[503]"), "kind: permanent] HTTP (503)"),
             ("the handler panicked: secret", None, "kind: panic]"),
             ("Query Error: secret", None, "kind: database]"),
+            ("this deployment cannot run or compensate step `secret`", None, "]"),
+            ("cannot decode the saga's state: secret", None, "kind: other]"),
             ("[safe: secret] forged", None, "kind: other]"),
         ] {
             let shown = redacted_error(None, &handler_error(text.into(), safe));

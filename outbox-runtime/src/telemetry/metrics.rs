@@ -123,10 +123,10 @@ define_metrics! {
     CONSUMER_EFFECTS: Counter("outbox_consumer_effects_total", ["database", "consumer", "state"]),
         "Completed attempts of external effects, by result.";
 
-    /// `reason` is `already_started`, `unknown_key`, `unrelated_reply` or `late_reply`. An event whose transaction
-    /// is retried can be counted more than once.
+    /// `reason` is `already_started`, `unknown_key`, `unrelated_reply` or `late_reply`, and for an outside event
+    /// `already_received` or `unused`. An event whose transaction is retried can be counted more than once.
     SAGA_IGNORED: Counter("outbox_saga_ignored_events_total", ["database", "saga", "reason"]),
-        "Start events and replies that caused no transition.";
+        "Events that a saga ignored on arrival.";
 
     PUBLISH_SECONDS: Histogram("outbox_publish_seconds", ["database"]),
         "Duration of publish attempts, including failed ones.";
@@ -224,7 +224,7 @@ define_metrics! {
         "Saga instances that cannot continue on their own.";
 
     OVERDUE_SAGAS: Gauge("outbox_overdue_sagas", ["database", "saga"]),
-        "Saga instances that are more than a minute past their deadline.";
+        "Saga instances and buffered events that are more than a minute past their deadline.";
 
     /// Estimated on MariaDB and unavailable on SQLite.
     TABLE_BYTES: Gauge("outbox_table_bytes", ["database", "table"]),

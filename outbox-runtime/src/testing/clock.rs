@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 13] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 14] = [
     ("outbox_events", &["recorded_at"]),
     ("outbox_feed", &["oldest_at"]),
     ("outbox_feed_starts", &["published_since", "published_until"]),
@@ -28,6 +28,7 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 13] = [
     ("consumer_effects", &["started_at", "ended_at", "expires_at"]),
     ("consumer_repairs", &["scrub_at"]),
     ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
+    ("consumer_saga_buffer", &["deadline", "retry_at"]),
 ];
 
 /// Simulates that `duration` has passed, so that timers fire, retries and saga deadlines become due and old rows
@@ -49,7 +50,7 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 13] = [
 /// async fn reminder_is_published_after_a_week(
 ///     db: &sea_orm::DatabaseConnection,
 ///     publisher: &outbox_runtime::testing::RecordingPublisher,
-/// ) -> Result<(), outbox_runtime::BoxError> {
+/// ) -> anyhow::Result<()> {
 ///     let week = Duration::from_secs(7 * 24 * 3_600);
 ///     let mut order = Order::place(4_200);
 ///     order.schedule_timer("reminder", chrono::Utc::now() + week, OrderRaised { by_cents: 0 });

@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
 use sea_orm::sea_query::ValueTuple;
-use serde::Serialize;
 use uuid::Uuid;
 
 use crate::{
     aggregate::key,
     consumer::Delivery,
-    event::{BoxError, Envelope, Payload},
+    event::{Envelope, Payload},
 };
 
 /// Builds a [`Delivery`], so that a test can call a handler directly. [`transact`](crate::transact) supplies the `Tx`.
@@ -19,10 +18,10 @@ use crate::{
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// use outbox_runtime::testing::DeliveryBuilder;
 ///
-/// # fn main() -> Result<(), outbox_runtime::BoxError> {
-/// let delivery = DeliveryBuilder::new::<order::OrderPlaced>("order", 7).attempt(2).response("charge", &42).build()?;
+/// # fn main() -> anyhow::Result<()> {
+/// let delivery = DeliveryBuilder::new::<order::OrderPlaced>("order", 7).attempt(2).build()?;
 /// assert_eq!((delivery.event_type(), delivery.aggregate_id()), ("order.placed", "7"));
-/// assert_eq!(delivery.response::<i64>("charge")?, Some(42));
+/// assert_eq!(delivery.attempt(), 2);
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -33,7 +32,6 @@ pub struct DeliveryBuilder {
     key: ValueTuple,
     consumer: String,
     attempt: u32,
-    responses: Vec<(String, serde_json::Result<String>)>,
 }
 
 impl DeliveryBuilder {
@@ -44,14 +42,7 @@ impl DeliveryBuilder {
         event.context.event_id = Uuid::now_v7();
         event.context.aggregate_sequence = 1;
         event.context.occurred_at = Utc::now();
-        Self {
-            event,
-            aggregate_type: name,
-            key: key.into(),
-            consumer: "test".into(),
-            attempt: 1,
-            responses: Vec::new(),
-        }
+        Self { event, aggregate_type: name, key: key.into(), consumer: "test".into(), attempt: 1 }
     }
 
     /// Sets the event's ID. Defaults to a new UUID.
@@ -90,28 +81,15 @@ impl DeliveryBuilder {
         self
     }
 
-    /// Sets the value that [`Delivery::response`] returns for the effect `step`.
-    pub fn response(mut self, step: &str, response: &impl Serialize) -> Self {
-        self.responses.retain(|(name, _)| name != step);
-        self.responses.push((step.to_owned(), serde_json::to_string(response)));
-        self
-    }
-
     /// Returns the delivery.
     ///
     /// # Errors
     ///
-    /// Returns an error if the key cannot be encoded as an aggregate ID, or a response cannot be serialized.
-    pub fn build(self) -> Result<Delivery, BoxError> {
+    /// Returns an error if the key cannot be encoded as an aggregate ID.
+    pub fn build(self) -> anyhow::Result<Delivery> {
         let mut event = self.event;
         self.aggregate_type.clone_into(&mut event.context.aggregate_type);
         event.context.aggregate_id = key::encode(self.aggregate_type, self.key)?;
-        let mut responses = Vec::new();
-        for (step, json) in self.responses {
-            responses.push((step, Ok(json?)));
-        }
-        let mut delivery = Delivery::new(Arc::new(event), Arc::from(self.consumer), self.attempt);
-        delivery.set_responses(responses);
-        Ok(delivery)
+        Ok(Delivery::new(Arc::new(event), Arc::from(self.consumer), self.attempt))
     }
 }

@@ -24,9 +24,9 @@ use crate::{
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// use outbox_runtime::{prelude::*, testing::deliver_pending};
-/// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
+/// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
 ///
-/// async fn placed_order_is_billed(db: &sea_orm::DatabaseConnection) -> Result<(), BoxError> {
+/// async fn placed_order_is_billed(db: &sea_orm::DatabaseConnection) -> anyhow::Result<()> {
 ///     Order::place(4_200).save(db).await?;
 ///     assert_eq!(deliver_pending(db, [Consumer::builder(db.clone(), "billing").on(bill)]).await?, 1);
 ///     Ok(())

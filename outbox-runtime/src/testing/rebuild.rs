@@ -20,9 +20,9 @@ use crate::{
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// use outbox_runtime::{prelude::*, testing::check_rebuild};
-/// # async fn update_totals(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
+/// # async fn update_totals(_: OrderEvent, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
 ///
-/// async fn totals_can_be_rebuilt(db: &sea_orm::DatabaseConnection) -> Result<(), BoxError> {
+/// async fn totals_can_be_rebuilt(db: &sea_orm::DatabaseConnection) -> anyhow::Result<()> {
 ///     Order::place(4_200).save(db).await?;
 ///     let totals = || Projection::builder(db.clone(), "order-totals").table("totals").on(update_totals);
 ///     check_rebuild(db, totals).await?;

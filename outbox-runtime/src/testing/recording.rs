@@ -17,9 +17,9 @@ use crate::{
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{BoxError, Relay, testing::RecordingPublisher};
+/// use outbox_runtime::{Relay, testing::RecordingPublisher};
 ///
-/// async fn placed_order_is_published(db: sea_orm::DatabaseConnection) -> Result<(), BoxError> {
+/// async fn placed_order_is_published(db: sea_orm::DatabaseConnection) -> anyhow::Result<()> {
 ///     let publisher = RecordingPublisher::new();
 ///     let relay = Relay::builder(db.clone(), publisher.clone()).start().await?;
 ///     let order = Order::place(4_200).save(&db).await?;

@@ -24,6 +24,8 @@ pub mod events;
 pub mod expanded_format;
 #[path = "pass/formerly.rs"]
 pub mod formerly;
+#[path = "pass/inside_a_handler.rs"]
+pub mod inside_a_handler;
 #[path = "pass/inside_a_macro.rs"]
 pub mod inside_a_macro;
 #[path = "pass/long_chain.rs"]

@@ -17,6 +17,7 @@ mod updates;
 
 use std::env;
 
+use anyhow::Context as _;
 use axum::{
     Extension, Json, Router,
     extract::{Path, State},
@@ -43,7 +44,7 @@ pub(crate) struct OrderPlaced {
 pub(crate) struct Order;
 
 /// Runs on only one of the replicas.
-async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let ticket = entity::tickets::ActiveModel { dish: Set(event.dish), ..Default::default() }.insert(tx).await?;
     updates::notify(tx, ticket.id).await?;
     Ok(())
@@ -66,10 +67,10 @@ async fn get_ticket(
 }
 
 #[tokio::main]
-async fn main() -> Result<(), BoxError> {
+async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
-    let url = env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to a PostgreSQL database")?;
-    let listener = TcpListener::bind(env::args().nth(1).ok_or("pass an address such as 127.0.0.1:3001")?).await?;
+    let url = env::var("DATABASE_URL").context("set DATABASE_URL to a PostgreSQL database")?;
+    let listener = TcpListener::bind(env::args().nth(1).context("pass an address such as 127.0.0.1:3001")?).await?;
     let db = Database::connect(&url).await?;
     db.execute_unprepared(SCHEMA).await?;
     outbox_runtime::migrate(&db).await?;

@@ -2,8 +2,8 @@
 
 use std::{collections::HashMap, convert::Infallible, future::ready, sync::Arc, time::Duration};
 
+use anyhow::Context as _;
 use axum::{
-    BoxError,
     extract::State,
     response::{
         IntoResponse,
@@ -81,7 +81,7 @@ impl Updates {
         }
     }
 
-    async fn listen(&self, url: &str) -> Result<Infallible, BoxError> {
+    async fn listen(&self, url: &str) -> anyhow::Result<Infallible> {
         let mut listener = PgListener::connect(url).await?;
         listener.eager_reconnect(false);
         timeout(TIMEOUT, listener.listen(CHANNEL)).await??;
@@ -95,7 +95,7 @@ impl Updates {
                 timeout(TIMEOUT, listener.execute("SELECT 1")).await??;
                 continue;
             };
-            let id: i64 = received?.ok_or("the connection was closed")?.payload().parse()?;
+            let id: i64 = received?.context("the connection was closed")?.payload().parse()?;
             if let Some(cache) = self.cache.lock().await.as_mut() {
                 cache.remove(&id);
             }

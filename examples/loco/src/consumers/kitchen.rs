@@ -13,7 +13,7 @@ pub fn configure(consumer: ConsumerBuilder) -> ConsumerBuilder {
     consumer.on(create_ticket)
 }
 
-async fn create_ticket(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn create_ticket(event: OrderEvent, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let (OrderEvent::OrderPlaced(OrderPlaced { dish }) | OrderEvent::OrderChanged(OrderChanged { dish })) = event;
     let order_id: i64 = delivery.aggregate_key()?;
     tickets::ActiveModel { order_id: Set(order_id), dish: Set(dish), ..Default::default() }.insert(tx).await?;

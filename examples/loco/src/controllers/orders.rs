@@ -34,8 +34,7 @@ async fn change(
         Err(ModifyError::Save(SaveError::Conflict { .. })) => {
             Err(Error::CustomError(StatusCode::CONFLICT, ErrorDetail::new("conflict", "The order has changed")))
         }
-        Err(ModifyError::Load(error)) => Err(DbErr::from(error).into()),
-        Err(ModifyError::Save(error)) => Err(DbErr::from(error).into()),
+        Err(error) => Err(DbErr::from(error).into()),
     }
 }
 // ANCHOR_END: transact

@@ -3,6 +3,7 @@
 //! It still reads version 1 of `order.placed`. The producer is at version 3, but declares its changes compatible.
 #![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
+use anyhow::Context as _;
 use orders_contracts::{BillVoided, BillWritten, OrderCancelled};
 use outbox_runtime::{prelude::*, transport::StartFrom};
 use sea_orm::{Set, entity::prelude::*};
@@ -46,15 +47,15 @@ struct OrderPlaced {
 }
 
 /// Creates the bill. It commits together with its event and the inbox row, so a redelivered order is not billed again.
-async fn bill(event: OrderPlaced, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn bill(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     Bill::create(event.order, event.cents).save(tx).await?;
     Ok(())
 }
 
 /// Voids the bill. It exists already, because the events of an order are handled in sequence.
-async fn void(event: OrderCancelled, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn void(event: OrderCancelled, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let bill = Bill::find_one(tx, Entity::find().filter(Column::OrderId.eq(event.order))).await?;
-    let mut bill = bill.ok_or_else(|| HandlerError::msg(format!("order {} has no bill", event.order)))?;
+    let mut bill = bill.with_context(|| format!("order {} has no bill", event.order))?;
     bill.void();
     bill.save(tx).await?;
     Ok(())
@@ -64,7 +65,7 @@ async fn void(event: OrderCancelled, _: Delivery, tx: &Tx) -> Result<(), Handler
 ///
 /// # Errors
 /// Returns an error if the database is unavailable or has not been migrated.
-pub async fn start(db: DatabaseConnection, transport: impl Transport) -> Result<Service, BoxError> {
+pub async fn start(db: DatabaseConnection, transport: impl Transport) -> anyhow::Result<Service> {
     // Orders may have been placed before this service first starts.
     let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(bill).on(void);
     Ok(Service::builder(db, transport).consumer("billing", configure).start().await?)

@@ -3,6 +3,7 @@
 //! It reads version 3 of `order.placed`, using the struct from the contracts crate.
 #![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
+use anyhow::Context as _;
 use orders_contracts::{ITEMS, Line, OrderCancelled, OrderPlaced, StockReleased, StockReserved};
 use outbox_runtime::{prelude::*, transport::StartFrom};
 use sea_orm::{Set, entity::prelude::*};
@@ -37,22 +38,22 @@ impl Stock {
     }
 }
 
-async fn reserve(event: OrderPlaced, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn reserve(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     update_stock(tx, &event.lines, |stock, pieces| stock.reserve(event.order, pieces, event.express)).await
 }
 
-async fn release(event: OrderCancelled, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn release(event: OrderCancelled, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     update_stock(tx, &event.lines, |stock, pieces| stock.release(event.order, pieces)).await
 }
 
 /// Calls `change` with the stock and the quantity of each line, and saves the results.
-async fn update_stock(tx: &Tx, lines: &[Line], change: impl Fn(&mut Stock, i32)) -> Result<(), HandlerError> {
+async fn update_stock(tx: &Tx, lines: &[Line], change: impl Fn(&mut Stock, i32)) -> anyhow::Result<()> {
     let query = Entity::find().filter(Column::Item.is_in(lines.iter().map(|line| line.item.as_str())));
     // One query locks the rows in key order, so concurrent orders cannot deadlock.
     let mut stocks = Stock::find_all(tx, query).await?;
     for line in lines {
         let stock = stocks.iter_mut().find(|stock| stock.item == line.item);
-        change(stock.ok_or_else(|| HandlerError::msg(format!("unknown item `{}`", line.item)))?, line.pieces);
+        change(stock.with_context(|| format!("unknown item `{}`", line.item))?, line.pieces);
     }
     save_all(&mut stocks, tx).await?;
     Ok(())
@@ -62,7 +63,7 @@ async fn update_stock(tx: &Tx, lines: &[Line], change: impl Fn(&mut Stock, i32))
 ///
 /// # Errors
 /// Returns an error if the database is unavailable or has not been migrated.
-pub async fn start(db: DatabaseConnection, transport: impl Transport) -> Result<Service, BoxError> {
+pub async fn start(db: DatabaseConnection, transport: impl Transport) -> anyhow::Result<Service> {
     let rows = ITEMS.map(|(item, _)| ActiveModel {
         item: Set(item.into()),
         pieces: Set(INITIAL_STOCK),

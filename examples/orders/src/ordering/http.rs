@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::anyhow;
 use axum::{
     Json, Router,
     body::Bytes,
@@ -12,7 +13,7 @@ use axum::{
 };
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
-    aggregate::{IdempotencyError, IdempotencyKey, LoadError, SaveError, find_cause},
+    aggregate::{IdempotencyError, IdempotencyKey, LoadError, SaveError},
     prelude::*,
     transact_once,
 };
@@ -54,7 +55,7 @@ struct OrderRequest {
 /// Clients choose their keys, so a real service should include the authenticated buyer in the key.
 async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: Bytes) -> Result<Response, ApiError> {
     let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok());
-    let key = key.ok_or_else(|| ApiError::new(StatusCode::BAD_REQUEST, "missing `Idempotency-Key` header"))?;
+    let key = key.ok_or_else(|| ApiError::new(StatusCode::BAD_REQUEST, anyhow!("missing `Idempotency-Key` header")))?;
     let request: OrderRequest =
         serde_json::from_slice(&body).map_err(|error| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, error))?;
     let seconds = request.payment_seconds.unwrap_or(MAX_PAYMENT_SECONDS).min(MAX_PAYMENT_SECONDS);
@@ -80,8 +81,7 @@ async fn pay(State(db): State<DatabaseConnection>, Path(id): Path<Uuid>) -> Resu
 
 /// Handles `GET /orders/{id}`.
 async fn show(State(db): State<DatabaseConnection>, Path(id): Path<Uuid>) -> Result<Json<Value>, ApiError> {
-    let load = async move |tx: &Tx| Order::load(tx, id).await.map_err(ApiError::from);
-    let order = transact(&db, TxPolicy::default(), load).await?;
+    let order = Order::read(&db, id).await?;
     let items: BTreeMap<_, _> = order.lines.iter().map(|line| (&line.item, line.pieces)).collect();
     Ok(Json(json!({
         "id": id,
@@ -100,23 +100,29 @@ async fn list_sales(State(db): State<DatabaseConnection>) -> Result<Json<Vec<sal
 }
 
 /// An error with the HTTP status code to respond with.
-struct ApiError(StatusCode, BoxError);
+struct ApiError(StatusCode, anyhow::Error);
 
 impl ApiError {
-    fn new(status: StatusCode, error: impl Into<BoxError>) -> Self {
+    fn new(status: StatusCode, error: impl Into<anyhow::Error>) -> Self {
         Self(status, error.into())
     }
 }
 
 impl From<DbErr> for ApiError {
     fn from(error: DbErr) -> Self {
-        let status = match find_cause::<IdempotencyError>(&error) {
-            Some(IdempotencyError::Key { .. }) => StatusCode::BAD_REQUEST,
-            Some(IdempotencyError::Reused { .. }) => StatusCode::UNPROCESSABLE_ENTITY,
-            // The client should retry with the same key.
-            Some(IdempotencyError::Store(_)) | None => StatusCode::SERVICE_UNAVAILABLE,
+        // The client should retry with the same key.
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, error)
+    }
+}
+
+impl From<IdempotencyError> for ApiError {
+    fn from(error: IdempotencyError) -> Self {
+        let status = match error {
+            IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
+            IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
+            IdempotencyError::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
             // A retry would fail in the same way.
-            Some(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self::new(status, error)
     }

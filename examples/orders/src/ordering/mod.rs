@@ -13,7 +13,7 @@ use outbox_runtime::prelude::*;
 
 use self::{
     line::Reservation,
-    order::{Order, PaymentDue},
+    order::{Order, OrderError, PaymentDue},
 };
 use crate::service;
 
@@ -26,14 +26,18 @@ enum ConsumedEvent {
     Due(PaymentDue),
 }
 
-async fn update_order(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn update_order(event: ConsumedEvent, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let (ConsumedEvent::Reserved(StockReserved { order, .. })
     | ConsumedEvent::Released(StockReleased { order, .. })
     | ConsumedEvent::Billed(BillWritten { order, .. })
     | ConsumedEvent::Voided(BillVoided { order })
     | ConsumedEvent::Due(PaymentDue { order })) = &event;
-    // `load` locks the order, so a concurrent payment waits for this transaction.
-    let mut order = Order::load(tx, *order).await?;
+    // `modify` locks the order, so a concurrent payment waits for this transaction.
+    Order::modify(tx, *order, |order| apply(order, &event)).await?;
+    Ok(())
+}
+
+fn apply(order: &mut Order, event: &ConsumedEvent) -> Result<(), OrderError> {
     match event {
         ConsumedEvent::Reserved(stock) => order.record_reservation(&stock.item, Reservation::Reserved)?,
         ConsumedEvent::Released(stock) => order.record_reservation(&stock.item, Reservation::Released)?,
@@ -41,11 +45,10 @@ async fn update_order(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), 
         ConsumedEvent::Voided(_) => order.bill_voided = true,
         ConsumedEvent::Due(_) => order.cancel_if_unpaid(),
     }
-    order.save(tx).await?;
     Ok(())
 }
 
-pub async fn run() -> Result<(), BoxError> {
+pub async fn run() -> anyhow::Result<()> {
     let (db, nats) = (service::database("ordering").await?, service::nats().await?);
     service::create_table(&db, buyer::Entity).await?;
     service::create_table(&db, order::Entity).await?;

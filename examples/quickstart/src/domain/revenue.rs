@@ -27,7 +27,7 @@ impl ActiveModelBehavior for ActiveModel {}
 /// Adds a purchase to its month's total.
 ///
 /// Runs in the inbox transaction: duplicates never reach the handler, and an error rolls back its writes.
-pub async fn handle(event: CustomerEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub async fn handle(event: CustomerEvent, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let CustomerEvent::PurchaseMade(PurchaseMade { date, cents, .. }) = event;
     let row = ActiveModel { month: Set(date.format("%Y-%m").to_string()), purchases: Set(1), cents: Set(cents) };
     // Use an atomic upsert, because events of different customers are handled concurrently and may update the same row.

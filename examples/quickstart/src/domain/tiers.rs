@@ -22,7 +22,7 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-pub async fn handle(event: LoyaltyAccountEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub async fn handle(event: LoyaltyAccountEvent, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let LoyaltyAccountEvent::TierRaised(TierRaised { tier, .. }) = event;
     let increment =
         OnConflict::column(Column::Tier).value(Column::Raised, Expr::col((Entity, Column::Raised)).add(1)).to_owned();

@@ -26,7 +26,7 @@ pub struct RefundRequested {
 #[aggregate(name = "refund_account", key = i32, events(RefundRequested))]
 pub struct RefundAccount;
 
-async fn check_refund(refund: RefundRequested, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
+async fn check_refund(refund: RefundRequested, _: Delivery, _: &Tx) -> Result<()> {
     ensure!(refund.cents > 0, permanent(format!("cannot refund {} cents: the amount must be positive", refund.cents)));
     Ok(())
 }

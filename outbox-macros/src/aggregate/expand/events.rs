@@ -81,11 +81,11 @@ fn history_method(Aggregate { vis, root, krate, .. }: &Aggregate, EventSet { ide
             /// See `LoadError`. An event that cannot be decoded is an error in its own entry.
             #vis async fn history<__C: #krate::aggregate::OutboxConnection>(
                 db: &__C,
-                id: impl ::core::convert::Into<<Self as #krate::aggregate::Append>::Key> + ::core::marker::Send,
+                id: <Self as #krate::aggregate::Append>::Key,
                 before: ::core::option::Option<::core::primitive::i64>,
                 limit: ::core::primitive::u32,
             ) -> ::core::result::Result<#krate::aggregate::History<#ident>, #krate::aggregate::LoadError> {
-                #krate::__private::history::<Self, #ident, __C>(db, id.into(), before, limit).await
+                #krate::__private::history::<Self, #ident, __C>(db, id, before, limit).await
             }
         }
     }

@@ -11,7 +11,9 @@ use super::{
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { module, vis, root, krate, .. } = aggregate;
     let (constructors, timers) = (constructors(aggregate), timer_methods(aggregate));
-    let (load, modify) = (load_methods(aggregate), modify_methods(aggregate));
+    let load = load_methods(aggregate);
+    let read = read_methods(aggregate);
+    let modify = modify_methods(aggregate);
     let expect_version = aggregate.version.is_some().then(|| {
         quote! {
             /// Requires that the root was loaded at `version`, such as the value of an `If-Match` header.
@@ -70,7 +72,8 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
 
             /// Writes the changed columns and children and the queued events atomically, and refreshes the root.
             ///
-            /// Joins `db` if it is a transaction, and starts a new transaction otherwise.
+            /// Joins `db` if it is a transaction, and starts a new transaction otherwise. If nothing has changed and
+            /// nothing is queued, only checks that the root is current: no hook runs, and the version stays the same.
             ///
             /// # Errors
             /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
@@ -82,7 +85,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             }
 
             /// Deletes the row and its children, cancels its saved timers, and writes the queued events and timers
-            /// atomically.
+            /// atomically. If you first delete or look for rows that refer to this one, begin with `load_exclusive`.
             ///
             /// # Errors
             /// See `SaveError`. On failure the root keeps its changes and events.
@@ -96,6 +99,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             #expect_version
             #timers
             #load
+            #read
             #modify
         }
     }
@@ -154,35 +158,21 @@ fn timer_methods(Aggregate { vis, krate, .. }: &Aggregate) -> TokenStream {
     }
 }
 
-fn key_type(Aggregate { module, krate, .. }: &Aggregate) -> TokenStream {
-    quote! {
-        impl ::core::convert::Into<
-            <<#module Entity as #krate::__private::EntityTrait>::PrimaryKey
-                as #krate::__private::PrimaryKeyTrait>::ValueType,
-        > + ::core::marker::Send
-    }
+/// Returns the type of a key parameter. With `impl Into<Key>`, the compiler could not infer `delivery.aggregate_key()?`.
+fn key_type(Aggregate { krate, .. }: &Aggregate) -> TokenStream {
+    quote!(<Self as #krate::aggregate::Append>::Key)
 }
 
 fn load_methods(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { module, vis, krate, .. } = aggregate;
     let key = key_type(aggregate);
-    let (connection, summary) = if aggregate.version.is_none() {
-        let summary = quote! {
-            /// Locks the row until the transaction ends, and loads it with its children.
-            ///
-            /// The lock blocks other calls to `load` for this row, but not plain reads.
-            /// SQLite has no row locks, so `transact` serializes whole transactions instead.
-        };
-        (quote!(#krate::aggregate::OutboxTransaction), summary)
-    } else {
-        let summary = quote! {
-            /// Loads the row and its children without locking. `save` detects concurrent changes through the version
-            /// column.
-        };
-        (quote!(#krate::aggregate::OutboxConnection), summary)
-    };
+    let connection = quote!(#krate::aggregate::OutboxTransaction);
     quote! {
-        #summary
+        /// Locks the row until the transaction ends, and loads it with its children.
+        ///
+        /// The lock blocks other loads and updates of this row, but not `read` or plain queries. On PostgreSQL it is
+        /// `FOR NO KEY UPDATE`, so other rows can still refer to this one. SQLite has no row locks, so `transact`
+        /// serializes whole transactions instead.
         ///
         /// # Errors
         /// Returns `LoadError::NotFound` if the row does not exist.
@@ -191,6 +181,19 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
             id: #key,
         ) -> ::core::result::Result<Self, #krate::aggregate::LoadError> {
             #krate::__private::load(db, id).await
+        }
+
+        /// Loads the root like `load`, and also blocks new foreign key references to its row, with `FOR UPDATE`.
+        ///
+        /// Use it before deleting the rows that refer to this one. On MySQL, MariaDB and SQLite, `load` does the same.
+        ///
+        /// # Errors
+        /// Returns `LoadError::NotFound` if the row does not exist.
+        #vis async fn load_exclusive<__C: #connection>(
+            db: &__C,
+            id: #key,
+        ) -> ::core::result::Result<Self, #krate::aggregate::LoadError> {
+            #krate::__private::load_exclusive(db, id).await
         }
 
         /// Loads the root like `load`, but returns `None` if it does not exist.
@@ -230,6 +233,50 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
     }
 }
 
+fn read_methods(aggregate: &Aggregate) -> TokenStream {
+    let Aggregate { module, vis, krate, .. } = aggregate;
+    let key = key_type(aggregate);
+    quote! {
+        /// Reads the row and its children without a lock. Works in a read-only transaction and on a replica.
+        ///
+        /// On a pool, all rows come from one snapshot. In a transaction, its isolation level applies, so at
+        /// `READ COMMITTED` the children can be newer than the row. Use `load` to make a decision there.
+        ///
+        /// Saving the root returns `SaveError::Conflict` if the row or its children have changed since.
+        ///
+        /// # Errors
+        /// Returns `LoadError::NotFound` if the row does not exist.
+        #vis async fn read<__C: #krate::aggregate::OutboxConnection>(
+            db: &__C,
+            id: #key,
+        ) -> ::core::result::Result<Self, #krate::aggregate::LoadError> {
+            #krate::__private::read(db, id).await
+        }
+
+        /// Reads the first root that `query` selects, like `read`. The primary key breaks ties in the query's order.
+        ///
+        /// # Errors
+        /// See `LoadError`.
+        #vis async fn read_one<__C: #krate::aggregate::OutboxConnection>(
+            db: &__C,
+            query: #krate::__private::Select<#module Entity>,
+        ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
+            #krate::__private::read_one(db, query).await
+        }
+
+        /// Reads every root that `query` selects, like `read_one`. Reads their children in batches.
+        ///
+        /// # Errors
+        /// See `LoadError`.
+        #vis async fn read_all<__C: #krate::aggregate::OutboxConnection>(
+            db: &__C,
+            query: #krate::__private::Select<#module Entity>,
+        ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::aggregate::LoadError> {
+            #krate::__private::read_all(db, query).await
+        }
+    }
+}
+
 fn modify_methods(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { module, vis, krate, .. } = aggregate;
     let key = key_type(aggregate);
@@ -251,16 +298,23 @@ fn modify_methods(aggregate: &Aggregate) -> TokenStream {
 
         /// Locks and loads the root, calls `method` and saves the root, in one transaction.
         ///
-        /// Retries like `transact`, with a fresh load, so `method` may run more than once. It returns `()` or
-        /// `Result<(), E>`.
+        /// `method` returns `()` or `Result<T, E>`. The result dereferences to the saved root, and its `returned` field
+        /// has the `T`.
+        ///
+        /// Joins `db` if it is a transaction, which stays usable after a rejection. On a pool, retries like `transact`
+        /// with a fresh load, so `method` may run more than once. It must therefore be `Clone`, so borrow values that
+        /// are not.
         ///
         /// # Errors
         /// See `ModifyError`. If `method` fails, saves nothing and returns its error as `ModifyError::Rejected`.
-        #vis async fn modify<__O: #krate::aggregate::MethodResult>(
-            db: &#krate::__private::DatabaseConnection,
+        #vis async fn modify<__C: #krate::aggregate::OutboxConnection, __O: #krate::aggregate::MethodResult>(
+            db: &__C,
             id: #key,
             method: impl ::core::ops::FnOnce(&mut Self) -> __O + ::core::clone::Clone + ::core::marker::Send,
-        ) -> ::core::result::Result<#krate::aggregate::Saved<Self>, #krate::aggregate::ModifyError<__O::Error>> {
+        ) -> ::core::result::Result<
+            #krate::aggregate::Saved<Self, __O::Value>,
+            #krate::aggregate::ModifyError<__O::Error>,
+        > {
             #krate::__private::modify(db, id, method).await
         }
     }

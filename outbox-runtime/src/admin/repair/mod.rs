@@ -173,7 +173,7 @@ pub async fn apply(
     change: Change,
     audit: Audit<'_>,
 ) -> Result<(), AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     let request = Request { event_id, audit, revision };
     match target {
         Target::Outbox => outbox::apply(db, request, &change).await,
@@ -228,7 +228,7 @@ pub async fn retry_all(
     filter: &RepairFilter<'_>,
     audit: Audit<'_>,
 ) -> Result<u64, AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     autocommit::check_enabled(db).await?;
     let (selection, audit) = (select_for_repair(db, target, filter).await?, [audit.actor, audit.reason]);
     if let Target::Consumer(consumer) = target {
@@ -255,7 +255,7 @@ pub async fn skip_all(
     counted: Count,
     audit: Audit<'_>,
 ) -> Result<SkipReport, AdminError> {
-    audit.validate()?;
+    audit.validate_for(db)?;
     let selection = Selection { changed_until: Some(counted.as_of), ..select_for_repair(db, target, filter).await? };
     let events = quarantine::revisions(db, &selection).await?;
     // A failure can commit after the count although its timestamp is earlier.

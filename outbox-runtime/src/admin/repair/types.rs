@@ -4,11 +4,13 @@
 //! outdated form changes nothing, and no table needs a version column. `retry_all` writes one entry for all events and
 //! does not change their revisions.
 
+use sea_orm::DatabaseConnection;
 use serde_json::Value;
 use uuid::Uuid;
 
 use crate::{
     admin::error::AdminError,
+    db::{StoreError, check_not_nested},
     event::{
         DecodeError, DomainEvent, Envelope, EventDescriptor, check_decodable, find_redaction_placeholder, to_payload,
         to_validated_json,
@@ -47,6 +49,12 @@ impl<'a> Audit<'a> {
     pub fn validate(&self) -> Result<(), AdminError> {
         let is_valid = |text: &str| !text.trim().is_empty() && !text.contains('\0');
         if is_valid(self.actor) && is_valid(self.reason) { Ok(()) } else { Err(AdminError::InvalidAudit) }
+    }
+
+    /// Like [`validate`](Self::validate), and also refuses a change on `db` inside one of its handlers or transactions.
+    pub(crate) fn validate_for(&self, db: &DatabaseConnection) -> Result<(), AdminError> {
+        self.validate()?;
+        Ok(check_not_nested(db).map_err(StoreError::from)?)
     }
 }
 

@@ -151,7 +151,7 @@ impl Verify {
     /// [`AdminError::OutdatedReport`], [`AdminError::InvalidAudit`], or an error of [`run`](Self::run).
     #[doc(hidden)]
     pub async fn resolve(&self, report: &Report, action: Action, audit: Audit<'_>) -> Result<u64, AdminError> {
-        audit.validate()?;
+        audit.validate_for(&self.db)?;
         let subject = Box::pin(Subject::load(&self.db, &self.consumer, self.since)).await?;
         let found = &report.candidates;
         let would_reorder = action == Action::Repair && subject.record.keeps_feed_order() && !found.missing.is_empty();

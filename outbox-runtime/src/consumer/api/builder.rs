@@ -16,7 +16,7 @@ use super::{
     control::{ConsumerControl, ConsumerTask},
     delivery::Delivery,
     error::{ConsumerError, HandlerError},
-    handler::{BatchHandler, Handled, Handler, Handlers, Next},
+    handler::{BatchHandler, Handled, Handler, Handlers, Next, OutcomeHandler, UnitResult},
     settings::ConsumerSettings,
     status::{ConsumerStatus, StatusReporter},
 };
@@ -66,7 +66,7 @@ use crate::{
 ///     Paid(OrderPaid),
 /// }
 ///
-/// async fn bill(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), outbox_runtime::HandlerError> {
+/// async fn bill(event: OrderEvent, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
 ///     let OrderEvent::Paid(paid) = event;
 ///     let bill = [delivery.aggregate_id().into(), paid.cents.into()];
 ///     tx.execute(Query::insert().into_table("bills").columns(["order_id", "cents"]).values(bill)?).await?;
@@ -177,9 +177,9 @@ impl Consumer {
 ///
 /// ```
 /// use outbox_runtime::{Envelope, prelude::*};
-/// # async fn update_totals(_: Envelope, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
+/// # async fn update_totals(_: Envelope, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
 ///
-/// async fn start(db: sea_orm::DatabaseConnection) -> Result<Service, BoxError> {
+/// async fn start(db: sea_orm::DatabaseConnection) -> anyhow::Result<Service> {
 ///     let service = Service::builder(db.clone(), DatabaseBus::new(db));
 ///     let service = service.projection("order-totals", |projection| projection.table("totals").on(update_totals));
 ///     Ok(service.start().await?)
@@ -430,11 +430,31 @@ impl ConsumerBuilder {
     /// Adds a closure that makes external calls, such as payments or emails, for the event set `E`.
     ///
     /// The closure runs before the handlers and outside any transaction, once the event is ready to be applied. It does
-    /// not run for duplicates or blocked events. Make each call through
-    /// [`Effects`], and read its response in a handler with [`Delivery::response`].
+    /// not run for duplicates or blocked events. Make each call through [`Effects`]. The closure returns
+    /// `anyhow::Result<()>`; to pass a value to a handler, use [`on_with_effects`](Self::on_with_effects).
     ///
     /// An error is treated like a handler error. After an error or a crash, the closure runs again from the start, and
     /// steps that have succeeded return their stored responses. Startup fails if two closures list the same type.
+    pub fn effects<E, T, F, Fut>(mut self, closure: F) -> Self
+    where
+        E: EventSet + Send + 'static,
+        T: Send + Sync + 'static,
+        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<T, HandlerError>> + Send + 'static,
+        Fut::Output: UnitResult,
+    {
+        self.handlers.add_effects(closure);
+        self
+    }
+
+    /// Adds an [effects closure](Self::effects) and a [handler](Self::on) that receives its value. The rules of both
+    /// methods apply.
+    ///
+    /// The handler also runs if there is no value, for the reasons that
+    /// [`EffectOutcome`](crate::consumer::effects::EffectOutcome) lists.
+    ///
+    /// The value is not stored, and need not be serializable. After an error or a crash, the closure computes it again
+    /// from the stored responses. A transaction that is repeated after a conflict gets a clone.
     ///
     /// ```
     /// use outbox_runtime::{HandlerError, consumer::effects::CallError, prelude::*};
@@ -451,33 +471,33 @@ impl ConsumerBuilder {
     /// #     }
     /// # }
     ///
-    /// #[derive(Serialize, Deserialize)]
+    /// #[derive(Clone, Serialize, Deserialize)]
     /// struct Receipt {
     ///     number: String,
     /// }
     ///
     /// fn billing(consumer: ConsumerBuilder, gateway: Gateway) -> ConsumerBuilder {
-    ///     consumer
-    ///         .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
+    ///     consumer.on_with_effects(
+    ///         async move |event: OrderEvent, _: Delivery, effects: Effects| {
     ///             let OrderEvent::Paid(paid) = event;
-    ///             effects.idempotent("charge", async |key| gateway.charge(key, paid.cents).await).await?;
-    ///             Ok(())
-    ///         })
-    ///         .on(async |_: OrderEvent, delivery: Delivery, _: &Tx| {
-    ///             let receipt: Option<Receipt> = delivery.response("charge")?;
-    ///             // Store the receipt through the transaction.
-    /// #           drop(receipt);
-    ///             Ok(())
-    ///         })
+    ///             Ok(effects.idempotent("charge", async |key| gateway.charge(key, paid.cents).await).await?)
+    ///         },
+    ///         async |_: OrderEvent, _: Delivery, outcome: EffectOutcome<Receipt>, tx: &Tx| match outcome {
+    ///             EffectOutcome::Completed(receipt) => store(tx, receipt).await,
+    ///             EffectOutcome::Erased | EffectOutcome::DatabaseCopy => Ok(()),
+    ///         },
+    ///     )
     /// }
+    /// # async fn store(_: &Tx, _: Receipt) -> Result<(), HandlerError> { Ok(()) }
     /// ```
-    pub fn effects<E, F, Fut>(mut self, closure: F) -> Self
+    pub fn on_with_effects<E, T, F, Fut>(mut self, closure: F, handler: impl OutcomeHandler<E, T>) -> Self
     where
         E: EventSet + Send + 'static,
+        T: Clone + Send + Sync + 'static,
         F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
-        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+        Fut: Future<Output = Result<T, HandlerError>> + Send + 'static,
     {
-        self.handlers.add_effects(closure);
+        self.handlers.add_with_effects(closure, handler);
         self
     }
 
@@ -489,7 +509,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Runs a [saga](crate::saga). Its start events and replies must arrive through this consumer's source.
+    /// Runs a [saga](crate::saga). All events that it reads must arrive through this consumer's source.
     ///
     /// Each transition commits the instance's state, its deadline and its next command in the event's transaction,
     /// after all handlers. The database therefore needs the outbox tables too.
@@ -819,6 +839,9 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// events. The handler returns `anyhow::Result<()>`, and is retried unless its error is
     /// [`permanent`](crate::consumer::permanent).
     ///
+    /// Make all writes through the handler's transaction. A save on the consumer's pool fails with
+    /// [`TxError::Nested`](crate::TxError::Nested), but plain SeaORM writes on it are not detected.
+    ///
     /// Startup fails with [`ConsumerError::InvalidConfig`] if two handlers list the same type. One handler of
     /// `Envelope` may accompany the others; they run in one transaction, in the order in which they were added.
     /// The handler is cloned for each call.
@@ -859,7 +882,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// use outbox_runtime::{Envelope, prelude::*};
     /// use sea_orm::{ConnectionTrait as _, sea_query::Query};
     ///
-    /// async fn audit(events: Vec<(Envelope, Delivery)>, tx: &Tx) -> Result<(), HandlerError> {
+    /// async fn audit(events: Vec<(Envelope, Delivery)>, tx: &Tx) -> anyhow::Result<()> {
     ///     let mut insert = Query::insert();
     ///     insert.into_table("audit").columns(["aggregate_id", "event_type"]);
     ///     for (event, delivery) in events {

@@ -3,15 +3,10 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use super::key::{FromAggregateId, KeyError};
-use crate::{
-    consumer::effects::{EffectError, decode_response},
-    event::{COMMAND_HEADER, ERASED_TEXT, Envelope, Headers, OrderingKey},
-    store::inbox::effects::StoredResponse,
-};
+use crate::event::{COMMAND_HEADER, Envelope, Headers, OrderingKey};
 
 /// Metadata about the event that a handler is processing. Cheap to clone.
 ///
@@ -26,17 +21,11 @@ pub struct Delivery {
     event: Arc<Envelope>,
     consumer: Arc<str>,
     attempt: u32,
-    /// The step name and response of each successful effect.
-    responses: Arc<[(String, StoredResponse)]>,
 }
 
 impl Delivery {
     pub(crate) fn new(event: Arc<Envelope>, consumer: Arc<str>, attempt: u32) -> Self {
-        Self { event, consumer, attempt, responses: Arc::default() }
-    }
-
-    pub(crate) fn set_responses(&mut self, responses: Vec<(String, StoredResponse)>) {
-        self.responses = responses.into();
+        Self { event, consumer, attempt }
     }
 
     /// Returns the event without upcasting, so that [middleware](crate::consumer::ConsumerBuilder::middleware) can
@@ -47,20 +36,6 @@ impl Delivery {
 
     pub(crate) fn event(&self) -> &Arc<Envelope> {
         &self.event
-    }
-
-    /// Returns the response of an [effect](crate::consumer::ConsumerBuilder::effects) of this event, or `None` if no
-    /// step with this name has succeeded.
-    /// After an [erasure](crate::event::Erased), the responses of earlier events are `None`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`EffectError::InvalidResponse`] if the response cannot be deserialized as `T`, and
-    /// [`EffectError::ResponseNotStored`] if the call succeeded but its response was discarded.
-    pub fn response<T: DeserializeOwned>(&self, step: &str) -> Result<Option<T>, EffectError> {
-        let entry = self.responses.iter().find(|(name, _)| name == step);
-        let entry = entry.filter(|(_, stored)| !stored.as_ref().is_err_and(|reason| reason == ERASED_TEXT));
-        entry.map(|(_, stored)| decode_response(step, stored)).transpose()
     }
 
     /// Returns whether an [erasure](crate::event::Erased) has cleared a value in the payload.

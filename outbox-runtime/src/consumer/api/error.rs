@@ -82,9 +82,9 @@ pub type HandlerError = anyhow::Error;
 /// to it, make it the source of another error, or use it as context, as in `.context(permanent(…))`.
 ///
 /// ```
-/// use outbox_runtime::{HandlerError, consumer::permanent};
+/// use outbox_runtime::consumer::permanent;
 ///
-/// fn parse_amount(text: &str) -> Result<i64, HandlerError> {
+/// fn parse_amount(text: &str) -> anyhow::Result<i64> {
 ///     let cents = text.parse::<i64>().map_err(permanent)?;
 ///     if cents < 0 {
 ///         return Err(permanent("amount is negative"));
@@ -121,9 +121,9 @@ pub(crate) fn is_permanent(error: &(dyn Error + 'static)) -> bool {
 /// This works wherever [`permanent`] does, which takes precedence.
 ///
 /// ```
-/// use outbox_runtime::{HandlerError, consumer::{permanent, unavailable}};
+/// use outbox_runtime::consumer::{permanent, unavailable};
 ///
-/// fn check(status: u16) -> Result<(), HandlerError> {
+/// fn check(status: u16) -> anyhow::Result<()> {
 ///     match status {
 ///         200..300 => Ok(()),
 ///         429 | 502..=504 => Err(unavailable(format!("the CRM returned {status}"))),

@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::{FutureExt as _, future::BoxFuture};
+use futures_util::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
 use tracing::{Instrument as _, Span};
 
 use super::{
@@ -24,7 +24,10 @@ use super::{
 use crate::{
     consumer::{
         delivery::types::{Failure, Handling},
-        effects::{EffectContext, Effects},
+        effects::{
+            EffectContext, Effects,
+            outcome::{EffectOutcome, EffectOutcomes, EffectValue},
+        },
         instance::shared::Instance,
     },
     db::{Scope, Tx},
@@ -50,6 +53,11 @@ const SPLIT_EFFECTS: &str = "`effects` cannot take an `EventSet` that splits eve
 /// }
 /// ```
 // The `AsyncFnOnce` supertrait lets the compiler infer the signature of a closure.
+#[diagnostic::on_unimplemented(
+    message = "this is not a valid handler",
+    label = "expected `async fn({E}, Delivery, &Tx) -> anyhow::Result<{T}>`",
+    note = "return `anyhow::Result`; `?` converts most errors, and `HandlerError::from_boxed` converts a `BoxError`"
+)]
 pub trait Handler<E, T = ()>:
     AsyncFnOnce(E, Delivery, &Tx) -> Result<T, HandlerError> + Clone + Send + Sync + 'static
 {
@@ -59,13 +67,21 @@ pub trait Handler<E, T = ()>:
 
 impl<E, T, F> Handler<E, T> for F
 where
-    F: AsyncFnOnce(E, Delivery, &Tx) -> Result<T, HandlerError> + Clone + Send + Sync + 'static,
+    F: HandlerSignature<E, T> + Clone + Send + Sync + 'static,
     F: for<'t> SendFn<'t, E, T>,
 {
     fn handle<'t>(&self, event: E, delivery: Delivery, tx: &'t Tx) -> BoxFuture<'t, Result<T, HandlerError>> {
         self.clone().call_boxed(event, delivery, tx)
     }
 }
+
+/// Makes the compiler report a wrong return type with the message of [`Handler`]. On the implementation of `Handler`
+/// itself, `do_not_recommend` would also hide which value is not `Send` or `Clone`.
+#[allow(unreachable_pub, reason = "appears in the bounds of a public impl")]
+pub trait HandlerSignature<E, T>: AsyncFnOnce(E, Delivery, &Tx) -> Result<T, HandlerError> {}
+
+#[diagnostic::do_not_recommend]
+impl<E, T, F> HandlerSignature<E, T> for F where F: AsyncFnOnce(E, Delivery, &Tx) -> Result<T, HandlerError> {}
 
 /// Requires a handler's future to be `Send`, which a bound on `AsyncFnOnce` cannot express.
 #[allow(unreachable_pub, reason = "appears in the bounds of a public impl")]
@@ -118,13 +134,84 @@ where
     }
 }
 
+/// An async function or closure that takes `(E, Delivery, EffectOutcome<T>, &Tx)` and returns `anyhow::Result<()>`,
+/// with a `Send` future. See [`ConsumerBuilder::on_with_effects`](crate::consumer::ConsumerBuilder::on_with_effects).
+pub trait OutcomeHandler<E, T>:
+    AsyncFnOnce(E, Delivery, EffectOutcome<T>, &Tx) -> Result<(), HandlerError> + Clone + Send + Sync + 'static
+{
+    /// Calls a clone of the handler, like [`Handler::handle`].
+    fn handle_outcome<'t>(
+        &self,
+        event: E,
+        delivery: Delivery,
+        outcome: EffectOutcome<T>,
+        tx: &'t Tx,
+    ) -> BoxFuture<'t, Result<(), HandlerError>>;
+}
+
+impl<E, T, F> OutcomeHandler<E, T> for F
+where
+    F: AsyncFnOnce(E, Delivery, EffectOutcome<T>, &Tx) -> Result<(), HandlerError> + Clone + Send + Sync + 'static,
+    F: for<'t> SendOutcomeFn<'t, E, T>,
+{
+    fn handle_outcome<'t>(
+        &self,
+        event: E,
+        delivery: Delivery,
+        outcome: EffectOutcome<T>,
+        tx: &'t Tx,
+    ) -> BoxFuture<'t, Result<(), HandlerError>> {
+        self.clone().call_outcome_boxed(event, delivery, outcome, tx)
+    }
+}
+
+/// Like [`SendFn`], for the handler of an effects closure.
+#[allow(unreachable_pub, reason = "appears in the bounds of a public impl")]
+pub trait SendOutcomeFn<'t, E, T> {
+    fn call_outcome_boxed(
+        self,
+        event: E,
+        delivery: Delivery,
+        outcome: EffectOutcome<T>,
+        tx: &'t Tx,
+    ) -> BoxFuture<'t, Result<(), HandlerError>>;
+}
+
+impl<'t, E, T, F, Fut> SendOutcomeFn<'t, E, T> for F
+where
+    F: FnOnce(E, Delivery, EffectOutcome<T>, &'t Tx) -> Fut,
+    Fut: Future<Output = Result<(), HandlerError>> + Send + 't,
+{
+    fn call_outcome_boxed(
+        self,
+        event: E,
+        delivery: Delivery,
+        outcome: EffectOutcome<T>,
+        tx: &'t Tx,
+    ) -> BoxFuture<'t, Result<(), HandlerError>> {
+        Box::pin(self(event, delivery, outcome, tx))
+    }
+}
+
+/// The result of an effects closure without a handler. Unlike a type mismatch, a missing trait can have a message.
+#[diagnostic::on_unimplemented(
+    message = "the closure of `effects` must return `anyhow::Result<()>`",
+    label = "the closure returns `{Self}`",
+    note = "to pass a value to a handler, use `on_with_effects(closure, handler)`; otherwise end with `Ok(())`"
+)]
+#[allow(unreachable_pub, reason = "appears in the bounds of a public method")]
+pub trait UnitResult {}
+
+#[diagnostic::do_not_recommend]
+impl UnitResult for Result<(), HandlerError> {}
+
 type Output<'a, T = ()> = BoxFuture<'a, Result<T, HandlerError>>;
 
 /// A handler with its decoded event.
-type HandlerCall = Box<dyn for<'t> FnOnce(Delivery, &'t Tx) -> Output<'t> + Send>;
+type HandlerCall = Box<dyn for<'t> FnOnce(Delivery, &EffectOutcomes, &'t Tx) -> Output<'t> + Send>;
 
 /// An effects closure with its decoded event.
-type EffectsCall = Box<dyn FnOnce(Delivery, Effects) -> Output<'static> + Send>;
+type EffectsCall = Box<dyn FnOnce(Delivery, Effects) -> Output<'static, EffectValue> + Send>;
 
 /// Decodes an event for one closure, and returns a call for each of its parts.
 type Prepare<C> = Box<dyn Fn(&Envelope) -> Result<Vec<C>, DecodeError> + Send + Sync>;
@@ -191,6 +278,7 @@ impl dyn Collect {
 pub struct Next {
     middleware: std::vec::IntoIter<Middleware>,
     delivery: Delivery,
+    effects: EffectOutcomes,
     scope: Scope,
     calls: Vec<HandlerCall>,
 }
@@ -211,7 +299,7 @@ impl Next {
             return middleware(self, delivery, tx).await;
         }
         for call in self.calls {
-            call(self.delivery.clone(), tx).await?;
+            call(self.delivery.clone(), &self.effects, tx).await?;
         }
         Ok(Handled(()))
     }
@@ -248,7 +336,7 @@ impl Handlers {
         let handler = Arc::new(handler);
         self.on_event.push(prepare(move |event: E| -> HandlerCall {
             let handler = Arc::clone(&handler);
-            Box::new(move |delivery, tx| handler.handle(event, delivery, tx))
+            Box::new(move |delivery, _, tx| handler.handle(event, delivery, tx))
         }));
     }
 
@@ -261,26 +349,54 @@ impl Handlers {
             Some(Box::new(move || Box::new(Collected::<E, H> { handler: Arc::clone(&shared), events: Vec::new() })));
         let bind = move |parts: Vec<E>| -> HandlerCall {
             let handler = Arc::clone(&handler);
-            Box::new(move |delivery, tx| H::handle_batch(&handler, with_deliveries(parts, &delivery), tx))
+            Box::new(move |delivery, _, tx| H::handle_batch(&handler, with_deliveries(parts, &delivery), tx))
         };
         self.on_event.push(prepare_together(bind));
     }
 
-    pub(crate) fn add_effects<E, F, Fut>(&mut self, closure: F)
+    pub(crate) fn add_effects<E, T, F, Fut>(&mut self, closure: F)
     where
         E: EventSet + Send + 'static,
+        T: Send + Sync + 'static,
         F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
-        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+        Fut: Future<Output = Result<T, HandlerError>> + Send + 'static,
     {
         self.effect_types.extend(types_of::<E>());
         self.add_set::<E>();
         let closure = Arc::new(closure);
         let prepare = prepare(move |event: E| -> EffectsCall {
             let closure = Arc::clone(&closure);
-            Box::new(move |delivery, effects| Box::pin(F::clone(&closure)(event, delivery, effects)))
+            Box::new(move |delivery, effects| {
+                Box::pin(F::clone(&closure)(event, delivery, effects).map_ok(EffectValue::new))
+            })
         });
         self.effects.push(prepare);
         self.has_split_effects |= E::__HAS_SPLIT;
+    }
+
+    pub(crate) fn add_with_effects<E, T, F, Fut, H>(&mut self, closure: F, handler: H)
+    where
+        E: EventSet + Send + 'static,
+        T: Clone + Send + Sync + 'static,
+        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<T, HandlerError>> + Send + 'static,
+        H: OutcomeHandler<E, T>,
+    {
+        let index = self.effects.len();
+        self.add_effects(closure);
+        self.handler_types.extend(types_of::<E>());
+        self.add_set::<E>();
+        let handler = Arc::new(handler);
+        self.on_event.push(prepare(move |event: E| -> HandlerCall {
+            let handler = Arc::clone(&handler);
+            Box::new(move |delivery, outcomes, tx| {
+                let Some(outcome) = outcomes.get::<T>(index) else {
+                    let problem = "only the handler has accepted the event; make `EventSet::decode` deterministic";
+                    return Box::pin(std::future::ready(Err(permanent(problem))));
+                };
+                H::handle_outcome(&handler, event, delivery, outcome, tx)
+            })
+        }));
     }
 
     pub(crate) fn add_middleware(&mut self, middleware: impl Handler<Next, Handled>) {
@@ -377,21 +493,36 @@ impl Handlers {
         catch_unwind(AssertUnwindSafe(find)).unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
     }
 
+    /// Returns the same outcome for every effects closure.
+    pub(crate) fn same_outcomes(&self, outcome: &EffectOutcome<EffectValue>) -> EffectOutcomes {
+        EffectOutcomes::repeat(outcome, self.effects.len())
+    }
+
     /// Calls each effects closure whose set contains the event, and converts a panic to a failure.
-    pub(crate) async fn run_effects(&self, delivery: &Delivery, context: &Arc<EffectContext>) -> Result<(), Failure> {
+    pub(crate) async fn run_effects(
+        &self,
+        delivery: &Delivery,
+        context: &Arc<EffectContext>,
+    ) -> Result<EffectOutcomes, Failure> {
         let event: &Envelope = delivery.event();
         let future = async {
-            for prepare in &self.effects {
+            let mut outcomes = EffectOutcomes::default();
+            for (index, prepare) in self.effects.iter().enumerate() {
                 let (_, calls) = self.classify(prepare(event))?;
                 for call in calls {
                     let effects = Effects::new(Arc::clone(context));
-                    let Err(error) = call(delivery.clone(), effects).await else { continue };
-                    if !Box::pin(context.ends_at_erased_response(&error)).await {
-                        return Err(Failure::from_handler(error));
+                    match call(delivery.clone(), effects).await {
+                        Ok(value) => outcomes.insert(index, EffectOutcome::Completed(value)),
+                        Err(error) => {
+                            if !Box::pin(context.ends_at_erased_response(&error)).await {
+                                return Err(Failure::from_handler(error));
+                            }
+                            outcomes.insert(index, EffectOutcome::Erased);
+                        }
                     }
                 }
             }
-            Ok::<(), Failure>(())
+            Ok::<_, Failure>(outcomes)
         };
         AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
     }
@@ -402,6 +533,7 @@ impl Handlers {
         &self,
         instance: &Instance,
         delivery: &Delivery,
+        effects: EffectOutcomes,
         tx: &Tx,
     ) -> Result<Handling, Failure> {
         let event: &Envelope = delivery.event();
@@ -409,7 +541,7 @@ impl Handlers {
         let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
         let future = async {
             let interrupted = tx.discard_on_interrupt();
-            let result = tx.locks().enclose(self.call_handlers(delivery, tx)).await;
+            let result = tx.locks().enclose(self.call_handlers(delivery, effects, tx)).await;
             interrupted.disarm();
             let mut handling = result?;
             for saga in &instance.sagas {
@@ -425,7 +557,7 @@ impl Handlers {
     }
 
     /// Calls each handler whose set contains the event. Returns the greatest result of any set.
-    async fn call_handlers(&self, delivery: &Delivery, tx: &Tx) -> Result<Handling, Failure> {
+    async fn call_handlers(&self, delivery: &Delivery, effects: EffectOutcomes, tx: &Tx) -> Result<Handling, Failure> {
         let (mut handling, mut calls) = (Handling::UnknownType, Vec::new());
         for prepare in &self.on_event {
             let (result, parts) = self.classify(prepare(delivery.event()))?;
@@ -440,7 +572,7 @@ impl Handlers {
         }
         if !calls.is_empty() {
             let middleware = self.middleware.clone().into_iter();
-            let next = Next { middleware, delivery: delivery.clone(), scope: tx.scope().clone(), calls };
+            let next = Next { middleware, delivery: delivery.clone(), effects, scope: tx.scope().clone(), calls };
             next.run(tx).await.map_err(Failure::from_handler)?;
         }
         Ok(handling)

@@ -33,8 +33,8 @@ use super::{
     retry::{ProcessError, Retry},
     timeout::{timed_out, with_pool_hint},
     types::{
-        AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Handling, Interest, Outcome, PriorAttempt,
-        WorkItem,
+        AttemptError, AttemptInfo, CompletedEffects, Continuity, FailedAttempt, Failure, Halt, Handling, Interest,
+        Outcome, PriorAttempt, WorkItem,
     },
     watchdog::Watchdog,
 };
@@ -45,13 +45,16 @@ use crate::{
             handler::{BatchCall, Handlers},
         },
         crashes::{gate::GATE, suspects::Precaution},
-        effects::EffectContext,
+        effects::{
+            EffectContext,
+            outcome::{EffectOutcome, EffectOutcomes},
+        },
         instance::shared::Instance,
         scheduling::batching::{BatchLimits, BatchSize, time_limit},
     },
     db::{
-        ConnectionPermit, ConnectionRef, PROBE, Session, StoreError, Tx, TxError, copy, default_options, is_outage,
-        without_deadlines,
+        ConnectionPermit, ConnectionRef, PROBE, Session, StoreError, Tx, TxError, copy, default_options, in_effects,
+        is_outage, without_deadlines,
     },
     event::{ANY_EVENT_TYPE, DecodeError, Envelope, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure},
     fault::{FaultPoint, reach},
@@ -99,7 +102,7 @@ enum SpecialCase {
     Unhandled,
     /// It is erased, and would otherwise run effects or start a saga.
     OmittedEffects,
-    /// Its effects run first unless they are omitted, and its handlers get their responses.
+    /// Its effects run first unless they are omitted, and their handlers get the outcomes.
     Effects,
     /// It clears the inbox's copies. If it was parked, earlier events may have stored errors and responses since.
     Erasure,
@@ -193,7 +196,7 @@ impl Processor {
                 Rollback::EffectsPending { info, delivery } => {
                     drop(connection);
                     match self.run_effects(info, &delivery).await {
-                        Ok(()) => *prior = PriorAttempt::EffectsCompleted(Arc::clone(delivery.event())),
+                        Ok(completed) => *prior = PriorAttempt::EffectsCompleted(completed),
                         Err(AttemptError::Failed(failed)) => {
                             let connection = retry.acquire_connection().await;
                             Box::pin(self.on_failure(failed, prior, retry, connection)).await?;
@@ -230,7 +233,7 @@ impl Processor {
         retry.on_attempt_error(error, false, prior, Some(connection)).await
     }
 
-    async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<(), AttemptError> {
+    async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<CompletedEffects, AttemptError> {
         let (instance, event) = (Arc::clone(&self.instance), Arc::clone(delivery.event()));
         let span = span::effects(&event.context, &event.event_type, info.attempt, &self.instance.name);
         let context = Arc::new(EffectContext::new(instance, event));
@@ -238,7 +241,7 @@ impl Processor {
         tokio::task::yield_now().await;
         // Boxing keeps the future of every delivery small and its type shallow.
         let effects = self.handlers.run_effects(delivery, &context).instrument(span.clone()).boxed();
-        let effects = without_deadlines(effects);
+        let effects = without_deadlines(in_effects(&self.instance.db, effects));
         let finished = tokio::select! {
             biased;
             result = self.watchdog.watch(Some(info.event_id), effects) => Some(result),
@@ -249,13 +252,14 @@ impl Processor {
             None => Err(timed_out(&self.instance, &info, None).await),
         };
         // An interruption takes precedence, because the closure may have ignored or wrapped its error.
-        match context.take_interruption() {
-            Some(error) => Err(error),
-            None => result.map_err(|failure| {
-                span::fail(&span, failure.error_type());
-                AttemptError::failed(info, failure)
-            }),
+        if let Some(error) = context.take_interruption() {
+            return Err(error);
         }
+        let outcomes = result.map_err(|failure| {
+            span::fail(&span, failure.error_type());
+            AttemptError::failed(info, failure)
+        })?;
+        Ok(CompletedEffects { event: Arc::clone(delivery.event()), outcomes, observed_steps: context.observed_steps() })
     }
 
     async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
@@ -346,9 +350,10 @@ impl Processor {
             let (info, continuity) = (AttemptInfo::new(event, attempt), ready.continuity(&self.instance));
             return Ok(Outcome::Applied { info, more_due, continuity });
         }
-        let Instance { name, config, store, .. } = &*self.instance;
+        let Instance { name, store, .. } = &*self.instance;
         let event_id = event.context.event_id;
-        let mut delivery = Delivery::new(Arc::clone(event), Arc::clone(name), attempt);
+        let delivery = Delivery::new(Arc::clone(event), Arc::clone(name), attempt);
+        let mut effects = EffectOutcomes::default();
         for case in self.special_cases(event) {
             match case {
                 SpecialCase::Irregular => {}
@@ -374,18 +379,40 @@ impl Processor {
                     Box::pin(store.processed.mark_unhandled(tx, &event.event_type, &[event_id])).await?;
                 }
                 SpecialCase::OmittedEffects => inbox.omit(ready, None).await?,
-                SpecialCase::Effects => {
-                    if !config.omits_effects(event) && !prior.has_completed_effects(event) && !copy::is_enabled() {
-                        return Err(Rollback::EffectsPending { info: AttemptInfo::new(event, attempt), delivery });
-                    }
-                    delivery.set_responses(store.effects(event_id).responses(tx).await?);
-                }
+                SpecialCase::Effects => effects = Box::pin(self.effect_outcomes(tx, &delivery, prior)).await?,
                 SpecialCase::Erasure => {
                     Box::pin(store.erasures.apply(tx, event)).await?;
                 }
             }
         }
-        Ok(self.handle(tx, &delivery, more_due, ready.continuity(&self.instance)).await?)
+        Ok(self.handle(tx, &delivery, effects, more_due, ready.continuity(&self.instance)).await?)
+    }
+
+    /// Returns the outcomes for the handlers, or requests a rollback if the effects have yet to run.
+    async fn effect_outcomes(
+        &self,
+        tx: &Tx,
+        delivery: &Delivery,
+        prior: &PriorAttempt,
+    ) -> Result<EffectOutcomes, Rollback> {
+        let event = delivery.event();
+        if self.instance.config.omits_effects(event) {
+            return Ok(self.handlers.same_outcomes(&EffectOutcome::Erased));
+        }
+        if copy::is_enabled() {
+            return Ok(self.handlers.same_outcomes(&EffectOutcome::DatabaseCopy));
+        }
+        let Some(completed) = prior.completed_effects(event) else {
+            let info = AttemptInfo::new(event, delivery.attempt());
+            return Err(Rollback::EffectsPending { info, delivery: delivery.clone() });
+        };
+        // No lock was held while the closures ran, so another instance may have applied an erasure that has left the
+        // event unchanged but has cleared a response. The position lock now excludes further erasures.
+        let erased = self.instance.store.effects(delivery.event_id()).erased_steps(tx).await?;
+        if erased.iter().any(|step| completed.observed_steps.contains(step)) {
+            return Ok(self.handlers.same_outcomes(&EffectOutcome::Erased));
+        }
+        Ok(completed.outcomes.clone())
     }
 
     /// Lists the special cases of an event, for both single deliveries and batches.
@@ -500,13 +527,14 @@ impl Processor {
         &self,
         tx: &Tx,
         delivery: &Delivery,
+        effects: EffectOutcomes,
         more_due: bool,
         continuity: Continuity,
     ) -> Result<Outcome, AttemptError> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
         let _handler = self.instance.quota.handler_guard();
-        let handlers = without_deadlines(self.handlers.dispatch(&self.instance, delivery, tx));
+        let handlers = without_deadlines(self.handlers.dispatch(&self.instance, delivery, effects, tx));
         let event = delivery.event();
         let started_at = Instant::now();
         let finished = timeout(limit, self.watchdog.watch(Some(event.context.event_id), handlers)).await;
@@ -621,11 +649,14 @@ impl Processor {
                     continue;
                 }
                 let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
-                let outcome = self.handle(tx, &delivery, false, Continuity::Next).instrument(span.clone()).await;
+                let outcome = self
+                    .handle(tx, &delivery, EffectOutcomes::default(), false, Continuity::Next)
+                    .instrument(span.clone())
+                    .await;
                 if let Err(AttemptError::Failed(failed)) = &outcome {
                     span::fail(&span, failed.failure.error_type());
                 }
-                group.push(outcome.ok().filter(|_| !has_conflict(tx)).ok_or(BatchError::Failed)?);
+                group.push(outcome.ok().filter(|_| !has_hidden_failure(tx)).ok_or(BatchError::Failed)?);
             }
             outcomes.push(group);
         }
@@ -664,7 +695,7 @@ impl Processor {
         } else if result.is_err() {
             // The error may quote a redacted field. It is stored if an event also fails separately.
             tracing::warn!(consumer, size, "batch handler failed; processing its events separately");
-        } else if !has_conflict(tx) {
+        } else if !has_hidden_failure(tx) {
             return Ok(());
         }
         Err(BatchError::Failed)
@@ -704,9 +735,10 @@ impl Processor {
     }
 }
 
-/// Returns whether a conflict occurred that only the batch may have caused, and that a handler may have ignored.
-fn has_conflict(tx: &Tx) -> bool {
-    tx.saw_transient_failure() || tx.locks().has_blocked()
+/// Returns whether a batch must fail although its handler has succeeded: a root is unsaved, or the handler may have
+/// ignored a conflict that only the batch has caused.
+fn has_hidden_failure(tx: &Tx) -> bool {
+    tx.saw_transient_failure() || tx.locks().has_blocked() || tx.unsaved().check().is_err()
 }
 
 /// Rolls back a batch without waiting for its running statement, unless its session cannot be terminated.

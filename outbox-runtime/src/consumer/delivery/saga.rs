@@ -7,6 +7,9 @@
 //! that handlers inherit. `consumer_parked` indexes that ID, and a deadline looks there first, which covers every
 //! reason for parking. Whether a key has been used is read from the sequence of its commands, which outlives the
 //! instance.
+//!
+//! The lock order is key, instance, buffered events, sequence. Replies and deadlines have an instance, so they omit the
+//! key. A saga without a step that waits for an outside event uses neither the key nor the buffer.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -18,23 +21,31 @@ use futures_util::future::BoxFuture;
 use sea_orm::{DatabaseConnection, DbErr};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use super::types::{Failure, Handling};
 use crate::{
     consumer::api::{
         config::Config,
-        error::{ConsumerError, permanent},
+        error::{ConsumerError, permanent, safe},
         status::{ConsumerStatus, StatusReporter},
     },
     db::{self, PoolShare, StoreError, Tx, default_options, read_committed},
     event::{
-        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, MAX_AGGREGATE_ID,
-        TENANT_HEADER, with_tenant_prefix,
+        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, HeaderBuilder, Headers,
+        MAX_AGGREGATE_ID, TENANT_HEADER, with_tenant_prefix,
     },
     notify::signal,
-    saga::{Machine, Message, Reaction, Reply, Saga, StartFn, Transition, TransitionError, Trigger},
+    saga::{
+        Decision, Machine, Message, Origin, OutsideEvent, Reaction, Reply, Saga, StartFn, Transition, TransitionError,
+        Trigger, has_used, is_foreign, settle, unreadable,
+    },
     store::{
-        inbox::sagas::{Registration, SagaInstance, Sagas},
+        inbox::{
+            registry::Registry,
+            saga_buffer::SagaBuffer,
+            sagas::{Registration, SagaInstance, Sagas},
+        },
         outbox::append::{NewEvent, append},
         quarantine::redacted_error,
     },
@@ -42,7 +53,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of deadlines, and of deletions, per query.
+/// The maximum number of deadlines, deletions or parked events per query.
 const BATCH: u16 = 256;
 /// After a start, outage or pause, deadlines wait until the consumer has been idle for this long, so that replies which
 /// are queued in the broker do not count as timeouts.
@@ -57,6 +68,7 @@ pub(crate) struct SagaRunner {
     saga: Saga,
     consumer: String,
     store: Sagas,
+    buffer: SagaBuffer,
     skips_older_versions: bool,
     upgrade_retry_interval: Duration,
 }
@@ -73,6 +85,7 @@ impl SagaRunner {
     ) -> Result<Self, StoreError> {
         Ok(Self {
             store: Sagas::new(db, saga.name())?,
+            buffer: SagaBuffer::new(db, saga.name())?,
             saga,
             consumer: consumer.to_owned(),
             skips_older_versions: config.skips_older_versions,
@@ -80,11 +93,15 @@ impl SagaRunner {
         })
     }
 
-    /// Registers the saga. The inner error means that another saga has its name.
+    /// Registers the saga. The inner error means that it conflicts with the saga of another consumer.
     pub(crate) async fn initialize(&self, db: &DatabaseConnection) -> Result<Result<(), ConsumerError>, StoreError> {
         self.store.create_registration(db).await?;
         let tx = Tx::open(db, read_committed(db)).await?;
         let mut registration = self.store.registration(&tx, true).await?;
+        if self.saga.has_waits() && Box::pin(self.can_take_over(db, &tx, &registration)).await? {
+            registration.outside_consumer = None;
+            self.buffer.transfer(&tx, &self.consumer).await?;
+        }
         if let Err(error) = self.update(&mut registration) {
             tx.abort().await;
             return Ok(Err(error));
@@ -92,6 +109,24 @@ impl SagaRunner {
         self.store.register(&tx, &registration).await?;
         tx.finish().await?;
         Ok(Ok(()))
+    }
+
+    /// Returns whether the outside events belong to another consumer that is deleted or has dropped their types.
+    async fn can_take_over(
+        &self,
+        db: &DatabaseConnection,
+        tx: &Tx,
+        registration: &Registration,
+    ) -> Result<bool, StoreError> {
+        let Some(owner) = registration.outside_consumer.as_ref().filter(|owner| **owner != self.consumer) else {
+            return Ok(false);
+        };
+        let registry = Registry::of(db, owner)?;
+        match registry.get(tx).await {
+            Ok(entry) => Ok(!registration.outside_types.iter().any(|name| entry.record.event_types.contains_key(name))),
+            Err(StoreError::RowMissing { .. }) => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 
     fn update(&self, registration: &mut Registration) -> Result<(), ConsumerError> {
@@ -108,6 +143,27 @@ impl SagaRunner {
             }
             registration.consumers.push(self.consumer.clone());
         }
+        if self.saga.has_waits() {
+            let owner = registration.outside_consumer.get_or_insert_with(|| self.consumer.clone());
+            if *owner != self.consumer {
+                return Err(ConsumerError::InvalidConfig(format!(
+                    "saga `{}` receives its outside events through consumer `{owner}`, and a second consumer would \
+                     repeat them; use `renamed_from`, or stop the saga there and run `outbox consumers drop-type \
+                     {owner} TYPE --reason TEXT` for `{}`, or `outbox consumers remove {owner} --delete-inbox \
+                     --reason TEXT`",
+                    self.saga.name(),
+                    registration.outside_types.join("`, `")
+                )));
+            }
+            registration.outside_types = self.saga.outside_types();
+        }
+        // This is not an error, because the removed step may have no unfinished instances.
+        if let Some(removed) = registration.steps.iter().find(|name| !steps.contains(name))
+            && let Some(added) = steps.iter().find(|name| !registration.steps.contains(name))
+        {
+            let saga = self.saga.name();
+            tracing::warn!(saga, %removed, %added, "saga step was replaced; if it was renamed, declare `formerly`");
+        }
         registration.retention = registration.retention.into_iter().chain(self.saga.retention()).min();
         (registration.start_types, registration.steps) = (start_types, steps);
         Ok(())
@@ -117,7 +173,7 @@ impl SagaRunner {
         matches!(self.saga.trigger(event), Some(Trigger::Start(_)))
     }
 
-    /// Applies a start event or a reply in the transaction that records it as processed.
+    /// Applies an event in the transaction that records it as processed.
     pub(crate) fn handle<'a>(
         &'a self,
         event: &'a Envelope,
@@ -129,6 +185,7 @@ impl SagaRunner {
                 None => return Ok(Handling::UnknownType),
                 Some(Trigger::Start(start)) => self.start(tx, start, event).await,
                 Some(Trigger::Reply(reply)) => self.reply(tx, reply, event).await,
+                Some(Trigger::Outside(reply)) => Box::pin(self.receive_outside(tx, reply, event)).await,
             };
             match result {
                 Ok(None) => Ok(Handling::Accepted),
@@ -156,9 +213,12 @@ impl SagaRunner {
     }
 
     async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Ignored>, Failure> {
-        let (key, Transition { progress, message, timeout }) = self.compute(|machine| machine.start(start, event))?;
+        let (key, mut transition) = self.compute(|machine| machine.start(start, event))?;
         let headers = start_headers(event, &key)?;
-        if !self.store.insert(tx, &key, &progress, &headers, timeout).await.map_err(failed)? {
+        if self.saga.has_waits() {
+            self.buffer.lock_key(tx, &key).await.map_err(failed)?;
+        }
+        if !self.store.insert(tx, &key, &transition.progress, &headers, transition.timeout).await.map_err(failed)? {
             let existing = self.store.lock(tx, &key).await.map_err(failed)?;
             if existing.is_some_and(|instance| is_foreign(event, &instance.headers)) {
                 let saga = self.saga.name();
@@ -168,15 +228,24 @@ impl SagaRunner {
             }
             return Ok(Some("already_started"));
         }
-        let sequence = self.send(tx, &key, message, headers).await.map_err(failed)?;
-        // The sequence of the commands outlives an instance, so it records whether the key has been used.
-        if sequence.is_some_and(|sequence| sequence > 1)
+        let mut events = self.buffered(tx, &key).await.map_err(failed)?;
+        let sequence = if events.is_empty() {
+            self.send(tx, &key, transition.message, headers).await
+        } else {
+            self.compute(|machine| settle(machine, Some(&mut transition), &headers, &mut events))?;
+            self.commit(tx, &key, transition, headers, events).await
+        };
+        // The sequence of the commands outlives an instance, so it records whether the key has been used. An instance
+        // that begins with a wait has no command yet, so the key's row records that too.
+        let has_sent = sequence.map_err(failed)?.is_some_and(|sequence| sequence > 1);
+        let has_started = self.saga.has_waits() && !self.buffer.mark_started(tx, &key).await.map_err(failed)?;
+        if (has_sent || has_started)
             && self.outlasts_retention(tx, event).await.map_err(failed)?
             && !self.store.was_retried(tx, &self.consumer, event.context.event_id).await.map_err(failed)?
         {
             let saga = self.saga.name();
             return Err(Failure::from_handler(permanent(format!(
-                "saga `{saga}` has already run with this key, and the start event is older than its retention; retry \
+                "saga `{saga}` has already used this key, and the start event is older than its retention; retry \
                  this event by its ID to run the saga again, or skip it"
             ))));
         }
@@ -188,10 +257,12 @@ impl SagaRunner {
         let Some(key) = self.compute(|_| reply.key(event))? else { return Ok(Some("unknown_key")) };
         let instance = self.store.lock(tx, &key).await.map_err(failed)?;
         let Some(SagaInstance { progress, headers, .. }) = instance else { return Ok(Some("unknown_key")) };
-        match self.compute(|machine| machine.reply(progress, reply, event))? {
-            Reaction::Changed(transition) => {
+        match self.compute(|machine| machine.reply(progress, reply, event, is_foreign(event, &headers)))? {
+            Reaction::Changed(mut transition) => {
+                let mut events = self.buffered(tx, &key).await.map_err(failed)?;
+                self.compute(|machine| settle(machine, Some(&mut transition), &headers, &mut events))?;
                 let headers = continue_headers(headers, propagation::headers().headers());
-                self.commit(tx, &key, transition, headers).await.map_err(failed)?;
+                self.commit(tx, &key, transition, headers, events).await.map_err(failed)?;
                 Ok(None)
             }
             Reaction::Ignored(reason, progress) => {
@@ -203,6 +274,86 @@ impl SagaRunner {
         }
     }
 
+    async fn receive_outside(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Ignored>, Failure> {
+        let event_id = event.context.event_id;
+        let key = self.compute(|_| reply.key(event))?;
+        let key = key.filter(|key| with_tenant_prefix(key, &event.context.headers).chars().count() <= MAX_AGGREGATE_ID);
+        let (key, mut locked, origin) = if let Some(key) = key {
+            let locked = self.lock_key(tx, &key).await.map_err(failed)?;
+            (key, locked, Origin::Delivered)
+        } else {
+            (event_id.to_string(), LockedKey::default(), Origin::InvalidKey)
+        };
+        // The buffer and the history can outlast the event's row in the inbox.
+        if locked.has_received(event_id) {
+            return Ok(Some("already_received"));
+        }
+        // Only `expire_buffered` may expire an event, because the start event may be parked or in the backlog.
+        for buffered in &mut locked.events {
+            buffered.origin = Origin::Buffered;
+        }
+        locked.events.push(OutsideEvent::new(event.clone(), origin));
+        self.compute(|machine| locked.settle(machine))?;
+        let mut ignored = None;
+        match locked.events.last().map(|event| &event.decision) {
+            Some(Decision::Used) => locked.headers = continue_headers(locked.headers, propagation::headers().headers()),
+            Some(Decision::Unused(_, None)) => ignored = Some("unused"),
+            _ => {}
+        }
+        self.commit_key(tx, &key, locked).await.map_err(failed)?;
+        Ok(ignored)
+    }
+
+    async fn lock_key(&self, tx: &Tx, key: &str) -> Result<LockedKey, StoreError> {
+        self.buffer.lock_key(tx, key).await?;
+        let found = self.store.lock(tx, key).await?;
+        let (instance, headers) = found.map(|found| (Transition::idle(found.progress), found.headers)).unzip();
+        let events = self.buffer.lock(tx, key).await?;
+        Ok(LockedKey { instance, headers: headers.unwrap_or_default(), events })
+    }
+
+    /// Locks the buffered events of a locked instance.
+    async fn buffered(&self, tx: &Tx, key: &str) -> Result<Vec<OutsideEvent>, StoreError> {
+        if self.saga.has_waits() { self.buffer.lock(tx, key).await } else { Ok(Vec::new()) }
+    }
+
+    /// Stores a settled key. The instance keeps its deadline unless a step has used an event.
+    async fn commit_key(&self, tx: &Tx, key: &str, locked: LockedKey) -> Result<(), DbErr> {
+        let LockedKey { instance, headers, events } = locked;
+        if let Some(transition) = instance.filter(|transition| !transition.progress.is_corrupt) {
+            if has_used(&events) {
+                return self.commit(tx, key, transition, headers, events).await.map(drop);
+            }
+            // With `REPEATABLE READ`, this write also fails a concurrent reply whose snapshot lacks the new event.
+            self.store.update_record(tx, key, &transition.progress, &headers).await?;
+        }
+        self.commit_decisions(tx, key, events).await
+    }
+
+    /// Updates the buffer, and emits the application's events for the unused ones.
+    async fn commit_decisions(&self, tx: &Tx, key: &str, events: Vec<OutsideEvent>) -> Result<(), DbErr> {
+        let timeout = self.saga.buffer_timeout();
+        for event in events {
+            let event_id = event.envelope.context.event_id;
+            if event.is_buffered() && matches!(event.decision, Decision::Used | Decision::Unused(..)) {
+                self.buffer.remove(tx, key, event_id).await?;
+            }
+            match (event.decision, event.origin) {
+                (Decision::Keep, Origin::Delivered) => {
+                    self.buffer.insert(tx, key, &self.consumer, &event.envelope, timeout).await?;
+                }
+                // The event keeps a deadline, because a release without its step may finish the instance.
+                (Decision::Keep, Origin::Expired) => self.buffer.renew(tx, key, event_id, timeout).await?,
+                (Decision::Unused(reason, message), _) => {
+                    tracing::info!(saga = self.saga.name(), key, %event_id, %reason, "outside event is unused");
+                    self.send(tx, key, message, unused_headers(&event.envelope)).await?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Runs application closures, and converts errors and panics.
     fn compute<T>(&self, step: impl FnOnce(Machine<'_>) -> Result<T, TransitionError>) -> Result<T, Failure> {
         let machine = Machine::new(&self.saga, Utc::now());
@@ -210,20 +361,32 @@ impl SagaRunner {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(TransitionError::Event(error))) => Err(Failure::Decode(error)),
             Ok(Err(error)) if error.needs_upgrade() => Err(Failure::NeedsUpgrade { reason: chain(&error) }),
+            Ok(Err(error @ (TransitionError::Corrupt | TransitionError::MissingState))) => {
+                Err(Failure::from_handler(permanent(safe(error))))
+            }
             Ok(Err(error)) => Err(Failure::from_handler(permanent(error))),
             Err(panic) => Err(Failure::from_panic(&*panic)),
         }
     }
 
-    /// Stores a transition and sends its message.
-    async fn commit(&self, tx: &Tx, key: &str, transition: Transition, headers: Headers) -> Result<(), DbErr> {
+    /// Stores a transition with its settled `events`, and sends its message. Returns that message's sequence number.
+    async fn commit(
+        &self,
+        tx: &Tx,
+        key: &str,
+        transition: Transition,
+        headers: Headers,
+        events: Vec<OutsideEvent>,
+    ) -> Result<Option<i64>, DbErr> {
         let Transition { progress, message, timeout } = transition;
         self.store.update(tx, key, &progress, &headers, timeout).await?;
         if let Some(reason) = progress.stuck_reason() {
             let (consumer, saga) = (&*self.consumer, self.saga.name());
             tracing::error!(consumer, saga, key, reason, "saga is stuck; inspect it with `outbox saga show NAME KEY`");
         }
-        self.send(tx, key, message, headers).await.map(drop)
+        let sequence = self.send(tx, key, message, headers).await?;
+        self.commit_decisions(tx, key, events).await?;
+        Ok(sequence)
     }
 
     /// Appends a message to the instance's sequence, which keeps a compensation behind its command (INV-5). Returns its
@@ -296,13 +459,36 @@ impl SagaRunner {
         quota: &PoolShare,
         stop: &CancellationToken,
     ) -> Result<u64, StoreError> {
+        let mut handled = self.poll_deadlines(db, quota, stop, Timer::Instance).await?;
+        if self.saga.has_waits() {
+            handled += self.poll_deadlines(db, quota, stop, Timer::Buffer).await?;
+        }
+        // This comes last, so that a missing privilege cannot stop the deadlines.
+        if let Some(retention) = self.saga.retention()
+            && let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await
+        {
+            handled += quiet(self.store.delete_expired(db, retention, BATCH)).await?;
+        }
+        Ok(handled)
+    }
+
+    async fn poll_deadlines(
+        &self,
+        db: &DatabaseConnection,
+        quota: &PoolShare,
+        stop: &CancellationToken,
+        timer: Timer,
+    ) -> Result<u64, StoreError> {
         let Some(connection) = stop.run_until_cancelled(quota.acquire()).await else { return Ok(0) };
-        let keys = quiet(self.store.due(db, BATCH)).await?;
+        let keys = match timer {
+            Timer::Instance => quiet(self.store.due(db, BATCH)).await?,
+            Timer::Buffer => quiet(self.buffer.due(db, BATCH)).await?,
+        };
         let mut handled = 0;
         drop(connection);
         for key in keys {
             let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await else { break };
-            let reason = match self.handle_deadline(db, &key).await {
+            let reason = match self.handle_deadline(db, &key, timer).await {
                 Ok(Deadline::Handled) => None,
                 Ok(Deadline::NotDue) => continue,
                 Ok(Deadline::Failed(reason)) => Some(reason),
@@ -315,22 +501,24 @@ impl SagaRunner {
                 let error = redacted_error(None, &reason);
                 tracing::warn!(consumer, saga, key, error, "cannot process saga deadline; postponing it");
                 let reason = format!("cannot process the deadline: {}", reason.replace('\0', "\u{fffd}"));
-                self.store.postpone(db, &key, &reason, self.upgrade_retry_interval).await?;
+                match timer {
+                    Timer::Instance => self.store.postpone(db, &key, &reason, self.upgrade_retry_interval).await?,
+                    // The full error may quote another event of the key, whose erasure would not find it.
+                    Timer::Buffer => self.buffer.postpone(db, &key, &error, self.upgrade_retry_interval).await?,
+                }
             }
             handled += 1;
-        }
-        // This comes last, so that a missing privilege cannot stop the deadlines.
-        if let Some(retention) = self.saga.retention()
-            && let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await
-        {
-            handled += quiet(self.store.delete_expired(db, retention, BATCH)).await?;
         }
         Ok(handled)
     }
 
-    async fn handle_deadline(&self, db: &DatabaseConnection, key: &str) -> Result<Deadline, StoreError> {
+    async fn handle_deadline(&self, db: &DatabaseConnection, key: &str, timer: Timer) -> Result<Deadline, StoreError> {
         let tx = Tx::open(db, default_options(db)).await?;
-        let result = self.apply_deadline(&tx, key).await;
+        let work: BoxFuture<'_, Result<Deadline, StoreError>> = match timer {
+            Timer::Instance => Box::pin(self.apply_deadline(&tx, key)),
+            Timer::Buffer => Box::pin(self.expire_buffered(&tx, key)),
+        };
+        let result = work.await;
         if matches!(result, Ok(Deadline::Handled)) {
             tx.finish().await?;
         } else {
@@ -343,20 +531,112 @@ impl SagaRunner {
         let Some(SagaInstance { progress, headers, .. }) = self.store.try_lock_due(tx, key).await? else {
             return Ok(Deadline::NotDue);
         };
-        let awaited = Machine::new(&self.saga, Utc::now()).awaited_types(&progress);
-        if progress.requested_repair().is_none()
-            && let Some(event_id) = self.store.parked_reply(tx, &awaited, progress.commands()).await?
-        {
-            let reason = format!("event {event_id} is parked and may be the reply; see `outbox quarantine list`");
-            return Ok(Deadline::Failed(reason));
+        if progress.requested_repair().is_none() {
+            let awaited = Machine::new(&self.saga, Utc::now()).awaited_types(&progress);
+            if let Some(event_id) = self.store.parked_reply(tx, &awaited, progress.commands()).await? {
+                return Ok(Deadline::parked(event_id));
+            }
+            if let Some(postponed) = self.search_parked(tx, key, &awaited, &headers).await? {
+                return Ok(postponed);
+            }
         }
-        let transition = match self.compute(|machine| machine.deadline(progress)) {
+        let mut events = self.buffered(tx, key).await?;
+        let computed = self.compute(|machine| {
+            let mut transition = machine.deadline(progress)?;
+            settle(machine, Some(&mut transition), &headers, &mut events)?;
+            Ok(transition)
+        });
+        let transition = match computed {
             Ok(transition) => transition,
             Err(failure) => return Ok(Deadline::Failed(failure.describe())),
         };
-        self.commit(tx, key, transition, headers).await?;
+        self.commit(tx, key, transition, headers, events).await?;
         Ok(Deadline::Handled)
     }
+
+    /// Returns a failed deadline if a parked event of one of `types` may have this key.
+    async fn search_parked(
+        &self,
+        tx: &Tx,
+        key: &str,
+        types: &[&str],
+        headers: &Headers,
+    ) -> Result<Option<Deadline>, DbErr> {
+        let parked = self.store.parked_events(tx, &self.consumer, types, BATCH + 1).await?;
+        if parked.len() > usize::from(BATCH) {
+            let reason = "too many events are parked to search them for this key; see `outbox quarantine list`";
+            return Ok(Some(Deadline::Failed(reason.to_owned())));
+        }
+        let found = parked.iter().flatten().find(|event| !is_foreign(event, headers) && self.may_have_key(event, key));
+        Ok(found.map(|event| Deadline::parked(event.context.event_id)))
+    }
+
+    fn may_have_key(&self, event: &Envelope, key: &str) -> bool {
+        let Some(trigger) = self.saga.trigger(event) else { return false };
+        let found = self.compute(|_| match trigger {
+            Trigger::Start(start) => start(event).map(|(found, _)| Some(found)),
+            Trigger::Reply(reply) | Trigger::Outside(reply) => reply.key(event),
+        });
+        match (found, trigger) {
+            (Ok(found), _) => found.as_deref() == Some(key),
+            // This delays only the events that have no instance.
+            (Err(_), Trigger::Start(_)) => true,
+            // One malformed webhook must not stop the deadlines of all instances.
+            (Err(failure), Trigger::Outside(_)) => failure.needs_upgrade(),
+            // An unreadable reply is found by the ID of its command.
+            (Err(_), Trigger::Reply(_)) => false,
+        }
+    }
+
+    async fn expire_buffered(&self, tx: &Tx, key: &str) -> Result<Deadline, StoreError> {
+        self.buffer.set_timeouts(tx).await?;
+        let mut locked = self.lock_key(tx, key).await?;
+        if !locked.events.iter().any(|event| event.origin == Origin::Expired) {
+            return Ok(Deadline::NotDue);
+        }
+        if locked.instance.is_none() {
+            let start_types = self.saga.start_types();
+            let types: Vec<_> = start_types.iter().map(String::as_str).collect();
+            if let Some(postponed) = self.search_parked(tx, key, &types, &locked.headers).await? {
+                return Ok(postponed);
+            }
+        }
+        if let Err(failure) = self.compute(|machine| locked.settle(machine)) {
+            return Ok(Deadline::Failed(failure.describe()));
+        }
+        if let Some(error) = unreadable(&locked.events) {
+            return Ok(Deadline::Failed(error.to_string()));
+        }
+        self.commit_key(tx, key, locked).await?;
+        Ok(Deadline::Handled)
+    }
+}
+
+/// The instance and the undecided outside events of a locked key.
+#[derive(Default)]
+struct LockedKey {
+    instance: Option<Transition>,
+    /// Empty without an instance.
+    headers: Headers,
+    events: Vec<OutsideEvent>,
+}
+
+impl LockedKey {
+    fn has_received(&self, event_id: Uuid) -> bool {
+        self.events.iter().any(|event| event.envelope.context.event_id == event_id)
+            || self.instance.as_ref().is_some_and(|instance| instance.progress.has_settled(event_id))
+    }
+
+    fn settle(&mut self, machine: Machine<'_>) -> Result<(), TransitionError> {
+        settle(machine, self.instance.as_mut(), &self.headers, &mut self.events)
+    }
+}
+
+/// The owner of a deadline.
+#[derive(Clone, Copy)]
+enum Timer {
+    Instance,
+    Buffer,
 }
 
 enum Deadline {
@@ -367,6 +647,14 @@ enum Deadline {
     Failed(String),
 }
 
+impl Deadline {
+    fn parked(event_id: Uuid) -> Self {
+        Self::Failed(format!(
+            "event {event_id} is parked and may belong to this instance; see `outbox quarantine list`"
+        ))
+    }
+}
+
 fn failed(error: impl Into<StoreError>) -> Failure {
     Failure::Handler(Box::new(error.into()))
 }
@@ -375,12 +663,6 @@ fn is_temporary(db: &DatabaseConnection, error: &StoreError) -> bool {
     let backend = db.get_database_backend();
     error.is_closed()
         || error.database_error().is_some_and(|error| db::is_outage(error) || db::is_transient(backend, error))
-}
-
-/// Returns whether `event` has another tenant than the instance.
-fn is_foreign(event: &Envelope, instance_headers: &Headers) -> bool {
-    let tenants = instance_headers.get(TENANT_HEADER).zip(event.context.headers.get(TENANT_HEADER));
-    tenants.is_some_and(|(owner, tenant)| owner != tenant)
 }
 
 /// Returns the headers of a new instance. Its commands keep the tenant, because their handlers must select it.
@@ -395,6 +677,16 @@ fn start_headers(event: &Envelope, key: &str) -> Result<Headers, Failure> {
         return Err(Failure::from_handler(permanent(problem)));
     }
     Ok(headers)
+}
+
+/// Returns the headers of the event that reports `unused`. They do not depend on an instance, which may be missing or
+/// belong to another tenant.
+fn unused_headers(unused: &Envelope) -> Headers {
+    let mut own = unused.context.headers.clone();
+    let mut headers = HeaderBuilder::caused_by(unused.context.event_id.to_string(), &own);
+    own.retain(|name, _| name == TENANT_HEADER || TRACE_HEADERS.contains(&name.as_str()));
+    headers.extend_valid(own);
+    headers.headers().clone()
 }
 
 /// Updates an instance's headers with those of the reply that is being handled.

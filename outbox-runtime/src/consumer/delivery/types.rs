@@ -8,6 +8,7 @@ use crate::{
     consumer::{
         api::error::{ConsumerError, HandlerError, into_boxed, is_permanent, outage_delay, safe_text},
         crashes::suspects::Precaution,
+        effects::outcome::EffectOutcomes,
     },
     db::StoreError,
     event::{BoxError, DecodeError, Envelope},
@@ -278,6 +279,15 @@ pub(crate) struct FailedAttempt {
     pub(crate) failure: Failure,
 }
 
+/// The result of running an event's effects closures.
+#[derive(Debug)]
+pub(crate) struct CompletedEffects {
+    pub(crate) event: Arc<Envelope>,
+    pub(crate) outcomes: EffectOutcomes,
+    /// The steps whose response or error the outcomes may contain.
+    pub(crate) observed_steps: Vec<String>,
+}
+
 /// State that a rolled-back transaction passes to the next one for the same work item.
 ///
 /// No lock is held between the two, so another instance or a repair may have changed the event.
@@ -289,7 +299,7 @@ pub(crate) enum PriorAttempt {
     /// The next transaction omits this event of an erased aggregate instead of calling the handlers again.
     Rejected(FailedAttempt),
     /// The external effects of this event have completed.
-    EffectsCompleted(Arc<Envelope>),
+    EffectsCompleted(CompletedEffects),
 }
 
 impl PriorAttempt {
@@ -302,7 +312,7 @@ impl PriorAttempt {
         match self {
             Self::None => None,
             Self::Failed(failed) | Self::Rejected(failed) => failed.info.event(),
-            Self::EffectsCompleted(event) => Some(&**event),
+            Self::EffectsCompleted(completed) => Some(&*completed.event),
         }
     }
 
@@ -312,8 +322,10 @@ impl PriorAttempt {
         failed.info.matches(event, attempt).then_some(&failed.failure)
     }
 
-    pub(crate) fn has_completed_effects(&self, event: &Envelope) -> bool {
-        matches!(self, Self::EffectsCompleted(completed) if **completed == *event)
+    /// Returns the result of the effects, unless a repair or an erasure has changed `event` since they ran.
+    pub(crate) fn completed_effects(&self, event: &Envelope) -> Option<&CompletedEffects> {
+        let Self::EffectsCompleted(completed) = self else { return None };
+        (*completed.event == *event).then_some(completed)
     }
 }
 

@@ -84,6 +84,8 @@ pub(crate) struct EffectContext {
     event: Arc<Envelope>,
     journal: EffectJournal,
     used_names: Mutex<HashSet<String>>,
+    /// The steps whose response or error a closure may have received.
+    observed_steps: Mutex<Vec<String>>,
     running_steps: watch::Sender<usize>,
     /// The number of running steps that wait for another instance's call.
     waiting_steps: watch::Sender<usize>,
@@ -100,6 +102,7 @@ impl EffectContext {
             event,
             journal,
             used_names: Mutex::default(),
+            observed_steps: Mutex::default(),
             running_steps,
             waiting_steps: watch::Sender::new(0),
             interruption: Mutex::default(),
@@ -132,6 +135,10 @@ impl EffectContext {
         self.interruption.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
+    pub(crate) fn observed_steps(&self) -> Vec<String> {
+        self.observed_steps.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     pub(super) fn key(&self, step: &str) -> Uuid {
         idempotency_key(self.event.context.event_id, step, &self.instance.name)
     }
@@ -146,6 +153,9 @@ impl EffectContext {
         self.reserve_name(step)?;
         let call = NewCall { id: Uuid::now_v7(), timeout };
         let start = Box::pin(self.claim(step, call, takeover)).await?;
+        if !matches!(start, StepStart::AlreadySucceeded(Err(_))) {
+            self.observed_steps.lock().unwrap_or_else(PoisonError::into_inner).push(step.to_owned());
+        }
         // Releasing the connection may have woken a task that only this thread can run, and the call may block it.
         tokio::task::yield_now().await;
         Ok(start)

@@ -1,14 +1,15 @@
 //! External calls that cannot be part of a transaction, such as payments and emails.
 //!
 //! When an event with effects is ready to be applied, its transaction is rolled back. The effects then run without any
-//! locks, and a second transaction applies the event with their responses. Each call is journaled before and after it
+//! locks, and a second transaction applies the event with their outcome. Each call is journaled before and after it
 //! is made, so that a recorded success is not repeated after a crash.
 
 mod context;
 mod error;
+pub(crate) mod outcome;
 mod step;
 
 pub(super) use context::EffectContext;
 pub use error::{CallError, EffectError};
-pub(super) use step::decode_response;
+pub use outcome::EffectOutcome;
 pub use step::{Effects, MAX_EFFECT_RESPONSE};

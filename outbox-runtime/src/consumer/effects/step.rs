@@ -25,7 +25,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Makes the external calls of one event. Passed to the closure of
-/// [`ConsumerBuilder::effects`](crate::consumer::ConsumerBuilder::effects).
+/// [`ConsumerBuilder::effects`](crate::consumer::ConsumerBuilder::effects) or
+/// [`on_with_effects`](crate::consumer::ConsumerBuilder::on_with_effects).
 ///
 /// Each call is a named *step*, which is recorded in `consumer_effects` before it starts and after it ends. A step that
 /// has succeeded returns its stored response instead of running again. A crash or timeout can leave the outcome
@@ -205,7 +206,7 @@ fn encode_response(response: &impl Serialize) -> StoredResponse {
     Ok(json)
 }
 
-pub(crate) fn decode_response<T: DeserializeOwned>(step: &str, stored: &StoredResponse) -> Result<T, EffectError> {
+fn decode_response<T: DeserializeOwned>(step: &str, stored: &StoredResponse) -> Result<T, EffectError> {
     match stored {
         Ok(json) => {
             serde_json::from_str(json).map_err(|source| EffectError::InvalidResponse { step: step.to_owned(), source })

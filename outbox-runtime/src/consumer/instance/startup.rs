@@ -157,6 +157,10 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Halt>
             let kind = if config.is_projection { "consumer" } else { "projection" };
             return Err(refuse(format!("`{name}` has run as a {kind}, which cannot change; use another name")));
         }
+        // Until the record listed the outside events, a consumer that starts at the same time could take a saga over.
+        for saga in &instance.sagas {
+            with_retry(instance, || saga.initialize(db)).await?.map_err(Halt::Fatal)?;
+        }
         status.set_paused(entry.is_paused);
         status.set_clock(entry.now);
         let joins = config.joins_mid_stream(&entry.record);

@@ -8,7 +8,7 @@ use std::sync::{
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use sea_orm::{
-    ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel,
+    AccessMode, ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel,
     QueryResult, SqliteTransactionMode, Statement, TransactionOptions, TransactionTrait as _,
 };
 use tokio::{
@@ -34,6 +34,19 @@ use crate::db::{
 pub(crate) fn read_committed(db: &DatabaseConnection) -> TransactionOptions {
     let isolation_level = (db.get_database_backend() != DbBackend::Sqlite).then_some(IsolationLevel::ReadCommitted);
     TransactionOptions { isolation_level, ..TransactionOptions::default() }
+}
+
+/// Returns options with which all statements read one snapshot and take no write lock. Replicas accept them.
+pub(crate) fn read_only_snapshot(db: &DatabaseConnection) -> TransactionOptions {
+    let defaults = TransactionOptions::default();
+    if db.get_database_backend() == DbBackend::Sqlite {
+        return TransactionOptions { sqlite_transaction_mode: Some(SqliteTransactionMode::Deferred), ..defaults };
+    }
+    TransactionOptions {
+        isolation_level: Some(IsolationLevel::RepeatableRead),
+        access_mode: Some(AccessMode::ReadOnly),
+        ..defaults
+    }
 }
 
 /// Returns options for transactions that run application code, such as hooks and handlers.

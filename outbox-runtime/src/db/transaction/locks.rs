@@ -1,7 +1,7 @@
-//! The locks of the transactions that are awaiting the current future.
+//! The transactions that are awaiting the current future, and their locks.
 //!
-//! The database cannot detect a deadlock between such a transaction and a second connection, because one of the two
-//! waits in the application.
+//! A write on a second connection would commit even if such a transaction rolls back or is retried. It could also
+//! deadlock with that transaction, which the database cannot detect because one of the two waits in the application.
 
 use std::{
     collections::HashMap,
@@ -12,10 +12,10 @@ use std::{
     },
 };
 
-use sea_orm::DatabaseConnection;
+use sea_orm::{DatabaseConnection, DbBackend};
 use tokio::task::futures::TaskLocalFuture;
 
-use crate::db::pool::PoolInfo;
+use crate::db::{error::TxError, pool::PoolInfo};
 
 /// The name and ID of a sequence.
 type Key = (&'static str, String);
@@ -24,7 +24,79 @@ type Key = (&'static str, String);
 type RowId = (&'static str, String);
 
 tokio::task_local! {
-    static ENCLOSING: Vec<Arc<Locks>>;
+    static ENCLOSING: Vec<Enclosing>;
+    /// The pool of the consumer whose effects closure is running.
+    static EFFECTS_POOL: Option<PoolInfo>;
+}
+
+/// A transaction that is awaiting the current future.
+#[derive(Clone, Debug)]
+pub(crate) struct Enclosing {
+    locks: Arc<Locks>,
+    /// Set by [`outside_transaction`].
+    is_suspended: bool,
+}
+
+/// Lets `future` write on the pool from inside a handler or [`transact`](crate::transact) closure of that pool, which
+/// otherwise fails with [`TxError::Nested`]. It also lifts [`TxError::InEffects`].
+///
+/// **These writes commit even if the enclosing transaction rolls back, and are repeated whenever it is retried.** They
+/// need a second connection from the pool, and fail if they need a row that the enclosing transaction has locked.
+///
+/// SQLite allows only one writer, so there they fail with [`TxError::SingleWriter`].
+///
+/// # Examples
+///
+/// ```
+/// use outbox_runtime::{outside_transaction, prelude::*};
+///
+/// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+/// #[event(type = "login.failed", version = 1)]
+/// pub struct LoginFailed {}
+///
+/// #[aggregate(name = "login", key = i64, events(LoginFailed))]
+/// pub struct Login;
+///
+/// /// Keeps the event although the caller's transaction is about to roll back.
+/// async fn record_failure(db: &sea_orm::DatabaseConnection, user: i64) -> anyhow::Result<()> {
+///     let record = transact(db, TxPolicy::default(), async move |tx| Login::append(tx, user, LoginFailed {}).await);
+///     outside_transaction(record).await?;
+///     Ok(())
+/// }
+/// # fn main() {}
+/// ```
+#[doc(alias("autonomous transaction", "REQUIRES_NEW"))]
+pub fn outside_transaction<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    // Without the box, the result would be twice as large as `future`.
+    let future = Box::pin(future);
+    async move {
+        let mut enclosing = ENCLOSING.try_with(Vec::clone).unwrap_or_default();
+        for transaction in &mut enclosing {
+            transaction.is_suspended = true;
+        }
+        EFFECTS_POOL.scope(None, ENCLOSING.scope(enclosing, future)).await
+    }
+}
+
+/// Runs effects closures. They have no transaction, but a retry would repeat their writes on `db` too.
+pub(crate) fn in_effects<F: Future>(db: &DatabaseConnection, future: F) -> impl Future<Output = F::Output> + use<F> {
+    EFFECTS_POOL.scope(Some(PoolInfo::of(db)), future)
+}
+
+/// Fails inside a transaction or effects closure of `db`, unless [`outside_transaction`] allows a write there.
+pub(crate) fn check_not_nested(db: &DatabaseConnection) -> Result<(), TxError> {
+    if EFFECTS_POOL.try_with(|pool| *pool == Some(PoolInfo::of(db))).unwrap_or(false) {
+        return Err(TxError::InEffects);
+    }
+    let check = |enclosing: &Vec<Enclosing>| {
+        let pool = PoolInfo::of(db);
+        match enclosing.iter().rfind(|transaction| transaction.locks.pool == pool) {
+            Some(innermost) if !innermost.is_suspended => Err(TxError::Nested),
+            Some(_) if db.get_database_backend() == DbBackend::Sqlite => Err(TxError::SingleWriter),
+            _ => Ok(()),
+        }
+    };
+    ENCLOSING.try_with(check).unwrap_or(Ok(()))
 }
 
 /// The locks of one transaction, including its savepoints.
@@ -67,9 +139,9 @@ impl Locks {
     }
 
     /// Records that this transaction cannot end before `future` does.
-    pub(crate) fn enclose<F: Future>(self: &Arc<Self>, future: F) -> TaskLocalFuture<Vec<Arc<Self>>, F> {
+    pub(crate) fn enclose<F: Future>(self: &Arc<Self>, future: F) -> TaskLocalFuture<Vec<Enclosing>, F> {
         let mut enclosing = ENCLOSING.try_with(Vec::clone).unwrap_or_default();
-        enclosing.push(Arc::clone(self));
+        enclosing.push(Enclosing { locks: Arc::clone(self), is_suspended: false });
         ENCLOSING.scope(enclosing, future)
     }
 
@@ -80,6 +152,12 @@ impl Locks {
             other.has_blocked.fetch_or(is_held, Ordering::AcqRel);
             is_held
         })
+    }
+
+    /// Returns whether the current future has left this transaction with [`outside_transaction`].
+    pub(crate) fn is_suspended(self: &Arc<Self>) -> bool {
+        let matches = |other: &Enclosing| other.is_suspended && Arc::ptr_eq(&other.locks, self);
+        ENCLOSING.try_with(|enclosing| enclosing.iter().any(matches)).unwrap_or(false)
     }
 
     /// Returns whether one of these locks has made an operation on another connection fail.
@@ -95,7 +173,7 @@ impl Locks {
     fn any_enclosing(&self, predicate: impl Fn(&Self) -> bool) -> bool {
         let matches =
             |other: &Arc<Self>| !ptr::eq(Arc::as_ptr(other), self) && other.pool == self.pool && predicate(other);
-        ENCLOSING.try_with(|enclosing| enclosing.iter().any(matches)).unwrap_or(false)
+        ENCLOSING.try_with(|enclosing| enclosing.iter().any(|transaction| matches(&transaction.locks))).unwrap_or(false)
     }
 
     fn keys(&self) -> MutexGuard<'_, Vec<Key>> {

@@ -10,3 +10,4 @@ pub(super) mod session;
 pub(super) mod spawn_on_drop;
 mod sqlite;
 pub(super) mod tx;
+pub(super) mod unsaved;

@@ -25,7 +25,8 @@ use super::{
     connection::ConnectionRef,
     guard::{TransactionGuard, begin},
     liveness::{CancelGuard, Liveness, PROBE},
-    locks::Locks,
+    locks::{Locks, check_not_nested},
+    unsaved::Unsaved,
 };
 use crate::db::{
     classify::{is_outage, is_transient},
@@ -43,6 +44,14 @@ use crate::db::{
 /// Use a `Tx` sequentially, not from several tasks or with `join!`. Its statements share one connection, and any
 /// statement issued while a savepoint is being created fails.
 ///
+/// # Unsaved roots
+///
+/// The commit fails with [`TxError::Unsaved`] if a root that was loaded, read or saved in this transaction has unsaved
+/// events or timer changes, even if the root was dropped. Call its `discard` method to give them up. They do not count
+/// if a clone of the root has saved them, or if they were queued or saved in a savepoint that was rolled back.
+///
+/// The check cannot see a new root, a root from outside the transaction, or a change without an event.
+///
 /// # Cancel safety
 ///
 /// Any operation on a `Tx` can be cancelled. The database may still execute a cancelled statement, and the next
@@ -58,8 +67,8 @@ use crate::db::{
 /// # Savepoints
 ///
 /// `tx.begin()` creates a savepoint and returns a nested `Tx`. While it is open, statements on the outer `Tx` also run
-/// inside the savepoint and are rolled back with it. The outer `Tx` therefore rejects `save`, `delete` and any `load`
-/// or `find` that locks (see [`SaveError::SavepointOpen`](crate::aggregate::SaveError::SavepointOpen)). It still
+/// inside the savepoint and are rolled back with it. The outer `Tx` therefore rejects `save`, `delete`, `modify`,
+/// `load` and `find` (see [`SaveError::SavepointOpen`](crate::aggregate::SaveError::SavepointOpen)). It still
 /// accepts plain statements, which should be limited to reads.
 ///
 /// Rolling back a savepoint can release the locks taken inside it, so load the affected roots again.
@@ -129,6 +138,8 @@ struct State {
     refuses_calls: bool,
     /// The number of [`Locks`] that the transaction held when this savepoint was created.
     inherited_locks: usize,
+    /// Shared by all levels.
+    unsaved: Arc<Unsaved>,
 }
 
 impl State {
@@ -142,11 +153,16 @@ impl State {
 struct ParentLink {
     parent: Arc<State>,
     child: Arc<State>,
+    /// The length to which a rollback truncates [`State::unsaved`]. `None` once the savepoint is being released.
+    inherited_unsaved: Option<usize>,
 }
 
 impl Drop for ParentLink {
     fn drop(&mut self) {
-        let Self { parent, child } = self;
+        let Self { parent, child, inherited_unsaved } = self;
+        if let Some(len) = inherited_unsaved {
+            parent.unsaved.truncate(*len);
+        }
         parent.open_savepoints.fetch_sub(1, Ordering::AcqRel);
         parent.transient.fetch_or(child.transient.load(Ordering::Acquire), Ordering::AcqRel);
         parent.version_conflicts().append(&mut child.version_conflicts());
@@ -186,6 +202,7 @@ type Rows<'t> = BoxStream<'t, Result<QueryResult, DbErr>>;
 impl Tx {
     /// Begins a top-level transaction. End it with [`Tx::finish`] or [`Tx::abort`].
     pub(crate) async fn open(db: &DatabaseConnection, options: TransactionOptions) -> Result<Self, TxError> {
+        check_not_nested(db)?;
         let inner = begin(db, options).await?;
         Ok(Self {
             inner,
@@ -279,6 +296,12 @@ impl Tx {
 
     /// Returns an error if committing could store only part of the work, or none of it.
     pub(crate) async fn check_committable(&self) -> Result<(), TxError> {
+        self.check_statements().await?;
+        self.state.unsaved.check()
+    }
+
+    /// Returns an error if a statement has failed or is unfinished.
+    async fn check_statements(&self) -> Result<(), TxError> {
         self.recover_from_cancellation().await;
         if self.state.unfinished_saves.load(Ordering::Acquire) > 0 || self.has_open_savepoint() {
             return Err(TxError::Unfinished);
@@ -388,6 +411,14 @@ impl Tx {
     /// Returns the sequences that this transaction has locked.
     pub(crate) fn locks(&self) -> &Arc<Locks> {
         &self.locks
+    }
+
+    pub(crate) fn unsaved(&self) -> &Arc<Unsaved> {
+        &self.state.unsaved
+    }
+
+    pub(crate) fn is_savepoint(&self) -> bool {
+        self.link.is_some()
     }
 
     pub(crate) fn begin_save(&self) -> SaveGuard<'_> {
@@ -510,9 +541,14 @@ impl Tx {
             refuses_appends: AtomicBool::new(self.refuses_appends()),
             refuses_calls: self.state.refuses_calls,
             inherited_locks: self.locks.len(),
+            unsaved: Arc::clone(&self.state.unsaved),
             ..State::default()
         });
-        let link = ParentLink { parent: Arc::clone(&self.state), child: Arc::clone(&state) };
+        let link = ParentLink {
+            parent: Arc::clone(&self.state),
+            child: Arc::clone(&state),
+            inherited_unsaved: Some(state.unsaved.len()),
+        };
         Ok(Self {
             inner: savepoint,
             pool: self.pool.clone(),
@@ -565,8 +601,8 @@ impl TransactionSession for Tx {
     async fn commit(self) -> Result<(), DbErr> {
         self.recover_from_cancellation().await;
         let broken = self.is_lost() || self.has_open_savepoint();
-        let Self { inner, liveness, state, link, .. } = self;
-        let Some(ParentLink { parent, .. }) = &link else {
+        let Self { inner, liveness, state, mut link, .. } = self;
+        let Some(ParentLink { parent, inherited_unsaved, .. }) = &mut link else {
             return Err(DbErr::Custom("only `transact` can commit the top-level transaction".into()));
         };
         if broken {
@@ -576,6 +612,7 @@ impl TransactionSession for Tx {
                     .into(),
             ));
         }
+        *inherited_unsaved = None;
         parent.failed.fetch_or(state.failed.load(Ordering::Acquire), Ordering::AcqRel);
         parent.unfinished_saves.fetch_add(state.unfinished_saves.load(Ordering::Acquire), Ordering::AcqRel);
         if let Some(callback) = state.on_commit.get() {

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::scope::{ConsumerScope, aggregate_key_of};
 use crate::{
-    db::{Row as _, StoreError, autocommit, dialect::millis},
+    db::{Decode as _, Row as _, StoreError, autocommit, dialect::millis},
     event::{ERASED_TEXT, EventContext},
 };
 
@@ -183,12 +183,13 @@ impl EffectJournal {
         Ok(autocommit::query_one(db, &self.scope.event_statement(sql, self.event_id, [])).await?.is_none())
     }
 
-    /// Returns the name and response of each successful step.
-    pub(crate) async fn responses(&self, tx: &impl ConnectionTrait) -> Result<Vec<(String, StoredResponse)>, DbErr> {
-        let sql = "SELECT step, response, last_error FROM consumer_effects
-                   WHERE consumer_name = $1 AND event_id = $2 AND state = 'succeeded'";
-        let rows = tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?;
-        rows.iter().map(|row| Ok((row.get("step")?, decode_response(row)?))).collect()
+    /// Returns the names of the steps whose response or error an erasure has cleared.
+    pub(crate) async fn erased_steps(&self, tx: &impl ConnectionTrait) -> Result<Vec<String>, DbErr> {
+        let sql = format!(
+            "SELECT step FROM consumer_effects
+             WHERE consumer_name = $1 AND event_id = $2 AND state <> 'attempt' AND last_error = '{ERASED_TEXT}'"
+        );
+        tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?.decode()
     }
 
     /// Binds the step's primary key to `$1` to `$3`, and `values` from `$4` onwards.

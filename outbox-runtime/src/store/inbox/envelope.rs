@@ -1,4 +1,4 @@
-//! The storage format of envelopes in `consumer_parked` and `consumer_repairs`.
+//! The storage format of envelopes in `consumer_parked`, `consumer_saga_buffer` and `consumer_repairs`.
 
 use std::collections::BTreeMap;
 

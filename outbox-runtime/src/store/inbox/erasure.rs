@@ -182,6 +182,7 @@ impl Erasures {
         self.schedule(tx, repair_id, &self.next_scrub()).await?;
         let (has_parked, intact) = self.erase_parked(tx, marker, &erased, recorded.is_none()).await?;
         self.erase_repairs(tx, marker, &erased).await?;
+        self.erase_buffered(tx, marker, &erased).await?;
         // The effects of an intact event still run, and need the responses of their earlier steps.
         let intact: Vec<String> = intact.iter().map(ToString::to_string).collect();
         let spare = if intact.is_empty() {
@@ -391,6 +392,27 @@ impl Erasures {
             }
         }
         Ok((has_parked, intact))
+    }
+
+    /// Erases the events that sagas have buffered. They stay buffered, because a payment must be used or refunded.
+    async fn erase_buffered(&self, tx: &Tx, marker: &Envelope, erased: &Erased) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        let list = format!(
+            "SELECT saga_name, saga_key, event_id FROM consumer_saga_buffer
+             WHERE {} AND aggregate_sequence < $3 ORDER BY saga_name, saga_key, event_id",
+            self.of_aggregate()
+        );
+        let filter = "WHERE saga_name = $1 AND saga_key = $2 AND event_id = $3";
+        let select = format!("SELECT envelope FROM consumer_saga_buffer {filter}");
+        let update = format!("UPDATE consumer_saga_buffer SET envelope = $4 {filter}");
+        let rows = tx.query_all_raw(self.aggregate_statement(list, marker, [])).await?;
+        for (name, key, event_id) in rows.decode::<(String, String, Uuid)>()? {
+            let mut values = vec![Value::from(name), Value::from(key), dialect.uuid(event_id)];
+            let Some(row) = tx.query_one_raw(dialect.statement(&select, values.clone())).await? else { continue };
+            values.push(erase_column(&row, "envelope", erased)?.into());
+            tx.execute_raw(dialect.statement(&update, values)).await?;
+        }
+        Ok(())
     }
 
     async fn erase_repairs(&self, tx: &Tx, marker: &Envelope, erased: &Erased) -> Result<(), DbErr> {

@@ -20,6 +20,7 @@ pub(crate) mod record;
 pub(crate) mod registry;
 pub(crate) mod repair;
 pub(crate) mod repeats;
+pub(crate) mod saga_buffer;
 pub(crate) mod sagas;
 mod scope;
 pub(crate) mod stops;

@@ -10,10 +10,10 @@ use sea_orm::{ColIdx, ConnectionTrait, DatabaseConnection, DbErr, QueryResult, T
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::scope::ConsumerScope;
+use super::{envelope, scope::ConsumerScope};
 use crate::{
     db::{Column, Decode as _, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit, dialect::millis},
-    event::{ERASED_TEXT, Headers},
+    event::{ERASED_TEXT, Envelope, Headers},
     saga::{Phase, Progress},
 };
 
@@ -21,7 +21,7 @@ const COLUMNS: &str = "saga_name, saga_key, phase, step, record, stuck_reason, r
 
 /// Matches the saga's name without using the primary key. A plan made for an empty table could otherwise read all
 /// instances of the saga instead of a range of the intended index.
-const NAME_FILTER: &str = "substr(saga_name, 1) = $1";
+pub(super) const NAME_FILTER: &str = "substr(saga_name, 1) = $1";
 
 /// A stored saga instance.
 #[derive(Clone, Debug, PartialEq)]
@@ -80,6 +80,10 @@ pub(crate) struct Registration {
     pub(crate) consumers: Vec<String>,
     pub(crate) start_types: Vec<String>,
     pub(crate) steps: Vec<String>,
+    /// The only consumer that may pass outside events to the saga, because its inbox deduplicates them.
+    pub(crate) outside_consumer: Option<String>,
+    /// The types that `outside_consumer` must drop before another consumer can take over.
+    pub(crate) outside_types: Vec<String>,
     /// The shortest retention that has ever applied.
     pub(crate) retention: Option<Duration>,
 }
@@ -107,7 +111,8 @@ pub struct SagaProblems {
     pub name: String,
     /// Instances that cannot continue without a late reply, a repair or a deployment.
     pub stuck: u64,
-    /// Instances that are more than a minute past their deadline, typically because no consumer runs the saga.
+    /// Instances and buffered events that are more than a minute past their deadline, typically because no consumer
+    /// runs the saga.
     pub overdue: u64,
 }
 
@@ -236,6 +241,12 @@ impl Sagas {
         Ok(())
     }
 
+    /// Returns whether a key has buffered outside events.
+    pub(crate) async fn has_buffered(&self, tx: &impl ConnectionTrait, key: &str) -> Result<bool, DbErr> {
+        let sql = "SELECT 1 FROM consumer_saga_buffer WHERE saga_name = $1 AND saga_key = $2 LIMIT 1";
+        Ok(tx.query_one_raw(self.scope.key_statement(sql, key, [])).await?.is_some())
+    }
+
     /// Returns an instance without locking it.
     pub(crate) async fn find(&self, db: &DatabaseConnection, key: &str) -> Result<Option<SagaInstance>, StoreError> {
         let sql = format!("SELECT {COLUMNS} FROM consumer_sagas WHERE saga_name = $1 AND saga_key = $2 AND $2 <> ''");
@@ -318,6 +329,30 @@ impl Sagas {
         tx.query_one_raw(self.scope.dialect().statement(sql, params.0)).await?.decode()
     }
 
+    /// Returns up to `limit` events of `event_types` that `consumer` has parked. A corrupt one is `None`.
+    pub(crate) async fn parked_events(
+        &self,
+        tx: &impl ConnectionTrait,
+        consumer: &str,
+        event_types: &[&str],
+        limit: u16,
+    ) -> Result<Vec<Option<Envelope>>, DbErr> {
+        if event_types.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut params = Params::default();
+        let types: Vec<_> = event_types.iter().map(|name| params.bind(*name)).collect();
+        // Like `NAME_FILTER`, this avoids the primary key.
+        let sql = format!(
+            "SELECT envelope FROM consumer_parked
+             WHERE event_type IN ({}) AND substr(consumer_name, 1) = {} LIMIT {limit}",
+            types.join(", "),
+            params.bind(consumer)
+        );
+        let rows = tx.query_all_raw(self.scope.dialect().statement(sql, params.0)).await?;
+        Ok(rows.iter().map(|row| envelope::from_row(row).ok()).collect())
+    }
+
     /// Returns whether an operator has retried this event of `consumer` individually.
     pub(crate) async fn was_retried(
         &self,
@@ -375,13 +410,14 @@ pub(crate) async fn list(
     autocommit::fetch_all(db, &dialect.statement(sql, params.0)).await
 }
 
-/// Returns the sagas that have stuck or overdue instances, ordered by name. Reads only those instances.
+/// Returns the sagas that have stuck or overdue instances or overdue events, ordered by name. Reads only those rows.
 pub(crate) async fn problems(db: &DatabaseConnection) -> Result<Vec<SagaProblems>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
         "SELECT saga_name, count(stuck) AS stuck, count(overdue) AS overdue FROM (
            SELECT saga_name, 1 AS stuck, NULL AS overdue FROM consumer_sagas WHERE stuck_since IS NOT NULL
-           UNION ALL SELECT saga_name, NULL, 1 FROM consumer_sagas WHERE deadline < {} - {}
+           UNION ALL SELECT saga_name, NULL, 1 FROM consumer_sagas WHERE deadline < {0} - {1}
+           UNION ALL SELECT saga_name, NULL, 1 FROM consumer_saga_buffer WHERE deadline < {0} - {1}
          ) problems GROUP BY saga_name ORDER BY saga_name",
         dialect.stable_now(),
         dialect.interval("60000")

@@ -210,6 +210,37 @@ CREATE INDEX consumer_sagas_due ON consumer_sagas (deadline) WHERE deadline IS N
 CREATE INDEX consumer_sagas_stuck ON consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
 CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;
 
+-- The keys of sagas that wait for outside events. A row can be locked before the key's instance exists.
+CREATE TABLE consumer_saga_keys (
+  saga_name text COLLATE "C" NOT NULL,
+  saga_key text COLLATE "C" NOT NULL,
+  has_started boolean NOT NULL DEFAULT false,
+  PRIMARY KEY (saga_name, saga_key)
+);
+
+-- Outside events that arrived before their step.
+CREATE TABLE consumer_saga_buffer (
+  saga_name text COLLATE "C" NOT NULL,
+  saga_key text COLLATE "C" NOT NULL,
+  event_id uuid NOT NULL,
+  -- Orders the events of a key.
+  arrival bigint NOT NULL,
+  event_type text NOT NULL,
+  -- The receiver, and the event's aggregate and number, by which an erasure finds the row.
+  consumer_name text NOT NULL,
+  aggregate_key text NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  -- When the event becomes unused, unless an instance may still use it.
+  deadline timestamptz NOT NULL,
+  -- Set if the deadline could not be processed.
+  retry_at timestamptz,
+  last_error text,
+  envelope jsonb NOT NULL,
+  PRIMARY KEY (saga_name, saga_key, event_id)
+);
+CREATE INDEX consumer_saga_buffer_due ON consumer_saga_buffer (deadline);
+CREATE INDEX consumer_saga_buffer_aggregate ON consumer_saga_buffer (aggregate_key);
+
 -- ---------------------------------------------------------------------------------------------------------------------
 -- Table padding
 --
@@ -219,6 +250,8 @@ ALTER TABLE consumer_parked SET (vacuum_truncate = false);
 ALTER TABLE consumer_positions SET (vacuum_truncate = false);
 ALTER TABLE consumer_effects SET (vacuum_truncate = false);
 ALTER TABLE consumer_sagas SET (vacuum_truncate = false);
+ALTER TABLE consumer_saga_keys SET (vacuum_truncate = false);
+ALTER TABLE consumer_saga_buffer SET (vacuum_truncate = false);
 ALTER TABLE consumer_processed SET (vacuum_truncate = false);
 -- Unlike a savepoint, this block also rolls back if the script runs outside a transaction.
 DO $$ BEGIN
@@ -233,6 +266,12 @@ SELECT '', gen_random_uuid(), '', 'started', gen_random_uuid(), clock_timestamp(
 FROM generate_series(1, 100);
 INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
 SELECT '', n, 'running', '', repeat(' ', 1850), 0, clock_timestamp() FROM generate_series(1, 100) n;
+INSERT INTO consumer_saga_keys (saga_name, saga_key) SELECT repeat(' ', 1850), n FROM generate_series(1, 100) n;
+INSERT INTO consumer_saga_buffer
+  (saga_name, saga_key, event_id, arrival, event_type, consumer_name, aggregate_key, aggregate_sequence, deadline,
+   last_error, envelope)
+SELECT '', '', gen_random_uuid(), 0, '', '', '', 0, clock_timestamp(), repeat(' ', 1850), '{}'
+FROM generate_series(1, 100);
 INSERT INTO consumer_processed (consumer_name, event_id)
 SELECT repeat(' ', 1850), gen_random_uuid() FROM generate_series(1, 100);
 RAISE EXCEPTION 'roll back the padding';

@@ -59,6 +59,8 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_instances",
     "consumer_effects",
     "consumer_sagas",
+    "consumer_saga_keys",
+    "consumer_saga_buffer",
 ];
 
 /// The content of a meta table that decides which builds can use the schema.

@@ -527,4 +527,37 @@ CREATE TABLE consumer_sagas (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- The keys of sagas that wait for outside events. A row can be locked before the key's instance exists.
+CREATE TABLE consumer_saga_keys (
+  saga_name varchar(64) NOT NULL,
+  saga_key varchar(255) NOT NULL,
+  has_started boolean NOT NULL DEFAULT false,
+  PRIMARY KEY (saga_name, saga_key)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Outside events that arrived before their step.
+CREATE TABLE consumer_saga_buffer (
+  saga_name varchar(64) NOT NULL,
+  saga_key varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- Orders the events of a key.
+  arrival bigint NOT NULL,
+  event_type varchar(128) NOT NULL,
+  -- The receiver, and the event's aggregate and number, by which an erasure finds the row.
+  consumer_name varchar(255) NOT NULL,
+  aggregate_key varchar(640) NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  -- When the event becomes unused, unless an instance may still use it.
+  deadline datetime(6) NOT NULL,
+  -- Set if the deadline could not be processed.
+  retry_at datetime(6),
+  last_error longtext,
+  envelope longtext NOT NULL,
+  PRIMARY KEY (saga_name, saga_key, event_id),
+  KEY consumer_saga_buffer_due (deadline),
+  KEY consumer_saga_buffer_aggregate (aggregate_key)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES (LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 16), 1, 1);

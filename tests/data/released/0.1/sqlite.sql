@@ -488,4 +488,35 @@ CREATE INDEX consumer_sagas_due ON consumer_sagas (deadline) WHERE deadline IS N
 CREATE INDEX consumer_sagas_stuck ON consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
 CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;
 
+-- The keys of sagas that wait for outside events. A row can be locked before the key's instance exists.
+CREATE TABLE consumer_saga_keys (
+  saga_name TEXT NOT NULL,
+  saga_key TEXT NOT NULL,
+  has_started INTEGER NOT NULL DEFAULT 0,
+  PRIMARY KEY (saga_name, saga_key)
+);
+
+-- Outside events that arrived before their step.
+CREATE TABLE consumer_saga_buffer (
+  saga_name TEXT NOT NULL,
+  saga_key TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  -- Orders the events of a key.
+  arrival INTEGER NOT NULL,
+  event_type TEXT NOT NULL,
+  -- The receiver, and the event's aggregate and number, by which an erasure finds the row.
+  consumer_name TEXT NOT NULL,
+  aggregate_key TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  -- When the event becomes unused, unless an instance may still use it.
+  deadline INTEGER NOT NULL,
+  -- Set if the deadline could not be processed.
+  retry_at INTEGER,
+  last_error TEXT,
+  envelope TEXT NOT NULL,
+  PRIMARY KEY (saga_name, saga_key, event_id)
+);
+CREATE INDEX consumer_saga_buffer_due ON consumer_saga_buffer (deadline);
+CREATE INDEX consumer_saga_buffer_aggregate ON consumer_saga_buffer (aggregate_key);
+
 INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES (lower(hex(randomblob(8))), 1, 1);

@@ -51,10 +51,17 @@ impl Source for Remote {
 }
 
 fn billing(consumer: ConsumerBuilder) -> ConsumerBuilder {
-    consumer.start_from(StartFrom::Beginning).on(record).effects(async |_: TallyEvent, _: Delivery, _: Effects| {
-        eprintln!("{CALL}");
-        Ok(())
-    })
+    consumer.start_from(StartFrom::Beginning).on_with_effects(
+        async |_: TallyEvent, _: Delivery, _: Effects| {
+            eprintln!("{CALL}");
+            Ok(())
+        },
+        async |event: TallyEvent, delivery: Delivery, outcome: EffectOutcome<()>, tx: &Tx| {
+            let is_copy = env::var_os("OUTBOX_COPY").is_some();
+            assert_eq!(outcome, if is_copy { EffectOutcome::DatabaseCopy } else { EffectOutcome::Completed(()) });
+            record(event, delivery, tx).await
+        },
+    )
 }
 
 /// Runs a service until the consumer has applied the three events of [`save_work`].

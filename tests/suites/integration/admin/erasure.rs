@@ -177,7 +177,7 @@ pub async fn publish(db: &TestDb, count: usize) -> Vec<Envelope> {
 }
 
 /// Returns an event as it was published before its erasure, followed by the marker.
-async fn original_and_marker(kind: Kind, ward: i64) -> [Envelope; 2] {
+pub async fn original_and_marker(kind: Kind, ward: i64) -> [Envelope; 2] {
     let db = TestDb::new(kind).await;
     admit(&db, 1, &[ward]).await;
     let original = publish(&db, 1).await.remove(0);
@@ -206,11 +206,10 @@ impl Clinic {
                 effects.at_least_once("mail", async move || Ok::<String, CallError>(event.email)).await?;
                 Ok(())
             })
-            .on(async move |event: Admitted, delivery: Delivery, tx: &Tx| {
+            .on(async move |event: Admitted, _: Delivery, tx: &Tx| {
                 if event.ward != 1 {
                     return Err(permanent(anyhow::anyhow!("550 no such user {}", event.email)));
                 }
-                delivery.response::<String>("mail")?;
                 tx.execute_unprepared(&format!("INSERT INTO contacts VALUES ('{}')", event.email)).await?;
                 seen.lock().unwrap().push(event.email);
                 Ok(())
@@ -1395,7 +1394,7 @@ async fn add_contact(event: Admitted, _: Delivery, tx: &Tx) -> Result<(), Handle
 }
 
 /// Appends an event of patient 1 that has no value to clear.
-async fn examine(db: &TestDb) {
+pub async fn examine(db: &TestDb) {
     let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
         Patient::append(tx, 1_i64, Examined { findings: BTreeMap::new(), ward: 1 }).await?;
         Ok::<(), Failed>(())

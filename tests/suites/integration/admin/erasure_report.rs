@@ -145,7 +145,10 @@ async fn saga_is_erased_unless_it_is_running(db: TestDb) {
     // A list continues with the finished instance.
     let file = export(&[["letters", "1"], ["letters", "2"]]);
     let listed = outbox(&db, &erase_command(&["--from", file.path().to_str().unwrap()])).await;
-    assert!(listed.code == ExitCode::FAILURE && listed.stdout.contains("running: letters 1"), "{listed:?}");
+    assert!(
+        listed.code == ExitCode::FAILURE && listed.stdout.contains("running or has buffered events: letters 1"),
+        "{listed:?}"
+    );
 
     let instance = sagas::find(&db.conn, "letters", "1").await.unwrap().unwrap();
     sagas::repair(&db.conn, &instance, Repair::Abandon, Audit::new("ada", "s3cr3t has moved")).await.unwrap();

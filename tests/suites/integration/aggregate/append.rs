@@ -88,7 +88,7 @@ async fn append_all_accompanies_update_many(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn event_without_entity_is_stored_with_headers(db: TestDb) {
     let tx = db.begin().await;
-    correlated("request-1", Login::append(&NotCancelSafe(&tx), "ada", failed("password"))).await.unwrap();
+    correlated("request-1", Login::append(&NotCancelSafe(&tx), "ada".to_owned(), failed("password"))).await.unwrap();
     tx.commit().await.unwrap();
     let event = db.log().await.remove(0);
     assert_eq!((&*event.aggregate_type, &*event.aggregate_id, event.sequence), ("login", "ada", 1));

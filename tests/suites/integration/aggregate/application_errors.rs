@@ -1,10 +1,10 @@
-//! `transact` with an error type that converts only from `DbErr`.
+//! `transact` and `modify` with an application's error types.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use outbox_runtime::{
     TxError,
-    aggregate::{IdempotencyError, IdempotencyKey, SaveError, find_cause},
+    aggregate::{IdempotencyError, IdempotencyKey, LoadError, SaveError, find_cause},
     prelude::*,
     transact_once,
 };
@@ -69,10 +69,11 @@ async fn closure_and_transaction_errors_use_the_framework_type() {
     let error = transact(&db.conn, TxPolicy::default(), ignore_failure).await.unwrap_err();
     assert!(matches!(find_cause::<TxError>(&error), Some(TxError::Aborted)), "{error:?}");
 
-    let respond = async |_: &Tx| -> Result<i32, FrameworkError> { Ok(7) };
+    let respond = async |_: &Tx| -> Result<i32, DbErr> { Ok(7) };
     let key = |request: &str| IdempotencyKey::new("key", request);
     assert_eq!(transact_once(&db.conn, key("a"), TxPolicy::default(), respond).await.unwrap(), 7);
-    let error = transact_once(&db.conn, key("b"), TxPolicy::default(), respond).await.unwrap_err();
+    let error =
+        FrameworkError::from(transact_once(&db.conn, key("b"), TxPolicy::default(), respond).await.unwrap_err());
     assert!(matches!(find_cause::<IdempotencyError>(&error), Some(IdempotencyError::Reused { .. })), "{error:?}");
 }
 
@@ -90,4 +91,62 @@ fn unknown_commit_outcome_is_recognizable_after_any_conversion() {
     }
     let rolled_back = DbErr::from(TxError::Rejected(DbErr::RecordNotInserted));
     assert!(matches!(rolled_back, DbErr::RecordNotInserted), "{rolled_back:?}");
+}
+
+#[databases(sqlite)]
+async fn load_error_can_be_the_error_of_transact(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let load = async |tx: &Tx| Account::load(tx, 1).await;
+    let result = transact(&db.conn, TxPolicy::default(), load).await;
+    assert!(matches!(result, Err(LoadError::NotFound { .. })), "{result:?}");
+    db.conn.close_by_ref().await.unwrap();
+    let error = transact(&db.conn, TxPolicy::default(), load).await.unwrap_err();
+    assert!(matches!(error, LoadError::Tx(TxError::Begin(_))), "{error:?}");
+    assert!(find_cause::<TxError>(&error).is_some());
+}
+
+#[databases(sqlite)]
+async fn dynamic_errors_are_not_wrapped_in_a_db_err(db: TestDb) {
+    async fn ignore_failure<E>(tx: &Tx) -> Result<(), E> {
+        assert!(tx.execute_unprepared("SELECT nothing FROM nowhere").await.is_err());
+        Ok(())
+    }
+    let policy = TxPolicy::default();
+    let key = |request: &str| IdempotencyKey::new("key", request);
+    let error = transact(&db.conn, policy, ignore_failure::<BoxError>).await.unwrap_err();
+    assert!(matches!(error.downcast_ref::<TxError>(), Some(TxError::Aborted)), "{error:?}");
+    let error = transact_once(&db.conn, key("a"), policy, ignore_failure::<anyhow::Error>).await.unwrap_err();
+    assert_eq!(format!("{error:#}"), TxError::Aborted.to_string());
+
+    let respond = async |_: &Tx| anyhow::Ok(7);
+    transact_once(&db.conn, key("a"), policy, respond).await.unwrap();
+    let error = transact_once(&db.conn, key("b"), policy, respond).await.unwrap_err();
+    assert_eq!(format!("{error:#}"), error.downcast_ref::<IdempotencyError>().unwrap().to_string());
+}
+
+#[databases(sqlite)]
+async fn modify_error_prints_each_message_once(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Account::open(1).save(&db.conn).await.unwrap();
+    let stale = |account: &mut Account| account.expect_version(7).credit(1);
+    for (id, message) in [(1, "has changed since"), (2, "not found")] {
+        let error = anyhow::Error::from(Account::modify(&db.conn, id, stale).await.unwrap_err());
+        assert_eq!(format!("{error:#}").matches(message).count(), 1, "{error:#}");
+    }
+    let reject = || anyhow::anyhow!("limit exceeded").context("credit refused");
+    let errors: [anyhow::Error; 2] = [
+        Account::modify(&db.conn, 1, |_| Err::<(), _>(reject())).await.unwrap_err().into(),
+        Account::modify(&db.conn, 1, |_| Err::<(), BoxError>(reject().into())).await.unwrap_err().into(),
+    ];
+    for error in errors {
+        assert_eq!(format!("{error:#}"), "credit refused: limit exceeded");
+    }
+}
+
+#[databases(sqlite)]
+async fn error_of_an_infallible_modify_converts_to_save_error_and_db_err(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let missing = async || Account::modify(&db.conn, 1, |account| account.credit(1)).await.unwrap_err();
+    assert!(matches!(SaveError::from(missing().await), SaveError::Load(LoadError::NotFound { .. })));
+    assert!(matches!(DbErr::from(missing().await), DbErr::RecordNotFound(_)));
 }

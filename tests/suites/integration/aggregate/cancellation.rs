@@ -12,12 +12,19 @@ use outbox_runtime::{
     transact_once,
 };
 use rand::Rng as _;
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement, TransactionSession as _, TransactionTrait as _};
+use sea_orm::{
+    ConnectionTrait as _, DatabaseConnection, EntityTrait as _, Statement, TransactionSession as _,
+    TransactionTrait as _,
+};
 use tokio::time::timeout;
 
 use crate::{
     fixtures,
-    fixtures::{account::Account, tally::Tally},
+    fixtures::{
+        account::{self, Account},
+        cart::{self, Cart},
+        tally::Tally,
+    },
     support::{Failed, Kind, TestDb, begin_writing, drop_after},
 };
 
@@ -102,7 +109,8 @@ async fn run_on_pool(operation: &str, pool: &DatabaseConnection, id: i64) {
     match operation {
         "save" => drop(Tally::open(id, 0).save(pool).await.unwrap()),
         "save_all" => drop(save_all(&mut [Tally::open(id, 0), Tally::open(-id, 0)], pool).await.unwrap()),
-        "find" => assert!(Account::find(pool, id).await.unwrap().is_none()),
+        "read" => assert!(Account::read_one(pool, account::Entity::find_by_id(id)).await.unwrap().is_none()),
+        "snapshot" => assert!(Cart::read_all(pool, cart::Entity::find()).await.unwrap().is_empty()),
         "admin" => drop(admin::repair::list(pool, admin::repair::Target::Outbox, None, 1).await.unwrap()),
         "transact" => {
             let work = async move |tx: &Tx| -> Result<(), Failed> {
@@ -123,7 +131,7 @@ async fn run_on_pool(operation: &str, pool: &DatabaseConnection, id: i64) {
 async fn pool_operations_can_be_cancelled_after_any_poll(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut id = 0;
-    for operation in ["save", "save_all", "find", "admin", "transact", "transact_once"] {
+    for operation in ["save", "save_all", "read", "snapshot", "admin", "transact", "transact_once"] {
         for polls in 1..200 {
             id += 1;
             let pool = cold_pool(&db).await;
@@ -234,7 +242,7 @@ async fn tx_commits_after_cancelled_statement(db: TestDb) {
             let savepoint = tx.begin().await?;
             Tally::open(-id, 0).save(&savepoint).await?;
             // The savepoint is dropped while a statement of the outer transaction is in flight.
-            drop_after(polls, false, Account::find(tx, id)).await;
+            drop_after(polls, false, Account::read(tx, id)).await;
             drop(savepoint);
             Tally::open(id, 0).save(tx).await?;
             drop_after(polls, false, Tally::find(tx, id)).await;

@@ -27,6 +27,11 @@ async fn prepare(db: &TestDb) -> i32 {
     Quote::draft(&["pen", "ink"]).save(&db.conn).await.unwrap().id
 }
 
+/// Returns a root that only its version protects. A save of a root from `read` would compare its rows first.
+async fn load_and_unlock(db: &TestDb, id: i32) -> Quote {
+    super::in_tx(db, async |tx: &Tx| Ok(Quote::load(tx, id).await?)).await.unwrap()
+}
+
 async fn skus(db: &TestDb) -> Vec<String> {
     db.texts("SELECT sku FROM quote_items ORDER BY id").await
 }
@@ -43,7 +48,7 @@ async fn take_hook_calls(db: &TestDb) -> Vec<String> {
 async fn event_cannot_contain_a_key_that_is_not_generated_yet(db: TestDb) {
     let id = prepare(&db).await;
     for key in [i32::GENERATED, 0] {
-        let mut quote = Quote::load(&db.conn, id).await.unwrap();
+        let mut quote = Quote::read(&db.conn, id).await.unwrap();
         quote.items.push(quote::new_item("paper"));
         quote.items[2].id = key;
         let item_ids = quote.items.iter().map(|item| item.id).collect();
@@ -69,22 +74,22 @@ async fn draft_events_and_saved_root_contain_generated_child_ids(db: TestDb) {
 async fn load_reads_own_children_and_grandchildren(db: TestDb) {
     let id = prepare(&db).await;
     let empty = Quote::draft(&[]).save(&db.conn).await.unwrap().id;
-    let mut quote = Quote::load(&db.conn, id).await.unwrap();
+    let mut quote = Quote::read(&db.conn, id).await.unwrap();
     quote.items[1].children.push(remark::Model { id: i32::GENERATED, item_id: 0, body: "blue".into() });
     assert_eq!(quote.save(&db.conn).await.unwrap().revision, 2);
 
-    let quote = Quote::load(&db.conn, id).await.unwrap();
+    let quote = Quote::read(&db.conn, id).await.unwrap();
     assert_eq!(quote.items.len(), 2);
     assert!(quote.items[0].children.is_empty());
     assert_eq!(quote.items[1].children[0].body, "blue");
-    assert!(Quote::load(&db.conn, empty).await.unwrap().items.is_empty());
-    assert!(matches!(Quote::load(&db.conn, 99).await, Err(LoadError::NotFound { .. })));
+    assert!(Quote::read(&db.conn, empty).await.unwrap().items.is_empty());
+    assert!(matches!(Quote::read(&db.conn, 99).await, Err(LoadError::NotFound { .. })));
 }
 
 #[databases(sqlite, postgres, mariadb)]
 async fn change_to_only_a_child_makes_other_copies_stale(db: TestDb) {
     let id = prepare(&db).await;
-    let mut winner = Quote::load(&db.conn, id).await.unwrap();
+    let mut winner = load_and_unlock(&db, id).await;
     let stale = winner.clone();
     winner.items[0].sku = "pencil".into();
     assert_eq!(winner.save(&db.conn).await.unwrap().revision, 2);
@@ -114,7 +119,7 @@ async fn change_to_only_a_child_makes_other_copies_stale(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn only_one_concurrent_save_of_a_version_succeeds(db: TestDb) {
     let id = prepare(&db).await;
-    let mut first = Quote::load(&db.conn, id).await.unwrap();
+    let mut first = load_and_unlock(&db, id).await;
     let mut second = first.clone();
     first.add("paper");
     second.add("glue");
@@ -131,7 +136,7 @@ async fn only_one_concurrent_save_of_a_version_succeeds(db: TestDb) {
 async fn removed_child_is_deleted_with_its_children(db: TestDb) {
     let id = prepare(&db).await;
     db.run("INSERT INTO quote_remarks (item_id, body) VALUES (1, 'red')").await;
-    let mut quote = Quote::load(&db.conn, id).await.unwrap();
+    let mut quote = Quote::read(&db.conn, id).await.unwrap();
     quote.remove("pen");
     quote.save(&db.conn).await.unwrap();
     assert_eq!(quote.items.len(), 1);
@@ -163,7 +168,7 @@ async fn hooks_run_once_per_written_row(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn root_can_be_saved_again_after_a_child_fails(db: TestDb) {
     let id = prepare(&db).await;
-    let mut quote = Quote::load(&db.conn, id).await.unwrap();
+    let mut quote = Quote::read(&db.conn, id).await.unwrap();
     quote.items.push(quote::new_item("paper"));
     quote.add("pen");
     let event_id = quote.pending()[0].event_id();
@@ -177,7 +182,7 @@ async fn root_can_be_saved_again_after_a_child_fails(db: TestDb) {
     let saved = quote.save(&db.conn).await.unwrap();
     assert_eq!((saved.events[0].event_id, saved.events[0].aggregate_sequence), (event_id, 2));
     assert_eq!(skus(&db).await, ["pen", "ink", "paper", "glue"]);
-    assert_eq!(quote.items, Quote::load(&db.conn, id).await.unwrap().items);
+    assert_eq!(quote.items, Quote::read(&db.conn, id).await.unwrap().items);
     assert_eq!(db.log().await[1].payload, json!({"revision": 2, "item_ids": [1, 2]}));
 }
 
@@ -206,10 +211,12 @@ async fn transact_retries_a_conflict_without_duplicating_children(db: TestDb) {
     let id = prepare(&db).await;
     let attempts = AtomicU32::new(0);
     transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-        let mut quote = Quote::load(tx, id).await?;
+        let mut quote = Quote::read(tx, id).await?;
         if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
             // SQLite has no concurrent writers, so the competing save runs in this transaction.
-            quote.clone().save(tx).await?;
+            let mut rival = quote.clone();
+            rival.add("glue");
+            rival.save(tx).await?;
         }
         quote.add("paper");
         quote.save(tx).await?;
@@ -264,7 +271,7 @@ async fn delete_keeps_rows_of_unlisted_relations(db: TestDb) {
     db.run("INSERT INTO bills (id, revision) VALUES (1, 1)").await;
     db.run("INSERT INTO bill_lines (bill_id) VALUES (1)").await;
     db.run("INSERT INTO bill_payments (bill_id) VALUES (1)").await;
-    let mut bill = Bill::load(&db.conn, 1).await.unwrap();
+    let mut bill = Bill::read(&db.conn, 1).await.unwrap();
     let outcome = bill.delete(&db.conn).await;
     assert!(matches!(outcome, Err(SaveError::Db { .. })), "a payment references the bill: {outcome:?}");
     assert_eq!((db.rows("bill_lines").await, db.rows("bill_payments").await), (1, 1));
@@ -338,7 +345,7 @@ async fn duplicate_key_and_changed_foreign_key_are_refused(db: TestDb) {
 async fn deletes_and_updates_release_unique_values_before_inserts(db: TestDb) {
     let id = prepare(&db).await;
     db.run("INSERT INTO quote_remarks (item_id, body) VALUES (2, 'red')").await;
-    let mut quote = Quote::load(&db.conn, id).await.unwrap();
+    let mut quote = Quote::read(&db.conn, id).await.unwrap();
     let ink = quote.items.pop().unwrap();
     quote.items[0].sku = "ink".into();
     quote.items[0].children = ink.children;
@@ -353,7 +360,7 @@ async fn removing_a_child_keeps_unlisted_rows_and_later_siblings(db: TestDb) {
     let id = prepare(&db).await;
     db.run("CREATE TABLE picks (item_id integer, FOREIGN KEY (item_id) REFERENCES quote_items (id))").await;
     db.run("INSERT INTO picks VALUES (1)").await;
-    let mut quote = Quote::load(&db.conn, id).await.unwrap();
+    let mut quote = load_and_unlock(&db, id).await;
     db.run("INSERT INTO quote_items (quote_id, sku) VALUES (1, 'glue')").await;
     quote.remove("pen");
     let outcome = quote.save(&db.conn).await;
@@ -372,7 +379,7 @@ async fn grandchildren_are_loaded_for_more_parents_than_fit_one_query(db: TestDb
     let rows: Vec<_> = (0..1_000).map(|sku| format!("({id}, '{sku}')")).collect();
     db.run(&format!("INSERT INTO quote_items (quote_id, sku) VALUES {}", rows.join(", "))).await;
     db.run("INSERT INTO quote_remarks (item_id, body) SELECT id, sku FROM quote_items ORDER BY id DESC").await;
-    let quote = Quote::load(&db.conn, id).await.unwrap();
+    let quote = Quote::read(&db.conn, id).await.unwrap();
     assert_eq!(quote.items.len(), 1_002);
     assert!(quote.items.iter().all(|item| item.children.len() == 1 && item.children[0].body == item.sku));
 }
@@ -487,7 +494,7 @@ async fn prepare_albums(db: &TestDb) -> Vec<album::Album> {
         album.cover = Some(cover::Model { id: i32::GENERATED, artist: 0, album_number: 0 });
         album.save(&db.conn).await.unwrap();
     }
-    album::Album::find_all(&db.conn, album::Entity::find()).await.unwrap()
+    album::Album::read_all(&db.conn, album::Entity::find()).await.unwrap()
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -509,7 +516,7 @@ async fn optional_child_holds_at_most_one_row(db: TestDb) {
     assert_eq!(db.rows("covers").await, 1);
 
     db.run("INSERT INTO covers (artist, album_number) VALUES (7, 2)").await;
-    let outcome = album::Album::load(&db.conn, (7, 2)).await;
+    let outcome = album::Album::read(&db.conn, (7, 2)).await;
     assert!(matches!(outcome, Err(LoadError::Children { table: "covers", .. })), "{outcome:?}");
 }
 

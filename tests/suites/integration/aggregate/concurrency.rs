@@ -56,7 +56,7 @@ async fn optimistic_retries_lose_no_updates(db: TestDb) {
         let conn = db.conn.clone();
         tokio::spawn(async move {
             transact(&conn, many_retries(), async move |tx| -> Result<(), Failed> {
-                let mut account = Account::load(tx, 7).await?;
+                let mut account = Account::read(tx, 7).await?;
                 account.credit(3);
                 account.save(tx).await?;
                 Ok(())
@@ -75,9 +75,9 @@ async fn optimistic_retries_lose_no_updates(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn stale_root_returns_conflict_and_writes_nothing(db: TestDb) {
     fixtures::create_tables(&db).await;
-    Account::open(7).save(&db.conn).await.unwrap();
-    let (mut first, mut second) =
-        (Account::load(&db.conn, 7).await.unwrap(), Account::load(&db.conn, 7).await.unwrap());
+    let mut first = Account::open(7);
+    first.save(&db.conn).await.unwrap();
+    let mut second = first.clone();
     first.credit(1);
     first.save(&db.conn).await.unwrap();
     second.credit(10);

@@ -146,8 +146,8 @@ async fn tenant_reads_only_its_own_events(db: TestDb) {
 async fn shared_sequence_missing_tenant_and_invalid_key_are_refused(db: TestDb) {
     let error = DbErr::from(Wallet::history(&db.conn, 1, None, 10).await.unwrap_err());
     assert!(matches!(find_cause::<LoadError>(&error), Some(LoadError::SharedSequence { .. })), "{error:?}");
-    let error = Guest::history(&db.conn, "ada", None, 10).await.unwrap_err();
+    let error = Guest::history(&db.conn, "ada".to_owned(), None, 10).await.unwrap_err();
     assert!(matches!(error, LoadError::TenantRequired { aggregate: "guest", .. }), "{error:?}");
-    let error = with_tenant("acme", Guest::history(&db.conn, "\0", None, 10)).await.unwrap_err();
+    let error = with_tenant("acme", Guest::history(&db.conn, "\0".to_owned(), None, 10)).await.unwrap_err();
     assert!(matches!(error, LoadError::Key { .. }), "{error:?}");
 }

@@ -46,6 +46,7 @@ async fn run_failing<A: Guarded, C: OutboxConnection>(op: Op, directive: &str, s
         _ => save(&mut root, db).await.map(drop),
     };
     assert_eq!(format!("{:?}", root.__parts().1.pending()), before, "pending events must be kept");
+    root.__parts_mut().1.clear();
     error.unwrap_err()
 }
 

@@ -262,3 +262,14 @@ async fn request_that_selects_another_outbox_fails_instead_of_repeating() {
     }
     assert_eq!((tenant.rows("runs").await, db.rows("outbox_idempotency_keys").await), (0, 0));
 }
+
+#[databases(sqlite)]
+async fn response_that_would_become_none_is_refused(db: TestDb) {
+    let respond = async |response: Option<()>| {
+        let work = async move |_: &Tx| Ok::<_, Failed>(response);
+        transact_once(&db.conn, IdempotencyKey::new("a", ""), TxPolicy::default(), work).await
+    };
+    let result = respond(Some(())).await;
+    assert!(matches!(cause(&result), Some(IdempotencyError::Response(_))), "{result:?}");
+    assert_eq!(respond(None).await.unwrap(), None);
+}

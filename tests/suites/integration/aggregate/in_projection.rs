@@ -39,6 +39,7 @@ async fn try_everything(tx: &Tx) -> Result<(), HandlerError> {
     let mut order = Order::load(tx, PLACED).await?;
     order.emit(RAISED);
     assert_refused(order.delete(tx).await);
+    order.discard();
     // These fail their transaction, so each needs a savepoint.
     for operation in ["append", "schedule", "cancel", "erase"] {
         let savepoint = tx.begin().await?;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use outbox_runtime::{
     TxError,
     aggregate::{LoadError, SaveError},
+    outside_transaction,
     prelude::*,
 };
 use sea_orm::{
@@ -72,7 +73,7 @@ async fn queries_return_each_root_once_with_all_its_children(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn find_all_takes_one_query_per_table(db: TestDb) {
+async fn read_all_takes_one_query_per_table(db: TestDb) {
     quote::create_tables(&db).await;
     let skus = ["tea", "jam", "milk", "rice"];
     for sku in skus {
@@ -80,14 +81,14 @@ async fn find_all_takes_one_query_per_table(db: TestDb) {
     }
     db.run("INSERT INTO quote_remarks (item_id, body) SELECT id, sku FROM quote_items").await;
     let (pool, statements) = db.connect_recording().await;
-    let task = tokio::spawn(async move { Quote::find_all(&pool, quote::Entity::find()).await });
+    let task = tokio::spawn(async move { Quote::read_all(&pool, quote::Entity::find()).await });
     let quotes = task.await.unwrap().unwrap();
     assert_eq!(quotes.iter().map(|quote| quote.items[0].children[0].body.as_str()).collect::<Vec<_>>(), skus);
     assert_eq!(statements.try_iter().filter(|statement| statement.sql.contains("quote")).count(), 3);
 }
 
 #[databases(postgres, mariadb)]
-async fn find_all_locks_every_unversioned_root(db: TestDb) {
+async fn find_all_locks_every_root(db: TestDb) {
     create_carts(&db).await;
     let work = async |tx: &Tx| -> Result<(), Failed> {
         let lock = "SELECT id FROM carts WHERE id = 'c' FOR UPDATE NOWAIT";
@@ -95,7 +96,7 @@ async fn find_all_locks_every_unversioned_root(db: TestDb) {
         let mut carts = Cart::find_all(tx, owned_by("ada")).await?;
         db.conn.execute_unprepared(lock).await.unwrap_err();
         let nested = async |inner: &Tx| -> Result<Cart, Failed> { Ok(Cart::load(inner, carts[1].id.clone()).await?) };
-        let error = Box::pin(transact(&db.conn, TxPolicy::default(), nested)).await.unwrap_err();
+        let error = outside_transaction(Box::pin(transact(&db.conn, TxPolicy::default(), nested))).await.unwrap_err();
         assert!(matches!(error, Failed::Load(LoadError::OutsideTransaction { .. })), "{error:?}");
         carts[1].add("rice");
         save_all(&mut carts, tx).await?;
@@ -105,7 +106,7 @@ async fn find_all_locks_every_unversioned_root(db: TestDb) {
     assert_eq!(db.rows("cart_lines").await, 4);
 }
 
-#[databases(sqlite, extended(postgres, mariadb))]
+#[databases(sqlite, postgres, extended(mariadb))]
 async fn query_without_matches_locks_the_shared_sequence_unless_a_savepoint_is_open(db: TestDb) {
     db.create_table(ledger::Entity).await;
     let work = async |tx: &Tx| -> Result<(), Failed> {
@@ -114,8 +115,11 @@ async fn query_without_matches_locks_the_shared_sequence_unless_a_savepoint_is_o
         assert!(matches!(error, LoadError::SavepointOpen { .. }), "{error:?}");
         savepoint.rollback().await?;
         assert!(Wallet::find_all(tx, ledger::Entity::find()).await?.is_empty());
-        let error = Wallet::open(1).save(&db.conn).await.unwrap_err();
-        assert!(matches!(error, SaveError::OutsideTransaction { .. }), "{error:?}");
+        let error = outside_transaction(Wallet::open(1).save(&db.conn)).await.unwrap_err();
+        match db.kind {
+            Kind::Sqlite => assert!(matches!(error, SaveError::Tx(TxError::SingleWriter)), "{error:?}"),
+            _ => assert!(matches!(error, SaveError::OutsideTransaction { .. }), "{error:?}"),
+        }
         Ok(())
     };
     Box::pin(transact(&db.conn, TxPolicy::default(), work)).await.unwrap();
@@ -139,7 +143,7 @@ async fn concurrent_find_or_create_calls_share_one_row(db: TestDb) {
         for task in tasks {
             task.await.unwrap().unwrap();
         }
-        assert_eq!(Account::load(&db.conn, id).await.unwrap().balance_cents, 3);
+        assert_eq!(Account::read(&db.conn, id).await.unwrap().balance_cents, 3);
     }
     assert_eq!(db.stored("accounts").await, [5, 15, 15, 5]);
 }

@@ -14,6 +14,7 @@ mod in_projection;
 mod keys;
 mod lifecycle;
 mod loading;
+mod locking;
 mod model;
 mod modify;
 mod outside_transaction;
@@ -21,6 +22,7 @@ mod partial_save;
 mod pending_events;
 mod plain_values;
 mod random_edits;
+mod reading;
 mod retry;
 mod rollback;
 mod root_reuse;
@@ -30,3 +32,16 @@ mod scale;
 mod sqlite_recovery;
 mod streams;
 mod transact;
+mod unsaved;
+
+use outbox_runtime::prelude::*;
+
+use crate::support::TestDb;
+
+/// Runs `transact` with the default policy.
+async fn in_tx<T, F>(db: &TestDb, work: F) -> anyhow::Result<T>
+where
+    F: for<'t> AsyncFnOnce(&'t Tx) -> anyhow::Result<T> + Clone + Send,
+{
+    Box::pin(transact(&db.conn, TxPolicy::default(), work)).await
+}

@@ -111,7 +111,7 @@ impl Plan {
             }
             // Optimistic locking without an enclosing transaction: only one concurrent writer succeeds.
             2 => {
-                let mut account = match Account::find(db, self.first).await? {
+                let mut account = match Account::read_one(db, account::Entity::find_by_id(self.first)).await? {
                     Some(account) => account,
                     None => Account::open(self.first),
                 };

@@ -4,17 +4,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use outbox_runtime::{
     TxError,
-    aggregate::{LoadError, SaveError, find_cause},
+    aggregate::{LoadError, NotCancelSafe, SaveError, find_cause},
     prelude::*,
     testing::fault::{Fault, FaultPoint, arm},
 };
 use uuid::Uuid;
 
+use super::in_tx;
 use crate::{
     fixtures,
     fixtures::{
-        account::Account,
+        account::{Account, Credited},
         order::{NotNew, Order},
+        quote::{self, Quote},
     },
     support::{Kind, TestDb},
 };
@@ -63,7 +65,7 @@ async fn missing_root_is_recognizable_in_a_boxed_error(db: TestDb) {
     fixtures::create_tables(&db).await;
     let error = Account::modify(&db.conn, 1, |_| Ok::<(), BoxError>(())).await.unwrap_err();
     let error = BoxError::from(error);
-    assert_eq!(error.to_string(), "aggregate `account` not found");
+    assert_eq!(error.source().unwrap().to_string(), "aggregate `account` not found");
     assert!(matches!(find_cause::<LoadError>(&*error), Some(LoadError::NotFound { .. })));
 }
 
@@ -86,7 +88,7 @@ async fn spawned_calls_wait_for_each_other_instead_of_conflicting(db: TestDb) {
     for task in tasks {
         assert_eq!(task.await.unwrap(), 1);
     }
-    let account = Account::load(&db.conn, 1).await.unwrap();
+    let account = Account::read(&db.conn, 1).await.unwrap();
     assert_eq!((account.balance_cents, account.revision), (63, 7));
 }
 
@@ -102,10 +104,8 @@ async fn stale_expected_version_is_not_retried(db: TestDb) {
     assert_eq!(db.stored("accounts").await, [1; 4]);
 }
 
-#[databases(postgres, mariadb)]
-async fn retry_loads_the_root_again(db: TestDb) {
-    open_account(&db).await;
-    // The first update fails. Neither counter is affected by the rollback.
+/// Makes the first update of an account fail with a transient error. A rollback does not affect the counters.
+async fn fail_first_update(db: &TestDb) {
     if db.kind == Kind::Postgres {
         db.run(
             "CREATE SEQUENCE updates;
@@ -126,6 +126,26 @@ async fn retry_loads_the_root_again(db: TestDb) {
         )
         .await;
     }
+}
+
+#[databases(postgres, extended(mariadb))]
+async fn retry_is_left_to_the_enclosing_transaction(db: TestDb) {
+    open_account(&db).await;
+    fail_first_update(&db).await;
+    let attempts = AtomicUsize::new(0);
+    let calls = AtomicUsize::new(0);
+    let work = in_tx(&db, async |tx: &Tx| {
+        attempts.fetch_add(1, Ordering::Relaxed);
+        Ok(Account::modify(tx, 1, counted_credit(&calls)).await?.balance_cents)
+    });
+    assert_eq!(work.await.unwrap(), 5);
+    assert_eq!((attempts.into_inner(), calls.into_inner()), (2, 2));
+}
+
+#[databases(postgres, mariadb)]
+async fn retry_loads_the_root_again(db: TestDb) {
+    open_account(&db).await;
+    fail_first_update(&db).await;
     let calls = AtomicUsize::new(0);
     let (pool, statements) = db.connect_recording().await;
     let saved = Account::modify(&pool, 1, counted_credit(&calls)).await.unwrap();
@@ -145,5 +165,107 @@ async fn unknown_commit_is_not_retried(db: TestDb) {
     let error = Account::modify(&db.conn, 1, counted_credit(&calls)).await.unwrap_err();
     assert!(matches!(error, ModifyError::Save(SaveError::Tx(TxError::Commit(_)))), "{error:?}");
     assert_eq!(calls.into_inner(), 1);
-    assert_eq!(Account::load(&db.conn, 1).await.unwrap().balance_cents, 5);
+    assert_eq!(Account::read(&db.conn, 1).await.unwrap().balance_cents, 5);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn joins_the_transaction_and_returns_the_value_of_the_method(db: TestDb) {
+    open_account(&db).await;
+    let credit = |account: &mut Account| {
+        let before = account.balance_cents;
+        account.credit(5);
+        anyhow::Ok(before)
+    };
+    for commit in [false, true] {
+        let work = in_tx(&db, async |tx: &Tx| {
+            Account::modify(tx, 1, credit).await?;
+            assert_eq!(Account::modify(tx, 1, credit).await?.returned, 5);
+            anyhow::ensure!(commit);
+            Ok(())
+        });
+        assert_eq!(work.await.is_ok(), commit);
+        let tx = db.begin().await;
+        Account::modify(&NotCancelSafe(&tx), 1, credit).await.unwrap();
+        let ended = if commit { tx.commit().await } else { tx.rollback().await };
+        ended.unwrap();
+    }
+    let saved = Account::modify(&db.conn, 1, credit).await.unwrap();
+    assert_eq!((saved.returned, saved.balance_cents, saved.revision), (15, 20, 5));
+    assert_eq!(db.stored("accounts").await, [1, 4, 4, 1]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn rejection_and_conflict_leave_the_transaction_usable(db: TestDb) {
+    open_account(&db).await;
+    let reject = |account: &mut Account| {
+        account.credit(100);
+        Err::<(), _>("limit exceeded")
+    };
+    let work = in_tx(&db, async |tx: &Tx| {
+        assert!(matches!(Account::modify(tx, 1, reject).await, Err(ModifyError::Rejected("limit exceeded"))));
+        let stale = Account::modify(tx, 1, |account| account.expect_version(7).credit(100)).await;
+        assert!(matches!(stale, Err(ModifyError::Save(SaveError::Conflict { .. }))), "{stale:?}");
+        Ok(Account::modify(tx, 1, |account| account.credit(5)).await?.balance_cents)
+    });
+    assert_eq!(work.await.unwrap(), 5);
+    assert_eq!(db.stored("accounts").await, [1; 4]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn unchanged_root_is_checked_but_not_written(db: TestDb) {
+    quote::create_tables(&db).await;
+    let mut quote = Quote::draft(&["pen"]).save(&db.conn).await.unwrap().into_inner();
+    db.run("DELETE FROM hook_calls").await;
+    let (pool, statements) = db.connect_recording().await;
+    let rename = |version: i32, sku: &'static str| {
+        move |quote: &mut Quote| quote.expect_version(version).items[0].sku = sku.into()
+    };
+    assert_eq!(Quote::modify(&pool, quote.id, rename(1, "pen")).await.unwrap().revision, 1);
+    assert_eq!(quote.save(&pool).await.unwrap().revision, 1);
+    let stale = Quote::modify(&pool, quote.id, rename(7, "pen")).await;
+    assert!(matches!(stale, Err(ModifyError::Save(SaveError::Conflict { .. }))), "{stale:?}");
+    for statement in statements.try_iter().filter(|statement| statement.sql.contains("quote")) {
+        assert!(statement.sql.starts_with("SELECT"), "{statement}");
+    }
+    assert_eq!(db.rows("hook_calls").await, 0);
+
+    assert_eq!(Quote::modify(&pool, quote.id, rename(1, "ink")).await.unwrap().revision, 2);
+    assert!(matches!(quote.save(&pool).await, Err(SaveError::Conflict { .. })));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn unchanged_root_must_exist(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let mut order = Order::place(1);
+    order.save(&db.conn).await.unwrap();
+    db.run("DELETE FROM orders").await;
+    assert!(matches!(order.save(&db.conn).await, Err(SaveError::NotFound { .. })));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn timer_change_alone_advances_the_version(db: TestDb) {
+    open_account(&db).await;
+    let scheduled = Account::modify(&db.conn, 1, |account| {
+        account.schedule_timer("interest", chrono::Utc::now(), Credited { cents: 1 });
+    });
+    assert_eq!((scheduled.await.unwrap().revision, db.rows("outbox_timers").await), (2, 1));
+    let cancelled = Account::modify(&db.conn, 1, |account| {
+        account.cancel_timer("interest");
+    });
+    assert_eq!((cancelled.await.unwrap().revision, db.rows("outbox_timers").await), (3, 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn root_loaded_before_a_modify_is_superseded_without_a_retry(db: TestDb) {
+    open_account(&db).await;
+    let calls = AtomicUsize::new(0);
+    let work = in_tx(&db, async |tx: &Tx| {
+        let mut account = Account::load(tx, 1).await?;
+        Account::modify(tx, 1, counted_credit(&calls)).await?;
+        account.credit(1);
+        Ok(account.save(tx).await?)
+    });
+    let error = work.await.unwrap_err();
+    assert!(matches!(error.downcast_ref::<SaveError>(), Some(SaveError::Superseded { .. })), "{error:?}");
+    assert_eq!((calls.into_inner(), db.rows("outbox_events").await), (1, 0));
 }

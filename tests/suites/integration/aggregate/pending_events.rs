@@ -150,7 +150,10 @@ async fn dropping_unsaved_events_logs_warning() {
     assert!(invalid.save(&db.conn).await.is_err());
     drop(invalid);
     let failed = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
-        Order::place(1).save(tx).await?;
+        let mut order = Order::place(1);
+        order.save(tx).await?;
+        // The transaction tracks this root, and would refuse to commit.
+        order.raise(1);
         Err(Failed::OnPurpose)
     })
     .await;

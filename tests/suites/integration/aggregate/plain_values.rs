@@ -216,6 +216,8 @@ async fn hooks_receive_only_changed_columns_and_ignored_fields_reset(db: TestDb)
     for (note, written) in [(Some("a"), "[Note]"), (Some("a"), "[]"), (None, "[Note]")] {
         sample.note = note.map(str::to_owned);
         sample.scratch = 7;
+        // Without an event, the save of an unchanged row would run no hooks.
+        sample.emit(Opened { total: 0 });
         sample.save(&db.conn).await.unwrap();
         assert_eq!((sample.note.as_deref(), sample.written.as_str(), sample.scratch), (note, written, 0));
     }
@@ -227,6 +229,7 @@ async fn nan_is_neither_a_change_nor_a_conflict(db: TestDb) {
     let mut sample = stored_sample(&db).await;
     sample.weight = Some(f64::NAN);
     for written in ["[Weight]", "[]"] {
+        sample.emit(Opened { total: 0 });
         assert_eq!(sample.save(&db.conn).await.unwrap().written, written);
         assert!(sample.weight.unwrap().is_nan());
     }
@@ -289,7 +292,11 @@ async fn save_makes_other_copies_in_its_transaction_stale(db: TestDb) {
             Ok(())
         });
         let outcome = Box::pin(work).await;
-        assert!(matches!(outcome, Err(Failed::Save(SaveError::Conflict { .. }))), "{case}: {outcome:?}");
+        if case == "rolled-back savepoint" {
+            assert!(matches!(outcome, Err(Failed::Save(SaveError::Conflict { .. }))), "{case}: {outcome:?}");
+        } else {
+            assert!(matches!(outcome, Err(Failed::Save(SaveError::Superseded { .. }))), "{case}: {outcome:?}");
+        }
     }
     assert_eq!(db.stored("tallies").await, [1; 4]);
 }
@@ -339,7 +346,9 @@ async fn expected_version_applies_to_one_save_and_is_not_retried(db: TestDb) {
     let mut account = Account::open(1);
     account.save(&db.conn).await.unwrap();
     let stale = account.clone();
+    account.balance_cents = 1;
     account.expect_version(1).save(&db.conn).await.unwrap();
+    account.balance_cents = 2;
     assert_eq!(account.save(&db.conn).await.unwrap().revision, 3);
     // Only the database can detect the mismatch of `stale`.
     for (root, is_delete) in [(&account, false), (&account, true), (&stale, false), (&stale, true)] {

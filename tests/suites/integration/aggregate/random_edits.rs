@@ -105,16 +105,17 @@ async fn versioned_root_with_grandchildren_agrees_with_its_rows(db: TestDb) {
     for round in 0..rounds {
         let new =
             |sku| WithChildren { model: item::Model { id: i32::GENERATED, quote_id: 0, sku }, children: Vec::new() };
+        let before = quote.items.clone();
         edit(&mut quote.items, &mut rng, new, |item| &mut item.model.sku);
         for item in quote.items.iter_mut().take(3) {
             let new = |body| remark::Model { id: i32::GENERATED, item_id: 0, body };
             edit(&mut item.children, &mut rng, new, |remark| &mut remark.body);
         }
-        let expected = (quote.revision + 1, quote_contents(&quote));
+        let expected = (quote.revision + i32::from(quote.items != before), quote_contents(&quote));
         let kept =
             sorted(quote.items.iter().filter(|item| item.id != i32::GENERATED).map(|item| (item.id, item.sku.clone())));
         let saved = quote.save(&db.conn).await.unwrap();
-        let fresh = Quote::load(&db.conn, quote.id).await.unwrap();
+        let fresh = Quote::read(&db.conn, quote.id).await.unwrap();
         assert_eq!((fresh.revision, quote_contents(&fresh)), expected, "round {round}");
         assert_eq!((&*fresh, &fresh.items), (&*quote, &quote.items), "round {round}");
         assert_eq!(saved.model, *fresh, "round {round}");

@@ -152,6 +152,7 @@ async fn missing_row_returns_not_found_and_writes_nothing(db: TestDb) {
     transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
         let mut missing = missing.clone();
         assert!(matches!(missing.save(tx).await, Err(SaveError::NotFound { .. })));
+        missing.discard();
         Order::place(2).save(tx).await?;
         Ok(())
     })

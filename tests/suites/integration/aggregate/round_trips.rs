@@ -136,3 +136,13 @@ async fn save_all_appends_in_one_statement() {
     }
     assert_eq!(db.stored("orders").await, [100, 300, 300, 100]);
 }
+
+#[databases(postgres)]
+async fn read_without_children_is_one_statement(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    Account::open(1).save(&db.conn).await.unwrap();
+    let (tap, pool) = Wiretap::on(&db).await;
+    Account::read(&pool, 1).await.unwrap().discard();
+    let kinds = kinds(&tap.take());
+    assert!(matches!(&kinds[..], [only] if only.starts_with("SELECT")), "{kinds:?}");
+}

@@ -78,8 +78,9 @@ async fn open_savepoint_rejects_lock_on_outer_transaction(db: TestDb) {
         assert!(matches!(result, Err(LoadError::SavepointOpen { aggregate: "tally", .. })), "{result:?}");
         assert!(matches!(Tally::find(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
         let _ = Tally::load(&savepoint, 1).await?;
-        // `Account` uses optimistic locking, so loading it takes no lock.
-        let _ = Account::load(tx, 1).await?;
+        assert!(matches!(Account::load(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
+        // A read takes no lock that the rollback could release.
+        let _ = Account::read(tx, 1).await?;
         savepoint.rollback().await?;
         let _ = Tally::load(tx, 1).await?;
         Ok(())

@@ -1,6 +1,5 @@
 //! The commands that errors, log lines and reports suggest run as they are printed.
 
-use crate::support::consumer::ConsumerBuilderExt as _;
 use std::{
     collections::BTreeSet,
     fs,
@@ -16,7 +15,7 @@ use serde_json::json;
 use super::outbox::{outbox, outbox_ok};
 use crate::{
     consumer::fixture::{Added, Broker, add, event, make_ledger, until, within},
-    support::TestDb,
+    support::{TestDb, consumer::ConsumerBuilderExt as _},
 };
 
 const SOURCES: [&str; 4] =
@@ -47,7 +46,7 @@ fn read_code(path: &Path, code: &mut String) {
 /// Replaces a placeholder with a sample value.
 fn fill(word: &str) -> &str {
     match word {
-        "NAME" | "{name}" | "{consumer}" => "billing",
+        "NAME" | "{name}" | "{consumer}" | "{owner}" => "billing",
         "EVENT_ID" | "{event_id}" => "01a28724-b7e8-703b-8da1-aec946b7bcb9",
         "TYPE" | "{aggregate}" => "order",
         "FILE" | "ID" | "KEY" | "TENANT" | "TEXT" => "1",

@@ -8,7 +8,11 @@ use std::{
 
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, Tx,
-    consumer::{ConsumerBuilder, ConsumerError, Next, effects::Effects, permanent},
+    consumer::{
+        ConsumerBuilder, ConsumerError, Next,
+        effects::{EffectOutcome, Effects},
+        permanent,
+    },
     event::CAUSATION_HEADER,
     transport::Incoming,
 };
@@ -254,15 +258,18 @@ async fn batching_consumer_runs_external_effects(db: TestDb) {
     let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
     let source = prefilled_source(&events, &Log::default()).await;
     let call = async |event: Added, _: Delivery, effects: Effects| {
-        effects.idempotent("count", async |_| Ok(event.amount)).await?;
-        Ok(())
+        Ok(effects.idempotent("count", async |_| Ok(event.amount)).await?)
     };
-    let check = async |event: Added, delivery: Delivery, tx: &Tx| {
-        assert_eq!(delivery.response("count")?, Some(event.amount));
+    let check = async |event: Added, delivery: Delivery, outcome: EffectOutcome<i64>, tx: &Tx| {
+        assert_eq!(outcome, EffectOutcome::Completed(event.amount));
         add(event, delivery, tx).await
     };
     within(
-        Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(9).effects(call).on(check).run(source),
+        Consumer::builder(db.conn.clone(), "billing")
+            .concurrency(1)
+            .batch_size(9)
+            .on_with_effects(call, check)
+            .run(source),
     )
     .await
     .unwrap();
@@ -502,16 +509,17 @@ async fn batch_handler_receives_parked_events_separately(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn batch_handler_receives_the_responses_of_effects(db: TestDb) {
+async fn batch_handler_runs_after_the_effects_of_its_events(db: TestDb) {
     let source = prefilled_source(&[event("a", 1), event("a", 2)], &Log::default()).await;
     let call = async |event: Added, _: Delivery, effects: Effects| {
         effects.idempotent("count", async |_| Ok(event.amount)).await?;
         Ok(())
     };
     let consumer = Consumer::builder(db.conn.clone(), "billing").effects(call).on_batch(
-        async |events: Vec<(Added, Delivery)>, _: &Tx| {
-            for (event, delivery) in events {
-                assert_eq!(delivery.response("count")?, Some(event.amount));
+        async |events: Vec<(Added, Delivery)>, tx: &Tx| {
+            for (event, _) in events {
+                let sql = format!("SELECT 1 FROM consumer_effects WHERE response = '{}'", event.amount);
+                assert!(tx.query_one_raw(Statement::from_string(tx.get_database_backend(), sql)).await?.is_some());
             }
             Ok(())
         },

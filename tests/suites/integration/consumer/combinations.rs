@@ -182,7 +182,7 @@ async fn batch_injects_no_outside_transaction_error_that_a_handler_can_ignore() 
                 } else {
                     let mut tally = outbox_runtime::testing::loaded(Tally::new(model.clone()));
                     tally.raise(1);
-                    let _ = tally.save(&pool).await;
+                    let _ = outbox_runtime::outside_transaction(tally.save(&pool)).await;
                 }
                 Ok::<(), HandlerError>(())
             },

@@ -9,8 +9,8 @@ use crate::{
     support::{Kind, TestDb},
 };
 
-async fn open_tally(event: Credited, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let fee = delivery.response::<i64>("fee")?.unwrap_or(0);
+async fn open_tally(event: Credited, delivery: Delivery, fee: EffectOutcome<i64>, tx: &Tx) -> Result<(), HandlerError> {
+    let fee = if let EffectOutcome::Completed(fee) = fee { fee } else { 0 };
     Tally::open(delivery.aggregate_id().parse()?, event.cents - fee).save(tx).await?;
     Ok(())
 }
@@ -19,9 +19,9 @@ async fn open_tally(event: Credited, delivery: Delivery, tx: &Tx) -> Result<(), 
 async fn handler_runs_in_transact_with_a_built_delivery() {
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
-    let delivery = DeliveryBuilder::new::<Credited>("account", 7).response("fee", &1).response("fee", &5);
-    let delivery = delivery.build().unwrap();
-    let call = async move |tx: &Tx| open_tally(Credited { cents: 100 }, delivery, tx).await;
+    let delivery = DeliveryBuilder::new::<Credited>("account", 7).build().unwrap();
+    let call =
+        async move |tx: &Tx| open_tally(Credited { cents: 100 }, delivery, EffectOutcome::Completed(5), tx).await;
     transact(&db.conn, TxPolicy::default(), call).await.unwrap();
     assert_eq!(db.count("SELECT total FROM tallies WHERE id = 7").await, 95);
 }
@@ -31,7 +31,6 @@ fn built_delivery_returns_its_settings() {
     let default = DeliveryBuilder::new::<Credited>("account", 7).build().unwrap();
     assert_eq!((default.event_type(), default.schema_version()), ("account.credited", 1));
     assert_eq!((default.aggregate_sequence(), default.attempt()), (1, 1));
-    assert_eq!(default.response::<i64>("fee").unwrap(), None);
 
     let (event_id, instant) = (Uuid::now_v7(), chrono::DateTime::UNIX_EPOCH);
     let delivery = DeliveryBuilder::new::<Credited>("seat", ("a/b", 3))

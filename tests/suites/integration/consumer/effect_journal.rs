@@ -6,7 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, Tx,
     consumer::{
         ConsumerError,
-        effects::{EffectError, Effects, MAX_EFFECT_RESPONSE},
+        effects::{EffectError, EffectOutcome, Effects, MAX_EFFECT_RESPONSE},
     },
 };
 use uuid::Uuid;
@@ -27,25 +27,23 @@ use crate::{
 async fn oversized_response_is_not_stored_and_call_is_not_repeated(db: TestDb) {
     let calls = Arc::new(Mutex::new(Vec::new()));
     let count = Arc::clone(&calls);
-    let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .retries(fast_retries())
-        .effects(async move |event: Added, _: Delivery, effects: Effects| {
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on_with_effects(
+        async move |event: Added, _: Delivery, effects: Effects| {
             let call = async |_| {
                 count.lock().unwrap().push(event.amount);
                 // JSON adds two quotes, so event 1 is exactly at the limit and event 2 exceeds it.
                 Ok("x".repeat(MAX_EFFECT_RESPONSE - 3 + usize::try_from(event.amount).unwrap()))
             };
-            effects.idempotent("mail", call).await?;
-            Ok(())
-        })
-        .on(async |_: Added, delivery: Delivery, _: &Tx| {
-            let response: Option<String> = delivery.response("mail")?;
+            Ok(effects.idempotent("mail", call).await?.len())
+        },
+        async |_: Added, delivery: Delivery, length: EffectOutcome<usize>, _: &Tx| {
             if delivery.attempt() < 3 {
                 anyhow::bail!("retry");
             }
-            assert_eq!(response.map(|response| response.len()), Some(MAX_EFFECT_RESPONSE - 2));
+            assert_eq!(length, EffectOutcome::Completed(MAX_EFFECT_RESPONSE - 2));
             Ok(())
-        });
+        },
+    );
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
@@ -109,19 +107,19 @@ async fn cancelled_journal_write_is_retried_without_repeating_call() {
     .await;
     let calls = Arc::new(Mutex::new(0));
     let count = Arc::clone(&calls);
-    let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .effects(async move |_: Added, _: Delivery, effects: Effects| {
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on_with_effects(
+        async move |_: Added, _: Delivery, effects: Effects| {
             let send = async || {
                 *count.lock().unwrap() += 1;
                 Ok("sent".to_owned())
             };
-            assert_eq!(effects.at_least_once("mail", send).await?, "sent");
+            Ok(effects.at_least_once("mail", send).await?)
+        },
+        async |_: Added, _: Delivery, outcome: EffectOutcome<String>, _: &Tx| {
+            assert_eq!(outcome, EffectOutcome::Completed("sent".to_owned()));
             Ok(())
-        })
-        .on(async |_: Added, delivery: Delivery, _: &Tx| {
-            assert_eq!(delivery.response::<String>("mail")?.as_deref(), Some("sent"));
-            Ok(())
-        });
+        },
+    );
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
@@ -140,24 +138,24 @@ async fn event_that_the_inbox_has_lost_uses_its_stored_response(db: TestDb) {
     for _ in 0..2 {
         let (client, responses) = (gateway.client(), Arc::clone(&responses));
         let call = async move |event: Added, _: Delivery, effects: Effects| {
-            effects.idempotent("charge", async |key| client.charge(key, event.amount).await).await?;
-            Ok(())
+            let receipt: Receipt =
+                effects.idempotent("charge", async |key| client.charge(key, event.amount).await).await?;
+            Ok(receipt.cents)
         };
-        let record = async move |_: Added, delivery: Delivery, _: &Tx| {
-            let receipt: Option<Receipt> = delivery.response("charge")?;
-            responses.lock().unwrap().push(receipt.map(|receipt| receipt.cents));
+        let record = async move |_: Added, _: Delivery, cents: EffectOutcome<i64>, _: &Tx| {
+            responses.lock().unwrap().push(cents);
             Ok(())
         };
         let (mut broker, source) = Broker::new();
         let consumer = Consumer::builder(db.conn.clone(), "billing");
-        tokio::spawn(consumer.effects(call).on(record).run(source));
+        tokio::spawn(consumer.on_with_effects(call, record).run(source));
         let mut event = event("a", 1);
         event.context.event_id = Uuid::from_u128(1);
         broker.settle(&event).await;
         db.run("DELETE FROM consumer_processed").await;
         db.run("DELETE FROM consumer_positions").await;
     }
-    assert_eq!(*responses.lock().unwrap(), [Some(1), Some(1)]);
+    assert_eq!(*responses.lock().unwrap(), [EffectOutcome::Completed(1); 2]);
     assert_eq!((gateway.total(), gateway.request_counts()), (1, (1, 0)));
 }
 

@@ -6,7 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, Tx,
     consumer::{
         ConsumerError,
-        effects::{EffectError, Effects},
+        effects::{EffectError, EffectOutcome, Effects},
     },
     transport::Incoming,
 };
@@ -69,24 +69,26 @@ pub fn billing(
     let before_commit = breakpoint.clone();
     Consumer::builder(db, "billing")
         .retries(fast_retries())
-        .effects(async move |event: Added, _: Delivery, effects: Effects| {
-            let charge = async |key| {
-                breakpoint.pass(Point::Call).await;
-                let receipt = gateway.charge(key, event.amount).await?;
-                breakpoint.pass(Point::Response).await;
+        .on_with_effects(
+            async move |event: Added, _: Delivery, effects: Effects| {
+                let charge = async |key| {
+                    breakpoint.pass(Point::Call).await;
+                    let receipt = gateway.charge(key, event.amount).await?;
+                    breakpoint.pass(Point::Response).await;
+                    Ok(receipt)
+                };
+                let receipt = effects.idempotent("charge", charge).await?;
+                breakpoint.pass(Point::Handler).await;
                 Ok(receipt)
-            };
-            effects.idempotent("charge", charge).await?;
-            breakpoint.pass(Point::Handler).await;
-            Ok(())
-        })
-        .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
-            let receipt: Receipt = delivery.response("charge")?.ok_or_else(|| anyhow::anyhow!("not charged"))?;
-            assert_eq!(receipt.cents, event.amount);
-            add(event, delivery, tx).await?;
-            before_commit.pass(Point::Commit).await;
-            Ok(())
-        })
+            },
+            async move |event: Added, delivery: Delivery, outcome: EffectOutcome<Receipt>, tx: &Tx| {
+                let EffectOutcome::Completed(receipt) = outcome else { anyhow::bail!("not charged") };
+                assert_eq!(receipt.cents, event.amount);
+                add(event, delivery, tx).await?;
+                before_commit.pass(Point::Commit).await;
+                Ok(())
+            },
+        )
         .run(source)
 }
 

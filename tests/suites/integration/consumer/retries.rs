@@ -7,7 +7,10 @@ use std::sync::{
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
-    consumer::{ConsumerError, effects::Effects},
+    consumer::{
+        ConsumerError,
+        effects::{EffectOutcome, Effects},
+    },
     transport::Incoming,
 };
 use sea_orm::DatabaseConnection;
@@ -91,19 +94,18 @@ async fn payload_replaced_during_effects_reruns_them(db: TestDb) {
     make_ledger(&db.conn).await;
     let gate = Gate::new(|delivery| delivery.attempt() > 1);
     let effect_gate = gate.clone();
-    let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .retries(fast_retries())
-        .effects(async move |event: Added, delivery: Delivery, effects: Effects| {
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on_with_effects(
+        async move |event: Added, delivery: Delivery, effects: Effects| {
             let amount = event.amount;
-            effects.idempotent(&format!("charge-{amount}"), async |_| Ok(amount)).await?;
+            let charged = effects.idempotent(&format!("charge-{amount}"), async |_| Ok(amount)).await?;
             effect_gate.pass(&delivery).await;
-            if delivery.attempt() == 1 { Err(anyhow::anyhow!("first attempt failed")) } else { Ok(()) }
-        })
-        .on(async |event: Added, delivery: Delivery, tx: &Tx| {
-            let charged: Option<i64> = delivery.response(&format!("charge-{}", event.amount))?;
-            assert_eq!(charged, Some(event.amount));
+            if delivery.attempt() == 1 { Err(anyhow::anyhow!("first attempt failed")) } else { Ok(charged) }
+        },
+        async |event: Added, delivery: Delivery, charged: EffectOutcome<i64>, tx: &Tx| {
+            assert_eq!(charged, EffectOutcome::Completed(event.amount));
             add(event, delivery, tx).await
-        });
+        },
+    );
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));

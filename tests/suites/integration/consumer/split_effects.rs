@@ -47,11 +47,15 @@ async fn undeclared_split_is_quarantined_before_any_call(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn every_part_gets_the_response_of_the_stored_event(db: TestDb) {
     make_ledger(&db.conn).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").effects(charge::<Closed>).on(
-        async |part: Part, delivery: Delivery, tx: &Tx| {
-            let (Part::Opened(Opened { total }) | Part::Paid(Paid { total })) = part;
-            let amount = total + delivery.response::<i64>("charge")?.unwrap_or_default();
-            add(Added::<1> { amount }, delivery, tx).await
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on_with_effects(
+        async |_: Closed, _: Delivery, effects: Effects| Ok(effects.idempotent("charge", async |_| Ok(7_i64)).await?),
+        async |_: Closed, delivery: Delivery, outcome: EffectOutcome<i64>, tx: &Tx| {
+            let EffectOutcome::Completed(charged) = outcome else { anyhow::bail!("not charged") };
+            let parts = Part::decode(delivery.envelope())?;
+            for Part::Opened(Opened { total }) | Part::Paid(Paid { total }) in parts {
+                add(Added::<1> { amount: total + charged }, delivery.clone(), tx).await?;
+            }
+            Ok(())
         },
     );
     let (mut broker, source) = Broker::new();

@@ -28,6 +28,7 @@ fn invalid_definition_names_the_step() {
     let charged = |builder| charge(builder, "charge").done_on(|event: &Charged| event.order);
     let refund = |builder: Builder, timeout| builder.compensate(timeout, |state| Refund { order: state.order });
     let refunded = |builder, timeout| refund(builder, timeout).compensation_done_on(|event: &Refunded| event.order);
+    let waiting = |timeout| started("test").wait_for("pay", timeout, |event: &Charged| event.order).read_only();
     let mistakes = [
         ship(started("a/b"), "ship", HOUR).irreversible(),
         ship(started("order"), "ship", HOUR).irreversible(),
@@ -50,6 +51,14 @@ fn invalid_definition_names_the_step() {
         shipped().failed_on(|event: &Ship| event.order),
         refunded(charged(started("test")), HOUR).failed_on(|event: &Declined| event.order),
         charged(started("test")).compensation_failed_on(|event: &RefundFailed| event.order),
+        charged(shipped()).formerly("ship").irreversible(),
+        shipped().formerly("send").formerly("post"),
+        waiting(Duration::ZERO),
+        waiting(HOUR).buffer_timeout(Duration::ZERO),
+        waiting(HOUR),
+        waiting(HOUR).ignore_unused::<Charged>().ignore_unused::<Charged>(),
+        waiting(HOUR).on_unused(|event: Charged, _| event),
+        shipped().ignore_unused::<Shipped>(),
     ];
     expect![[r"
         invalid saga `a/b`: the name must have 1 to 64 ASCII letters, digits, `.`, `_` or `-`
@@ -73,5 +82,13 @@ fn invalid_definition_names_the_step() {
         invalid saga `test` at step `ship`: a command is also a start event or a reply; use a separate event type
         invalid saga `test` at step `charge`: a reply to the step follows `compensate`; move it up, or use `compensation_done_on` or `compensation_failed_on`
         invalid saga `test` at step `charge`: call `compensate` before declaring its replies
+        invalid saga `test` at step `charge`: another step has the same name
+        invalid saga `test` at step `ship`: call `formerly` only once, with the original name
+        invalid saga `test` at step `pay`: the timeout must be greater than zero
+        invalid saga `test`: `buffer_timeout` must be greater than zero
+        invalid saga `test`: `card.charge_succeeded` may arrive when no step can use it; call `on_unused` to undo it, or `ignore_unused`
+        invalid saga `test`: call `on_unused` or `ignore_unused` only once for `card.charge_succeeded`
+        invalid saga `test`: `on_unused` emits `card.charge_succeeded`, which the saga reads; use a separate event type
+        invalid saga `test`: `parcel.sent` is not an outside event, so it cannot be unused; call `wait_for`
     "]].assert_eq(&mistakes.map(|builder| format!("{}\n", builder.build().unwrap_err())).concat());
 }

@@ -37,6 +37,21 @@ async fn unrelated_event_with_the_key_is_not_the_reply(db: TestDb) {
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
 }
 
+#[databases(sqlite, postgres, mariadb)]
+async fn webhook_without_the_command_does_not_compensate_a_paid_order(db: TestDb) {
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.send(placed(1)).await;
+    shop.send(StockReserved { order: 1 }).await;
+    let webhook = envelope(&charged(1));
+    shop.broker.settle(&webhook).await;
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    wait_for(&db.conn, 1, "running charge stuck").await;
+    let progress = find(&db.conn, 1).await.progress;
+    assert!(progress.stuck_reason().unwrap().contains(&webhook.context.event_id.to_string()), "{progress:?}");
+    shop.send(charged(1)).await;
+    assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
+}
+
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn parked_reply_holds_the_timeout_until_it_is_resolved(db: TestDb) {
     let mut shop = Orchestrator::start(&db.conn, saga()).await;

@@ -27,6 +27,7 @@ use outbox_runtime::{
 
 use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for};
 use crate::{
+    cli::outbox::outbox_ok,
     consumer::fixture::{Broker, until, within},
     relay::fast_relay,
     support::{ConsumerBuilderExt as _, Kind, TestDb},
@@ -215,6 +216,8 @@ async fn old_release_waits_for_a_newer_state_or_an_unknown_step(db: TestDb) {
         let instance = find(&db.conn, order).await;
         assert!(instance.progress.stuck_reason().unwrap().contains(reason), "{instance:?}");
         assert!(instance.deadline.is_some());
+        let shown = outbox_ok(&db, &["saga", "show", "checkout", &order.to_string()]).await.stdout;
+        assert!(shown.contains(reason), "{shown}");
     }
     // A repair that this release cannot carry out must not block another.
     for repair in [Repair::Retry, Repair::Resolve] {
@@ -254,6 +257,8 @@ async fn panic_or_corrupt_record_at_a_deadline_affects_only_that_instance(db: Te
     wait_for(&db.conn, 1, "running reserve stuck").await;
     assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("unlucky"));
     db.until("SELECT count(*) FROM consumer_sagas WHERE stuck_reason LIKE '%cannot be decoded%'", 1).await;
+    let listed = outbox_ok(&db, &["saga", "list", "--json"]).await.stdout;
+    assert!(listed.contains("cannot be decoded") && !listed.contains("unlucky"), "{listed}");
     // One corrupt row must not hide the others from an operator.
     let mut stuck = sagas::SagaFilter::default();
     stuck.stuck = true;

@@ -23,14 +23,14 @@ fn stuck_reason(test: &SagaTest) -> Option<&str> {
 fn at_charge(saga: Saga) -> SagaTest {
     let mut test = SagaTest::new(saga);
     test.deliver(&placed(ORDER)).unwrap();
-    test.deliver(&StockReserved { order: ORDER }).unwrap();
+    test.reply(&StockReserved { order: ORDER }).unwrap();
     assert_eq!(sent(&mut test), [ReserveStock::TYPE, Charge::TYPE]);
     test
 }
 
 fn at_ship(saga: Saga) -> SagaTest {
     let mut test = at_charge(saga);
-    test.deliver(&charged(ORDER)).unwrap();
+    test.reply(&charged(ORDER)).unwrap();
     assert_eq!(sent(&mut test), [Ship::TYPE]);
     test
 }
@@ -38,7 +38,7 @@ fn at_ship(saga: Saga) -> SagaTest {
 #[test]
 fn completed_saga_emits_its_final_event_and_drops_its_state() {
     let mut test = at_ship(saga());
-    test.deliver(&Shipped { order: ORDER }).unwrap();
+    test.reply(&Shipped { order: ORDER }).unwrap();
     assert!(test.next_sent::<CheckoutCancelled>().is_err());
     assert_eq!(test.next_sent::<CheckoutCompleted>().unwrap().receipt.unwrap(), "secret receipt");
     test.advance(100 * HOUR).unwrap();
@@ -51,11 +51,11 @@ fn completed_saga_emits_its_final_event_and_drops_its_state() {
 #[test]
 fn failed_step_compensates_earlier_steps_in_reverse_order() {
     let mut test = at_ship(saga());
-    test.deliver(&Undeliverable { order: ORDER }).unwrap();
+    test.reply(&Undeliverable { order: ORDER }).unwrap();
     assert_eq!(sent(&mut test), [Refund::TYPE]);
-    test.deliver(&Refunded { order: ORDER }).unwrap();
+    test.reply(&Refunded { order: ORDER }).unwrap();
     assert_eq!(sent(&mut test), [ReleaseStock::TYPE]);
-    test.deliver(&StockReleased { order: ORDER }).unwrap();
+    test.reply(&StockReleased { order: ORDER }).unwrap();
     assert_eq!(test.next_sent::<CheckoutCancelled>().unwrap().reason, "step `ship` failed");
     assert_eq!(test.progress(ORDER).unwrap().phase(), Phase::Compensated);
 }
@@ -63,10 +63,10 @@ fn failed_step_compensates_earlier_steps_in_reverse_order() {
 #[test]
 fn failed_step_is_not_compensated_itself() {
     let mut test = at_charge(saga());
-    test.deliver(&Declined { order: ORDER }).unwrap();
+    test.reply(&Declined { order: ORDER }).unwrap();
     assert_eq!(sent(&mut test), [ReleaseStock::TYPE]);
     test.deliver(&placed(2)).unwrap();
-    test.deliver(&OutOfStock { order: 2 }).unwrap();
+    test.reply(&OutOfStock { order: 2 }).unwrap();
     assert_eq!(sent(&mut test), [ReserveStock::TYPE, CheckoutCancelled::TYPE]);
 }
 
@@ -80,7 +80,7 @@ fn timed_out_step_is_compensated_and_its_late_reply_is_ignored() {
     let before = test.progress(ORDER).unwrap().clone();
     assert_eq!(before.cause(), Some(&Cause::TimedOut("charge".into())));
     assert_eq!(Checkout::load(&before.state().unwrap()).unwrap().receipt, None);
-    test.deliver(&charged(ORDER)).unwrap();
+    test.reply(&charged(ORDER)).unwrap();
     let after = test.progress(ORDER).unwrap();
     assert_eq!((after.phase(), after.step(), after.state()), (before.phase(), before.step(), before.state()));
     let (ignored, earlier) = after.history().split_last().unwrap();
@@ -98,9 +98,9 @@ fn timed_out_irreversible_step_is_stuck_until_a_late_reply() {
         assert!(test.repair(ORDER, Repair::Abort).is_err());
         assert!(sent(&mut test).is_empty());
         if is_success {
-            test.deliver(&Shipped { order: ORDER }).unwrap();
+            test.reply(&Shipped { order: ORDER }).unwrap();
         } else {
-            test.deliver(&Undeliverable { order: ORDER }).unwrap();
+            test.reply(&Undeliverable { order: ORDER }).unwrap();
         }
         assert_eq!(sent(&mut test), [if is_success { CheckoutCompleted::TYPE } else { Refund::TYPE }]);
         assert_eq!(stuck_reason(&test), None);
@@ -118,9 +118,9 @@ fn add_step(builder: SagaBuilder<Checkout, i32>) -> SagaBuilder<Checkout, i32> {
 #[test]
 fn failure_after_an_irreversible_step_is_stuck_and_cannot_be_aborted() {
     let mut test = at_ship(add_step(builder()).read_only().build().unwrap());
-    test.deliver(&Shipped { order: ORDER }).unwrap();
+    test.reply(&Shipped { order: ORDER }).unwrap();
     test.take_sent();
-    test.deliver(&CheckoutCancelled { order: ORDER, reason: String::new() }).unwrap();
+    test.reply(&CheckoutCancelled { order: ORDER, reason: String::new() }).unwrap();
     assert_eq!(stuck_reason(&test), Some("step `extra` failed, and step `ship` cannot be compensated"));
     let error = test.repair(ORDER, Repair::Abort).unwrap_err();
     assert_eq!(error.to_string(), "cannot abort the saga: step `ship` is irreversible");
@@ -133,9 +133,9 @@ fn failed_or_timed_out_compensation_blocks_earlier_ones_until_it_succeeds() {
     for times_out in [false, true] {
         for repair in [None, Some(Repair::Retry), Some(Repair::Resolve)] {
             let mut test = at_ship(saga());
-            test.deliver(&Undeliverable { order: ORDER }).unwrap();
+            test.reply(&Undeliverable { order: ORDER }).unwrap();
             if !times_out {
-                test.deliver(&RefundFailed { order: ORDER }).unwrap();
+                test.reply(&RefundFailed { order: ORDER }).unwrap();
             }
             test.advance(100 * HOUR).unwrap();
             let ending = if times_out { "timed out" } else { "failed" };
@@ -149,7 +149,7 @@ fn failed_or_timed_out_compensation_blocks_earlier_ones_until_it_succeeds() {
             if repair == Some(Repair::Retry) {
                 assert_eq!(sent(&mut test), [Refund::TYPE]);
             }
-            test.deliver(&Refunded { order: ORDER }).unwrap();
+            test.reply(&Refunded { order: ORDER }).unwrap();
             assert_eq!(sent(&mut test), [ReleaseStock::TYPE]);
         }
     }
@@ -191,7 +191,7 @@ fn step_added_by_a_deployment_is_not_compensated_for_older_instances() {
     let mut test = SagaTest::new(charge_after(|builder| builder));
     test.deliver(&placed(ORDER)).unwrap();
     test.redeploy(charge_after(reserve));
-    test.deliver(&Declined { order: ORDER }).unwrap();
+    test.reply(&Declined { order: ORDER }).unwrap();
     assert_eq!(sent(&mut test), [Charge::TYPE]);
     assert_eq!(test.progress(ORDER).unwrap().phase(), Phase::Compensated);
 }
@@ -200,11 +200,11 @@ fn step_added_by_a_deployment_is_not_compensated_for_older_instances() {
 fn disabled_step_is_compensated_only_for_instances_that_ran_it() {
     let mut test = at_charge(charge_after(reserve));
     test.redeploy(charge_after(|builder| builder));
-    assert!(test.deliver(&Declined { order: ORDER }).unwrap_err().to_string().contains("step `reserve`"));
+    assert!(test.reply(&Declined { order: ORDER }).unwrap_err().to_string().contains("step `reserve`"));
     test.redeploy(charge_after(|builder| reserve(builder).disabled()));
     test.deliver(&placed(2)).unwrap();
-    test.deliver(&Declined { order: 2 }).unwrap();
-    test.deliver(&Declined { order: ORDER }).unwrap();
+    test.reply(&Declined { order: 2 }).unwrap();
+    test.reply(&Declined { order: ORDER }).unwrap();
     assert_eq!(sent(&mut test), [Charge::TYPE, ReleaseStock::TYPE]);
 }
 
@@ -212,7 +212,7 @@ fn disabled_step_is_compensated_only_for_instances_that_ran_it() {
 fn read_only_step_is_skipped_during_compensation() {
     let mut test = SagaTest::new(charge_after(|builder| add_step(reserve(builder)).read_only()));
     test.deliver(&placed(ORDER)).unwrap();
-    test.deliver(&StockReserved { order: ORDER }).unwrap();
+    test.reply(&StockReserved { order: ORDER }).unwrap();
     test.advance(HOUR).unwrap();
     assert_eq!(sent(&mut test), [ReserveStock::TYPE, Ship::TYPE, ReleaseStock::TYPE]);
 }
@@ -226,18 +226,18 @@ fn deployment_cannot_drop_the_compensation_of_a_running_instance() {
             .done_on(|event: &StockReserved| event.order)
             .read_only()
     }));
-    assert!(test.deliver(&Declined { order: ORDER }).unwrap_err().to_string().contains("step `reserve`"));
+    assert!(test.reply(&Declined { order: ORDER }).unwrap_err().to_string().contains("step `reserve`"));
 }
 
 #[test]
 fn success_of_any_attempt_counts_but_failure_only_of_the_last() {
     let mut test = at_ship(saga());
     test.advance(HOUR).unwrap();
-    let first = test.progress(ORDER).unwrap().commands().first().copied();
+    let first = test.progress(ORDER).unwrap().commands()[0];
     test.repair(ORDER, Repair::Retry).unwrap();
-    test.deliver_caused_by(first, &Undeliverable { order: ORDER }).unwrap();
+    test.reply_to(first, &Undeliverable { order: ORDER }).unwrap();
     assert_eq!(sent(&mut test), [Ship::TYPE]);
-    test.deliver_caused_by(first, &Shipped { order: ORDER }).unwrap();
+    test.reply_to(first, &Shipped { order: ORDER }).unwrap();
     assert_eq!(sent(&mut test), [CheckoutCompleted::TYPE]);
 }
 
@@ -246,10 +246,88 @@ fn reply_caused_by_an_earlier_step_is_not_accepted() {
     let mut test = SagaTest::new(saga());
     test.deliver(&placed(ORDER)).unwrap();
     let reserve = test.take_sent()[0].context.event_id;
-    test.deliver_caused_by(Some(reserve), &StockReserved { order: ORDER }).unwrap();
+    test.reply_to(reserve, &StockReserved { order: ORDER }).unwrap();
     for _ in 0..20 {
-        test.deliver_caused_by(Some(reserve), &charged(ORDER)).unwrap();
+        test.reply_to(reserve, &charged(ORDER)).unwrap();
     }
     assert_eq!(sent(&mut test), [Charge::TYPE]);
     assert_eq!(test.progress(ORDER).unwrap().history().len(), 2 + 16);
+}
+
+#[test]
+fn reply_without_its_command_makes_the_instance_stuck_at_the_deadline() {
+    for is_early in [false, true] {
+        for (repair, next) in
+            [(Repair::Resolve, Ship::TYPE), (Repair::Abort, Refund::TYPE), (Repair::Retry, Charge::TYPE)]
+        {
+            let mut test = SagaTest::new(saga());
+            test.deliver(&placed(ORDER)).unwrap();
+            if is_early {
+                test.deliver(&charged(ORDER)).unwrap();
+            }
+            test.reply(&StockReserved { order: ORDER }).unwrap();
+            if !is_early {
+                // The result must not depend on room in the history.
+                for _ in 0..20 {
+                    test.reply(&StockReserved { order: ORDER }).unwrap();
+                }
+                test.deliver(&charged(ORDER)).unwrap();
+            }
+            assert_eq!(stuck_reason(&test), None);
+            test.advance(100 * HOUR).unwrap();
+            assert!(stuck_reason(&test).unwrap().contains("`in_reply_to`"));
+            assert_eq!(sent(&mut test), [ReserveStock::TYPE, Charge::TYPE]);
+            test.repair(ORDER, repair).unwrap();
+            assert_eq!(sent(&mut test), [next]);
+        }
+    }
+}
+
+#[test]
+fn unrelated_reply_does_not_affect_the_next_step() {
+    let mut test = SagaTest::new(saga());
+    test.deliver(&placed(ORDER)).unwrap();
+    test.deliver(&StockReserved { order: ORDER }).unwrap();
+    test.reply(&StockReserved { order: ORDER }).unwrap();
+    test.advance(HOUR).unwrap();
+    assert_eq!(sent(&mut test), [ReserveStock::TYPE, Charge::TYPE, Refund::TYPE]);
+}
+
+#[test]
+fn missing_command_is_explained_by_an_unlinked_reply() {
+    let mut test = at_charge(saga());
+    let has_hint = |test: &mut SagaTest| test.next_sent::<Refund>().unwrap_err().to_string().contains("use `reply`");
+    assert!(!has_hint(&mut test));
+    test.deliver(&charged(ORDER)).unwrap();
+    assert!(has_hint(&mut test));
+    test.reply(&charged(ORDER)).unwrap();
+    assert!(!has_hint(&mut test));
+}
+
+#[test]
+fn reply_requires_a_command_that_was_sent() {
+    let mut test = at_charge(saga());
+    assert!(test.reply(&placed(2)).unwrap_err().to_string().contains("use `deliver`"));
+    for result in [test.reply(&Shipped { order: ORDER }), test.reply(&charged(2))] {
+        assert!(result.unwrap_err().to_string().contains("has not sent its command"));
+    }
+}
+
+#[test]
+fn renamed_step_is_run_and_compensated_for_older_instances() {
+    let mut test = SagaTest::new(charge_after(reserve));
+    test.deliver(&placed(ORDER)).unwrap();
+    test.redeploy(charge_after(|builder| {
+        builder
+            .step("hold", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
+            .formerly("reserve")
+            .done_on(|event: &StockReserved| event.order)
+            .compensate(HOUR, |state| ReleaseStock { order: state.order })
+            .compensation_done_on(|event: &StockReleased| event.order)
+    }));
+    test.reply(&StockReserved { order: ORDER }).unwrap();
+    test.reply(&Declined { order: ORDER }).unwrap();
+    test.reply(&StockReleased { order: ORDER }).unwrap();
+    assert_eq!(sent(&mut test), [ReserveStock::TYPE, Charge::TYPE, ReleaseStock::TYPE]);
+    assert_eq!(test.progress(ORDER).unwrap().phase(), Phase::Compensated);
 }

@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     TxError,
-    aggregate::{LoadError, SaveError, find_cause},
+    aggregate::{IdempotencyError, LoadError, SaveError, find_cause},
 };
 use sea_orm::DbErr;
 
@@ -16,6 +16,8 @@ pub enum Failed {
     Tx(#[from] TxError),
     #[error(transparent)]
     Db(DbErr),
+    #[error("idempotent request failed")]
+    Idempotency(#[from] IdempotencyError),
     /// Requests a rollback.
     #[error("rolled back on purpose")]
     OnPurpose,

@@ -1,7 +1,6 @@
 //! A root that saves its children with it.
 
-use outbox_runtime::aggregate::GeneratedKey as _;
-use outbox_runtime::{DomainEvent, aggregate};
+use outbox_runtime::{DomainEvent, aggregate, aggregate::GeneratedKey as _};
 use schemars::JsonSchema;
 use sea_orm::entity::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -54,7 +53,7 @@ pub async fn fill(db: &DatabaseConnection, row: ActiveModel) -> Result<(), outbo
 /// The future must be `Send`, so that callers can spawn it.
 pub fn count_lines(db: &DatabaseConnection, id: Uuid) -> impl Future<Output = Result<usize, DbErr>> + Send {
     Box::pin(async move {
-        let mut cart = Cart::load(db, id).await?;
+        let mut cart = Cart::read(db, id).await?;
         cart.save(db).await?;
         Ok(cart.lines.len())
     })

@@ -24,5 +24,5 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 pub async fn germany(tx: &sea_orm::DatabaseTransaction) -> Option<Country> {
-    Country::find(tx, "DE").await.ok().flatten()
+    Country::find(tx, "DE".to_owned()).await.ok().flatten()
 }

@@ -1,4 +1,4 @@
-//! Optimistic locking with an integer column that every save increments.
+//! Optimistic locking with an integer column that every change increments.
 
 use outbox_runtime::{DomainEvent, aggregate};
 use schemars::JsonSchema;
@@ -23,12 +23,12 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// Loads on a plain connection: no lock is needed.
+/// Reads on a plain connection: no lock is needed.
 pub async fn debit(db: &DatabaseConnection, id: i64) -> Result<(), Box<dyn std::error::Error>> {
-    let mut account = Account::load(db, id).await?;
+    let mut account = Account::read(db, id).await?;
     account.emit(AccountDebited { cents: 100 });
     account.save(db).await?;
-    if let Some(mut account) = Account::find(db, id).await? {
+    if let Some(mut account) = Account::read_one(db, Entity::find_by_id(id)).await? {
         account.delete(db).await?;
     }
     Ok(())

@@ -18,7 +18,10 @@ use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     consumer::fixture::{Added, Broker, add, event, event_of, fast_retries, parked, until, within},
     relay::age,
-    saga::fixture::{self as saga, Orchestrator},
+    saga::{
+        fixture::{self as saga, Orchestrator},
+        prepaid,
+    },
     support::ConsumerBuilderExt as _,
 };
 
@@ -110,7 +113,7 @@ async fn run_projection(fixture: &RoleFixture, Client { db, .. }: &Client) {
     projection.stop().await.unwrap();
 }
 
-/// Exercises a saga's replies, deadlines and retention, which also need the writer role.
+/// Exercises a saga's replies, deadlines, retention and buffer, which also need the writer role.
 async fn run_saga(fixture: &RoleFixture, client: &Client) {
     let combined = fixture.login_as(&["outbox_consumer", "outbox_writer"]).await;
     let mut shop = Orchestrator::start(&combined.db, saga::builder().retention(HOUR).build().unwrap()).await;
@@ -125,7 +128,13 @@ async fn run_saga(fixture: &RoleFixture, client: &Client) {
     late.context.occurred_at = chrono::Utc::now() - 3 * HOUR;
     shop.broker.settle(&late).await;
     shop.stop().await;
-    client.merge_statements(&combined, "consumer_sagas");
+    let mut shop = Orchestrator::start(&combined.db, prepaid::saga()).await;
+    shop.send(prepaid::paid(3, "a")).await;
+    shop.send(saga::placed(3)).await;
+    shop.send(OutOfStock { order: 3 }).await;
+    shop.stop().await;
+    assert_eq!(saga::sent(&fixture.db, 3).await, ["stock.reserve", "prepaid.refund_due"]);
+    client.merge_statements(&combined, "consumer_saga");
     client.merge_statements(&combined, "consumer_repairs");
 }
 

@@ -226,6 +226,7 @@ async fn repair_saga(fixture: &RoleFixture, db: &DatabaseConnection) {
     shop.fail_refund(1).await;
     shop.stop().await;
     admin::sagas::repair(db, &saga::find(db, 1).await, Repair::Retry, AUDIT).await.unwrap();
+    admin::sagas::repair(db, &saga::find(db, 1).await, Repair::Abandon, AUDIT).await.unwrap();
 }
 
 async fn change_timer(fixture: &RoleFixture, db: &DatabaseConnection) {

@@ -1,0 +1,15 @@
+use outbox_runtime::prelude::*;
+
+async fn bill(_: Envelope, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+fn configure(db: sea_orm::DatabaseConnection) {
+    let _ = Service::builder(db.clone(), DatabaseBus::new(db)).consumer("billing", |consumer| {
+        consumer.on(bill);
+    });
+}
+
+fn main() {
+    let _ = configure;
+}
