@@ -243,34 +243,37 @@ impl ::outbox_runtime::DomainEvent for PurchasePlaced {}
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV2 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV3 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV4 >,
-    ::outbox_runtime::__private::schema_of:: < PurchasePlaced >], show : & [| raw | <
-    PurchasePlacedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::outbox_runtime::__private::schema_of:: < PurchasePlaced >], type_names : &
+    [::core::any::type_name:: < PurchasePlacedV1 >, ::core::any::type_name:: <
+    PurchasePlacedV2 >, ::core::any::type_name:: < PurchasePlacedV3 >,
+    ::core::any::type_name:: < PurchasePlacedV4 >, ::core::any::type_name:: <
+    PurchasePlaced >], show : & [| raw | < PurchasePlacedV1 as ::outbox_runtime::Payload
+    > ::load(raw).map(| _event | ::std::vec::Vec::from([("order_id",
+    ::outbox_runtime::__private::Show::new(& _event.order_id).show()), ("amount",
+    ::outbox_runtime::__private::Show::new(& _event.amount).show()), ("coupon",
+    ::outbox_runtime::__private::Show::new(& _event.coupon).show())])), | raw | <
+    PurchasePlacedV2 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("order_id", ::outbox_runtime::__private::Show::new(& _event
     .order_id).show()), ("amount", ::outbox_runtime::__private::Show::new(& _event
-    .amount).show()), ("coupon", ::outbox_runtime::__private::Show::new(& _event.coupon)
-    .show())])), | raw | < PurchasePlacedV2 as ::outbox_runtime::Payload > ::load(raw)
-    .map(| _event | ::std::vec::Vec::from([("order_id",
-    ::outbox_runtime::__private::Show::new(& _event.order_id).show()), ("amount",
-    ::outbox_runtime::__private::Show::new(& _event.amount).show()), ("currency",
+    .amount).show()), ("currency", ::outbox_runtime::__private::Show::new(& _event
+    .currency).show()), ("coupon", ::outbox_runtime::__private::Show::new(& _event
+    .coupon).show())])), | raw | < PurchasePlacedV3 as ::outbox_runtime::Payload >
+    ::load(raw).map(| _event | ::std::vec::Vec::from([("order_id",
+    ::outbox_runtime::__private::Show::new(& _event.order_id).show()), ("total",
+    ::outbox_runtime::__private::Show::new(& _event.total).show()), ("currency",
     ::outbox_runtime::__private::Show::new(& _event.currency).show()), ("coupon",
     ::outbox_runtime::__private::Show::new(& _event.coupon).show())])), | raw | <
-    PurchasePlacedV3 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    PurchasePlacedV4 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("order_id", ::outbox_runtime::__private::Show::new(& _event
     .order_id).show()), ("total", ::outbox_runtime::__private::Show::new(& _event.total)
     .show()), ("currency", ::outbox_runtime::__private::Show::new(& _event.currency)
-    .show()), ("coupon", ::outbox_runtime::__private::Show::new(& _event.coupon)
-    .show())])), | raw | < PurchasePlacedV4 as ::outbox_runtime::Payload > ::load(raw)
+    .show())])), | raw | < PurchasePlaced as ::outbox_runtime::Payload > ::load(raw)
     .map(| _event | ::std::vec::Vec::from([("order_id",
     ::outbox_runtime::__private::Show::new(& _event.order_id).show()), ("total",
     ::outbox_runtime::__private::Show::new(& _event.total).show()), ("currency",
-    ::outbox_runtime::__private::Show::new(& _event.currency).show())])), | raw | <
-    PurchasePlaced as ::outbox_runtime::Payload > ::load(raw).map(| _event |
-    ::std::vec::Vec::from([("order_id", ::outbox_runtime::__private::Show::new(& _event
-    .order_id).show()), ("total", ::outbox_runtime::__private::Show::new(& _event.total)
-    .show()), ("currency", ::outbox_runtime::__private::Show::new(& _event.currency)
-    .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
-    PurchasePlaced as ::outbox_runtime::Payload > ::load(raw)), removed : & [(4u16,
-    "coupon")],
+    ::outbox_runtime::__private::Show::new(& _event.currency).show())]))], upcast : | raw
+    | ::outbox_runtime::__private::upcast_to_json(< PurchasePlaced as
+    ::outbox_runtime::Payload > ::load(raw)), removed : & [(4u16, "coupon")],
 }
 ///Version 1 of the `guest.registered` payload, generated from the changelog of [`GuestRegistered`].
 #[allow(private_interfaces)]
@@ -406,8 +409,10 @@ impl ::outbox_runtime::DomainEvent for GuestRegistered {}
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < GuestRegisteredV1 >,
     ::outbox_runtime::__private::schema_of:: < GuestRegisteredV2 >,
-    ::outbox_runtime::__private::schema_of:: < GuestRegistered >], show : & [| raw | <
-    GuestRegisteredV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::outbox_runtime::__private::schema_of:: < GuestRegistered >], type_names : &
+    [::core::any::type_name:: < GuestRegisteredV1 >, ::core::any::type_name:: <
+    GuestRegisteredV2 >, ::core::any::type_name:: < GuestRegistered >], show : & [| raw |
+    < GuestRegisteredV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("age", ::outbox_runtime::__private::Show::new(& _event.age)
     .show()), ("visits", ::outbox_runtime::__private::Show::new(& _event.visits).show()),
     ("name", ::outbox_runtime::__private::Show::new(& _event.name).show())])), | raw | <
@@ -487,13 +492,15 @@ const _: ::core::marker::PhantomData<(InvoiceSentV1, InvoiceSentV2)> = ::core::m
     ::core::stringify!(InvoiceSentV2)), retired : true, redactions : & [], check : | raw
     | < InvoiceSentV2 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
     } schemas : & [::outbox_runtime::__private::schema_of:: < InvoiceSentV1 >,
-    ::outbox_runtime::__private::schema_of:: < InvoiceSentV2 >], show : & [| raw | <
-    InvoiceSentV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::outbox_runtime::__private::schema_of:: < InvoiceSentV2 >], type_names : &
+    [::core::any::type_name:: < InvoiceSentV1 >, ::core::any::type_name:: < InvoiceSentV2
+    >], show : & [| raw | < InvoiceSentV1 as ::outbox_runtime::Payload > ::load(raw)
+    .map(| _event | ::std::vec::Vec::from([("lines",
+    ::outbox_runtime::__private::Show::new(& _event.lines).show())])), | raw | <
+    InvoiceSentV2 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("lines", ::outbox_runtime::__private::Show::new(& _event
-    .lines).show())])), | raw | < InvoiceSentV2 as ::outbox_runtime::Payload >
-    ::load(raw).map(| _event | ::std::vec::Vec::from([("lines",
-    ::outbox_runtime::__private::Show::new(& _event.lines).show()), ("vat",
-    ::outbox_runtime::__private::Show::new(& _event.vat).show())]))], upcast : | _ |
+    .lines).show()), ("vat", ::outbox_runtime::__private::Show::new(& _event.vat)
+    .show())]))], upcast : | _ |
     ::core::result::Result::Ok(::core::option::Option::None),
 }
 ///Version 3 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSent`].
@@ -604,11 +611,13 @@ impl ::outbox_runtime::DomainEvent for InvoiceSent {}
     ::core::stringify!(InvoiceSent)), retired : false, redactions : & [], check : | raw |
     < InvoiceSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
     schemas : & [::outbox_runtime::__private::schema_of:: < InvoiceSentV3 >,
-    ::outbox_runtime::__private::schema_of:: < InvoiceSent >], show : & [| raw | <
-    InvoiceSentV3 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
-    ::std::vec::Vec::from([("rows", ::outbox_runtime::__private::Show::new(& _event.rows)
-    .show()), ("vat", ::outbox_runtime::__private::Show::new(& _event.vat).show())])), |
-    raw | < InvoiceSent as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::outbox_runtime::__private::schema_of:: < InvoiceSent >], type_names : &
+    [::core::any::type_name:: < InvoiceSentV3 >, ::core::any::type_name:: < InvoiceSent
+    >], show : & [| raw | < InvoiceSentV3 as ::outbox_runtime::Payload > ::load(raw)
+    .map(| _event | ::std::vec::Vec::from([("rows",
+    ::outbox_runtime::__private::Show::new(& _event.rows).show()), ("vat",
+    ::outbox_runtime::__private::Show::new(& _event.vat).show())])), | raw | <
+    InvoiceSent as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("lines", ::outbox_runtime::__private::Show::new(& _event
     .lines).show()), ("vat", ::outbox_runtime::__private::Show::new(& _event.vat)
     .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
@@ -758,11 +767,12 @@ impl ::outbox_runtime::DomainEvent for CrateSent {}
     : false, redactions : & [], check : | raw | < CrateSent as ::outbox_runtime::Payload
     > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < CrateSentV3 >,
-    ::outbox_runtime::__private::schema_of:: < CrateSent >], show : & [| raw | <
-    CrateSentV3 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
-    ::std::vec::Vec::from([("weight", ::outbox_runtime::__private::Show::new(& _event
-    .weight).show())])), | raw | < CrateSent as ::outbox_runtime::Payload > ::load(raw)
-    .map(| _event | ::std::vec::Vec::from([("weight",
+    ::outbox_runtime::__private::schema_of:: < CrateSent >], type_names : &
+    [::core::any::type_name:: < CrateSentV3 >, ::core::any::type_name:: < CrateSent >],
+    show : & [| raw | < CrateSentV3 as ::outbox_runtime::Payload > ::load(raw).map(|
+    _event | ::std::vec::Vec::from([("weight", ::outbox_runtime::__private::Show::new(&
+    _event.weight).show())])), | raw | < CrateSent as ::outbox_runtime::Payload >
+    ::load(raw).map(| _event | ::std::vec::Vec::from([("weight",
     ::outbox_runtime::__private::Show::new(& _event.weight).show()), ("fragile",
     ::outbox_runtime::__private::Show::new(& _event.fragile).show())]))], upcast : | raw
     | ::outbox_runtime::__private::upcast_to_json(< CrateSent as
@@ -787,8 +797,9 @@ impl ::outbox_runtime::Payload for SeatTakenV1 {
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(SeatTakenV1)), retired : true, redactions : & [], check : | raw |
     < SeatTakenV1 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTakenV1 >], show : & [|
-    raw | < SeatTakenV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTakenV1 >], type_names :
+    & [::core::any::type_name:: < SeatTakenV1 >], show : & [| raw | < SeatTakenV1 as
+    ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("row_and_number", ::outbox_runtime::__private::Show::new(&
     _event.row_and_number).show())]))], upcast : | _ |
     ::core::result::Result::Ok(::core::option::Option::None),
@@ -832,12 +843,13 @@ impl ::outbox_runtime::DomainEvent for SeatTaken {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(SeatTaken)), retired : false, redactions : & [], check : | raw | <
     SeatTaken as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTaken >], show : & [| raw
-    | < SeatTaken as ::outbox_runtime::Payload > ::load(raw).map(| _event |
-    ::std::vec::Vec::from([("row", ::outbox_runtime::__private::Show::new(& _event.row)
-    .show()), ("number", ::outbox_runtime::__private::Show::new(& _event.number)
-    .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
-    SeatTaken as ::outbox_runtime::Payload > ::load(raw)),
+    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTaken >], type_names : &
+    [::core::any::type_name:: < SeatTaken >], show : & [| raw | < SeatTaken as
+    ::outbox_runtime::Payload > ::load(raw).map(| _event | ::std::vec::Vec::from([("row",
+    ::outbox_runtime::__private::Show::new(& _event.row).show()), ("number",
+    ::outbox_runtime::__private::Show::new(& _event.number).show())]))], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< SeatTaken as ::outbox_runtime::Payload
+    > ::load(raw)),
 }
 ///Version 1 of the `wire.formed` payload, generated from the changelog of [`WireFormed`].
 #[allow(private_interfaces)]
@@ -1003,8 +1015,10 @@ impl ::outbox_runtime::DomainEvent for WireFormed {}
     < WireFormed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
     schemas : & [::outbox_runtime::__private::schema_of:: < WireFormedV1 >,
     ::outbox_runtime::__private::schema_of:: < WireFormedV2 >,
-    ::outbox_runtime::__private::schema_of:: < WireFormed >], show : & [| raw | <
-    WireFormedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::outbox_runtime::__private::schema_of:: < WireFormed >], type_names : &
+    [::core::any::type_name:: < WireFormedV1 >, ::core::any::type_name:: < WireFormedV2
+    >, ::core::any::type_name:: < WireFormed >], show : & [| raw | < WireFormedV1 as
+    ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("inner_name", ::outbox_runtime::__private::Show::new(& _event
     .inner_name).show()), ("perhaps", ::outbox_runtime::__private::Show::new(& _event
     .perhaps).show()), ("shape", ::outbox_runtime::__private::Show::new(& _event.shape)
@@ -1098,14 +1112,15 @@ impl ::outbox_runtime::DomainEvent for TimerStarted {}
     retired : false, redactions : & [], check : | raw | < TimerStarted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < TimerStartedV1 >,
-    ::outbox_runtime::__private::schema_of:: < TimerStarted >], show : & [| raw | <
-    TimerStartedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::outbox_runtime::__private::schema_of:: < TimerStarted >], type_names : &
+    [::core::any::type_name:: < TimerStartedV1 >, ::core::any::type_name:: < TimerStarted
+    >], show : & [| raw | < TimerStartedV1 as ::outbox_runtime::Payload > ::load(raw)
+    .map(| _event | ::std::vec::Vec::from([("length",
+    ::outbox_runtime::__private::Show::new(& _event.length).show())])), | raw | <
+    TimerStarted as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("length", ::outbox_runtime::__private::Show::new(& _event
-    .length).show())])), | raw | < TimerStarted as ::outbox_runtime::Payload >
-    ::load(raw).map(| _event | ::std::vec::Vec::from([("length",
-    ::outbox_runtime::__private::Show::new(& _event.length).show())]))], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< TimerStarted as
-    ::outbox_runtime::Payload > ::load(raw)),
+    .length).show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    TimerStarted as ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `flat.laid` payload, generated from the changelog of [`FlatLaid`].
 #[allow(private_interfaces)]
@@ -1174,14 +1189,16 @@ impl ::outbox_runtime::DomainEvent for FlatLaid {}
     ::core::stringify!(FlatLaid)), retired : false, redactions : & [], check : | raw | <
     FlatLaid as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas
     : & [::outbox_runtime::__private::schema_of:: < FlatLaidV1 >,
-    ::outbox_runtime::__private::schema_of:: < FlatLaid >], show : & [| raw | <
-    FlatLaidV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
-    ::std::vec::Vec::from([("base", ::outbox_runtime::__private::Show::new(& _event.base)
-    .show())])), | raw | < FlatLaid as ::outbox_runtime::Payload > ::load(raw).map(|
+    ::outbox_runtime::__private::schema_of:: < FlatLaid >], type_names : &
+    [::core::any::type_name:: < FlatLaidV1 >, ::core::any::type_name:: < FlatLaid >],
+    show : & [| raw | < FlatLaidV1 as ::outbox_runtime::Payload > ::load(raw).map(|
     _event | ::std::vec::Vec::from([("base", ::outbox_runtime::__private::Show::new(&
-    _event.base).show()), ("height", ::outbox_runtime::__private::Show::new(& _event
-    .height).show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
-    FlatLaid as ::outbox_runtime::Payload > ::load(raw)),
+    _event.base).show())])), | raw | < FlatLaid as ::outbox_runtime::Payload >
+    ::load(raw).map(| _event | ::std::vec::Vec::from([("base",
+    ::outbox_runtime::__private::Show::new(& _event.base).show()), ("height",
+    ::outbox_runtime::__private::Show::new(& _event.height).show())]))], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< FlatLaid as ::outbox_runtime::Payload >
+    ::load(raw)),
 }
 ///Version 1 of the `badge.printed` payload, generated from the changelog of [`BadgePrinted`].
 #[allow(private_interfaces)]
@@ -1264,12 +1281,14 @@ impl ::outbox_runtime::DomainEvent for BadgePrinted {}
     retired : false, redactions : & [], check : | raw | < BadgePrinted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < BadgePrintedV1 >,
-    ::outbox_runtime::__private::schema_of:: < BadgePrinted >], show : & [| raw | <
-    BadgePrintedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
-    ::std::vec::Vec::from([("type_", ::outbox_runtime::__private::Show::new(& _event
-    .type_).show()), ("copies", ::outbox_runtime::__private::Show::new(& _event.copies)
-    .show()), ("size", ::outbox_runtime::__private::Show::new(& _event.size).show())])),
-    | raw | < BadgePrinted as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::outbox_runtime::__private::schema_of:: < BadgePrinted >], type_names : &
+    [::core::any::type_name:: < BadgePrintedV1 >, ::core::any::type_name:: < BadgePrinted
+    >], show : & [| raw | < BadgePrintedV1 as ::outbox_runtime::Payload > ::load(raw)
+    .map(| _event | ::std::vec::Vec::from([("type_",
+    ::outbox_runtime::__private::Show::new(& _event.type_).show()), ("copies",
+    ::outbox_runtime::__private::Show::new(& _event.copies).show()), ("size",
+    ::outbox_runtime::__private::Show::new(& _event.size).show())])), | raw | <
+    BadgePrinted as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("kind", ::outbox_runtime::__private::Show::new(& _event.kind)
     .show()), ("size", ::outbox_runtime::__private::Show::new(& _event.size).show())]))],
     upcast : | raw | ::outbox_runtime::__private::upcast_to_json(< BadgePrinted as
@@ -1349,13 +1368,14 @@ impl ::outbox_runtime::DomainEvent for CoinMinted {}
     ::outbox_runtime::__private::shape_of:: < CoinMinted >], check : | raw | < CoinMinted
     as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < CoinMintedV1 >,
-    ::outbox_runtime::__private::schema_of:: < CoinMinted >], show : & [| raw | <
-    CoinMintedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
-    ::std::vec::Vec::from([("weight", ::outbox_runtime::__private::Show::new(& _event
-    .weight).show()), ("mint", ::outbox_runtime::__private::Show::new(& _event.mint)
-    .show())])), | raw | < CoinMinted as ::outbox_runtime::Payload > ::load(raw).map(|
+    ::outbox_runtime::__private::schema_of:: < CoinMinted >], type_names : &
+    [::core::any::type_name:: < CoinMintedV1 >, ::core::any::type_name:: < CoinMinted >],
+    show : & [| raw | < CoinMintedV1 as ::outbox_runtime::Payload > ::load(raw).map(|
     _event | ::std::vec::Vec::from([("weight", ::outbox_runtime::__private::Show::new(&
-    _event.weight).show())]))], upcast : | raw |
+    _event.weight).show()), ("mint", ::outbox_runtime::__private::Show::new(& _event
+    .mint).show())])), | raw | < CoinMinted as ::outbox_runtime::Payload > ::load(raw)
+    .map(| _event | ::std::vec::Vec::from([("weight",
+    ::outbox_runtime::__private::Show::new(& _event.weight).show())]))], upcast : | raw |
     ::outbox_runtime::__private::upcast_to_json(< CoinMinted as ::outbox_runtime::Payload
     > ::load(raw)), removed : & [(2u16, "mint")],
 }
@@ -1366,6 +1386,13 @@ impl ::outbox_runtime::EventSet for History {
     ) {
         <PurchasePlaced as ::outbox_runtime::Payload>::external_steps(steps);
         <CrateSent as ::outbox_runtime::Payload>::external_steps(steps);
+    }
+    #[inline]
+    fn __type_names() -> ::std::vec::Vec<&'static ::core::primitive::str> {
+        ::std::vec::Vec::from([
+            ::core::any::type_name::<PurchasePlaced>(),
+            ::core::any::type_name::<CrateSent>(),
+        ])
     }
     fn event_types(types: &mut ::std::vec::Vec<&'static ::core::primitive::str>) {
         types.push(<PurchasePlaced as ::outbox_runtime::Payload>::TYPE);

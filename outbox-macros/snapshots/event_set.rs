@@ -19,8 +19,9 @@ impl ::outbox_runtime::DomainEvent for CustomerRenamed {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CustomerRenamed)),
     retired : false, redactions : & [], check : | raw | < CustomerRenamed as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < CustomerRenamed >], show : & [| raw | <
-    CustomerRenamed as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    [::outbox_runtime::__private::schema_of:: < CustomerRenamed >], type_names : &
+    [::core::any::type_name:: < CustomerRenamed >], show : & [| raw | < CustomerRenamed
+    as ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("name", ::outbox_runtime::__private::Show::new(& _event.name)
     .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
     CustomerRenamed as ::outbox_runtime::Payload > ::load(raw)),
@@ -46,8 +47,9 @@ impl ::outbox_runtime::DomainEvent for CustomerMoved {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CustomerMoved)),
     retired : false, redactions : & [], check : | raw | < CustomerMoved as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < CustomerMoved >], show : & [| raw | <
-    CustomerMoved as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    [::outbox_runtime::__private::schema_of:: < CustomerMoved >], type_names : &
+    [::core::any::type_name:: < CustomerMoved >], show : & [| raw | < CustomerMoved as
+    ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("address", ::outbox_runtime::__private::Show::new(& _event
     .address).show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
     CustomerMoved as ::outbox_runtime::Payload > ::load(raw)),
@@ -73,6 +75,7 @@ impl ::outbox_runtime::Payload for CustomerDetailsChanged {
     ::core::stringify!(CustomerDetailsChanged)), retired : true, redactions : & [], check
     : | raw | < CustomerDetailsChanged as ::outbox_runtime::Payload > ::load(raw)
     .map(::core::mem::drop), } schemas : & [::outbox_runtime::__private::schema_of:: <
+    CustomerDetailsChanged >], type_names : & [::core::any::type_name:: <
     CustomerDetailsChanged >], show : & [| raw | < CustomerDetailsChanged as
     ::outbox_runtime::Payload > ::load(raw).map(| _event |
     ::std::vec::Vec::from([("name", ::outbox_runtime::__private::Show::new(& _event.name)
@@ -89,6 +92,14 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
         <CustomerRenamed as ::outbox_runtime::Payload>::external_steps(steps);
         <CustomerMoved as ::outbox_runtime::Payload>::external_steps(steps);
         <CustomerDetailsChanged as ::outbox_runtime::Payload>::external_steps(steps);
+    }
+    #[inline]
+    fn __type_names() -> ::std::vec::Vec<&'static ::core::primitive::str> {
+        ::std::vec::Vec::from([
+            ::core::any::type_name::<CustomerRenamed>(),
+            ::core::any::type_name::<CustomerMoved>(),
+            ::core::any::type_name::<CustomerDetailsChanged>(),
+        ])
     }
     fn event_types(types: &mut ::std::vec::Vec<&'static ::core::primitive::str>) {
         types.push(<CustomerRenamed as ::outbox_runtime::Payload>::TYPE);
@@ -203,6 +214,10 @@ impl ::outbox_runtime::EventSet for OnlyMoves {
         steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
     ) {
         <CustomerMoved as ::outbox_runtime::Payload>::external_steps(steps);
+    }
+    #[inline]
+    fn __type_names() -> ::std::vec::Vec<&'static ::core::primitive::str> {
+        ::std::vec::Vec::from([::core::any::type_name::<CustomerMoved>()])
     }
     fn event_types(types: &mut ::std::vec::Vec<&'static ::core::primitive::str>) {
         types.push(<CustomerMoved as ::outbox_runtime::Payload>::TYPE);

@@ -1,6 +1,6 @@
 //! Error accumulation, so that one compiler run reports every error in the input.
 
-use std::{cell::Cell, fmt::Display};
+use std::{cell::RefCell, fmt::Display};
 
 use proc_macro2::{Span, TokenStream};
 use quote::ToTokens;
@@ -9,13 +9,13 @@ use quote::ToTokens;
 ///
 /// Must be consumed by [`Diagnostics::into_compile_errors`]. Dropping it would lose errors, and panics in debug builds.
 pub(crate) struct Diagnostics {
-    errors: Cell<Vec<syn::Error>>,
+    errors: RefCell<Vec<syn::Error>>,
     consumed: bool,
 }
 
 impl Diagnostics {
     pub(crate) fn new() -> Self {
-        Self { errors: Cell::default(), consumed: false }
+        Self { errors: RefCell::default(), consumed: false }
     }
 
     /// Records an error that spans all of `tokens`.
@@ -29,9 +29,11 @@ impl Diagnostics {
     }
 
     pub(crate) fn push(&self, error: syn::Error) {
-        let mut errors = self.errors.take();
-        errors.push(error);
-        self.errors.set(errors);
+        self.errors.borrow_mut().push(error);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.errors.borrow().is_empty()
     }
 
     /// Returns the value, or records the error and returns `None`.

@@ -129,11 +129,22 @@ pub(crate) fn each_key(
     input: ParseStream<'_>,
     valid: &[&'static str],
     errors: &Diagnostics,
+    value: impl FnMut(&Key, ParseStream<'_>) -> syn::Result<()>,
+) -> syn::Result<Vec<&'static str>> {
+    each_key_with_hints(input, valid, &[], errors, value)
+}
+
+/// Parses like [`each_key`]. `hints` pairs likely but invalid keys with the advice to report for them.
+pub(crate) fn each_key_with_hints(
+    input: ParseStream<'_>,
+    valid: &[&'static str],
+    hints: &[(&str, &str)],
+    errors: &Diagnostics,
     mut value: impl FnMut(&Key, ParseStream<'_>) -> syn::Result<()>,
 ) -> syn::Result<Vec<&'static str>> {
     let mut seen_keys = Vec::new();
     each_item(input, errors, |input| {
-        let Some(key) = parse_key(input, valid, errors) else { return skip_to_comma(input) };
+        let Some(key) = parse_key(input, valid, hints, errors) else { return skip_to_comma(input) };
         seen_keys.push(key.name);
         value(&key, input)
     })?;
@@ -183,7 +194,12 @@ pub(crate) fn field_name(input: ParseStream<'_>, example: &str) -> syn::Result<I
     input.parse().map_err(|error| syn::Error::new(error.span(), format!("expected a field name, as in `{example}`")))
 }
 
-fn parse_key(input: ParseStream<'_>, valid: &[&'static str], errors: &Diagnostics) -> Option<Key> {
+fn parse_key(
+    input: ParseStream<'_>,
+    valid: &[&'static str],
+    hints: &[(&str, &str)],
+    errors: &Diagnostics,
+) -> Option<Key> {
     let Ok(ident) = input.call(Ident::parse_any) else {
         errors.push(input.error(format!("expected {}", one_of(valid))));
         return None;
@@ -191,6 +207,10 @@ fn parse_key(input: ParseStream<'_>, valid: &[&'static str], errors: &Diagnostic
     let (text, span) = (ident.unraw().to_string(), ident.span());
     if let Some(name) = valid.iter().find(|name| **name == text) {
         return Some(Key { name, span });
+    }
+    if let Some((_, hint)) = hints.iter().find(|(name, _)| *name == text) {
+        errors.push_at(span, format!("unknown key `{text}`: {hint}"));
+        return None;
     }
     errors.push_at(span, format!("unknown key `{text}`: {}", suggest(&text, valid)));
     closest_match(&text, valid).map(|name| Key { name, span })
@@ -247,7 +267,7 @@ pub(crate) fn one_of(names: &[&str]) -> String {
 }
 
 /// Returns the closest name if its edit distance is at most 2 and at most half the name's length.
-fn closest_match<'n>(text: &str, names: &[&'n str]) -> Option<&'n str> {
+pub(crate) fn closest_match<'n>(text: &str, names: &[&'n str]) -> Option<&'n str> {
     let scored = names.iter().map(|name| (edit_distance(text, name), *name));
     let (distance, name) = scored.min_by_key(|(distance, _)| *distance)?;
     (distance <= 2 && distance * 2 <= name.len()).then_some(name)

@@ -192,38 +192,57 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
     event_set::derive(input.into()).into()
 }
 
-/// Generates an aggregate root for a SeaORM entity. The root holds the row and its unsaved events.
-///
-/// Apply it to a unit struct and name the entity's module, which can be generated code or belong to another crate:
+/// Makes a struct an aggregate root, which holds a SeaORM row, its children and its unsaved events.
 ///
 /// ```ignore
-/// #[aggregate(entity = entity::order, events(OrderPlaced, OrderPaid))]
-/// pub struct Order;
+/// #[aggregate(name = "order", events(OrderPlaced, OrderPaid))]
+/// #[derive(Debug, Serialize)]
+/// pub struct Order {
+///     row: order::Model,
+///     #[children(position = rank)]
+///     lines: Vec<line::Model>,
+/// }
 ///
 /// impl Order {
 ///     pub fn place(id: Uuid, total_cents: i64) -> Self {
-///         let mut order = Order::new(entity::order::Model { id, total_cents });
+///         let mut order = Order::new(order::Model { id, total_cents });
 ///         order.emit(OrderPlaced { total_cents });
 ///         order
 ///     }
 /// }
 /// ```
 ///
-/// This makes `Order` the root, implements `Clone` and `Debug` for it, and generates the enum `OrderEvent`, which
-/// implements `EventSet`. The root dereferences to the entity's `Model`, and `save` writes the columns that changed.
-/// If the database generates the key or another column, create the row with `new_draft` instead of `new`.
+/// The macro adds a private field for its state, the constructor `new`, and methods such as `emit`, `load` and `save`.
+/// It also generates the enum `OrderEvent`, which implements `EventSet`.
 ///
-/// For a handwritten entity, you can instead put `#[aggregate(root = Order, name = "order", …)]` on its `Model`, above
-/// or below SeaORM's attributes. If the model has no `#[sea_orm(…)]` attribute, put it above the derives.
+/// No derive is required. Put derives **below** `#[aggregate]`: above it, `Clone`, `Default` and `Deserialize` fail
+/// with a missing field `__outbox_state…`. Serialization, comparisons and hashes ignore the state and its events.
+///
+/// # Fields
+///
+/// - The one field without a marker is the row, and can have any name. Its type is an entity's `Model`, which can
+///   belong to another crate. The root dereferences to it. Write `self.row.total` while another field is borrowed.
+/// - `#[children]` marks a `Vec` or an `Option` whose rows are loaded, saved and deleted with the root. An element is a
+///   `Model` or a struct that derives [`macro@Child`], and its entity must implement `Related` for the parent. For
+///   many-to-many, use the junction entity. The attribute accepts:
+///   - `position = column`: the integer column that stores the order of a `Vec`. Without it, children are in key order.
+///   - `generated(a, b)`: the child's columns that the database supplies, as for the root.
+/// - `#[transient]` marks a field that is not stored. Its type must be `Default + Send + Sync`. It has its default in a
+///   new or loaded root, and keeps its value during a save.
+///
+/// # Short form for one table
+///
+/// `#[aggregate(root = Order, name = "order", …)]` on an entity's `Model` generates a root that has only the row, and
+/// implements `Clone` and `Debug`. It can be above or below SeaORM's attributes. If the model has no `#[sea_orm(…)]`
+/// attribute, put it above the derives.
 ///
 /// # Arguments
 ///
-/// - `entity = path` (required on a unit struct): the module that contains `Entity`, `Model` and `ActiveModel`.
-/// - `key = Type`: replaces `entity` for events that have no entity, and requires `name`. The struct then supports only
-///   `history` and the methods of `Append`.
+/// - `key = Type` (required on a unit struct): the type of the ID, for events that have no entity. The struct then
+///   supports only `history` and the methods of `Append`.
 /// - `root = Name` (required on a `Model`): the name of the generated root.
-/// - `name = "…"`: the aggregate type, which is stored with every event. It has 1 to 64 ASCII characters: a letter
-///   followed by letters, digits, `.`, `_` or `-`. Defaults to the last segment of `entity`. Required on a `Model`.
+/// - `name = "…"` (required): the aggregate type, which is stored with every event. It has 1 to 64 ASCII characters: a
+///   letter followed by letters, digits, `.`, `_` or `-`.
 /// - `events(A, path::B)`: the events that the root can emit.
 /// - `reads(Retired, split(Old, with = path))`: additional events that the enum decodes. `split` converts an old event
 ///   into zero or more others, with a `fn(Old, &EventContext) -> Result<Vec<NameEvent>, BoxError>`.
@@ -234,15 +253,43 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 ///   `sequence`, repeat it for each former name, so that an erasure finds the events.
 /// - `sequence = "…"`: numbers the events together with those of all aggregates that name this sequence, so that they
 ///   are published and applied in commit order. Transactions that write to a shared sequence run one at a time.
-/// - `children(lines: Vec<line::Model>, address: Option<address::Model>)`: fields of the root whose rows are loaded,
-///   saved and deleted with it. Each child entity must implement `Related` for its parent. For a further level, write
-///   `Vec<WithChildren<line::Model, Vec<discount::Model>>>`. For many-to-many, list the junction entity.
+/// - `generated(a, b)`: columns that the database supplies. An insert omits each one that holds `Default::default()`,
+///   and the save reads it back. For a key, use `GeneratedKey::generated()`. `emit_with` puts such values in an event.
 /// - `tenant`: makes `save`, `delete`, `append`, `erase` and the methods for timers fail outside `with_tenant`,
 ///   where they would use another sequence. It applies to every aggregate with this `name` in the program.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
 #[proc_macro_attribute]
 pub fn aggregate(args: TokenStream, item: TokenStream) -> TokenStream {
     aggregate::attribute(args.into(), &item.into()).into()
+}
+
+/// Derives `Child` for an element of a `#[children]` field that has children or methods of its own.
+///
+/// ```ignore
+/// #[derive(Child)]
+/// pub struct List {
+///     row: list::Model,
+///     #[children(position = rank)]
+///     cards: Vec<card::Model>,
+/// }
+/// ```
+///
+/// The struct has a row and `#[children]` fields, as for [`macro@aggregate`], and dereferences to its row. Create it
+/// with a struct literal. It cannot have `#[transient]` fields, because each save rebuilds the children.
+///
+/// # `#[child]` arguments
+///
+/// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
+#[proc_macro_derive(Child, attributes(child, children, transient))]
+pub fn derive_child(input: TokenStream) -> TokenStream {
+    aggregate::derive_child(input.into()).into()
+}
+
+/// Generates nothing. Makes `#[serde(skip)]` valid on the state field of a root that has none of serde's derives.
+#[doc(hidden)]
+#[proc_macro_derive(SkipState, attributes(serde))]
+pub fn derive_skip_state(_: TokenStream) -> TokenStream {
+    TokenStream::new()
 }
 
 /// Replaces `#[aggregate]` if `outbox-runtime` has no database feature, and reports that as an error.

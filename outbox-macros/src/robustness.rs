@@ -40,6 +40,7 @@ mod stage_extended {
                         ),
                     );
                     crate::aggregate::attribute(args.clone(), &quote! { pub struct Order; });
+                    crate::aggregate::attribute(args.clone(), &quote! { pub struct Order { row: Model } });
                     crate::aggregate::attribute(quote!(root = Order), &args);
                 } else {
                     crate::event::derive(quote!(
@@ -61,6 +62,24 @@ mod stage_extended {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn mutated_fields_do_not_panic() {
+    let item = quote! {
+        struct Order {
+            row: order::Model,
+            #[children(position = rank, generated(r#type))]
+            lines: Vec<Line>,
+            #[cfg(test)]
+            #[transient]
+            cache: Cache,
+        }
+    };
+    for item in mutations(&item) {
+        crate::aggregate::attribute(quote!(name = "order"), &item);
+        crate::aggregate::derive_child(item);
     }
 }
 

@@ -11,7 +11,7 @@ use proc_macro2::TokenStream;
 use quote::ToTokens as _;
 use syn::{Attribute, Item, Meta};
 
-const SNAPSHOTS: [&str; 5] = ["changelog.rs", "children.rs", "event_set.rs", "unit_struct.rs", "version.rs"];
+const SNAPSHOTS: [&str; 5] = ["changelog.rs", "children.rs", "event_set.rs", "nested_children.rs", "version.rs"];
 
 #[test]
 fn expansions_match_snapshots() {
@@ -60,14 +60,20 @@ fn expand_items(items: &[Item], generated: &mut TokenStream) {
         if has_derive(attributes, "DomainEvent") {
             generated.extend(crate::event::derive(tokens.clone()));
         }
+        if has_derive(attributes, "Child") {
+            generated.extend(crate::aggregate::derive_child(tokens.clone()));
+        }
         if has_derive(attributes, "EventSet") {
             generated.extend(crate::event_set::derive(tokens));
         }
-        if let (Some(args), Item::Struct(entity)) = (aggregate_args(attributes), item) {
-            // Omit the entity's fields, which the macro passes through unchanged.
-            let (vis, ident) = (&entity.vis, &entity.ident);
-            let others = attributes.iter().filter(|attribute| !ends_with(attribute.path(), "aggregate"));
-            generated.extend(crate::aggregate::attribute(args, &quote::quote!(#(#others)* #vis struct #ident;)));
+        if let (Some(args), Item::Struct(item)) = (aggregate_args(attributes), item) {
+            let mut item = item.clone();
+            item.attrs.retain(|attribute| !ends_with(attribute.path(), "aggregate"));
+            if item.ident == "Model" {
+                // Omit the entity's fields, which the macro passes through unchanged.
+                item.fields = syn::Fields::Unit;
+            }
+            generated.extend(crate::aggregate::attribute(args, &item.to_token_stream()));
         }
     }
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 pub use chrono;
 pub use inventory;
+pub use outbox_macros::SkipState;
 pub use schemars;
 #[cfg(feature = "_database")]
-pub use sea_orm::{ColumnTrait, EntityTrait, PrimaryKeyTrait, Select};
+pub use sea_orm::{ColumnTrait, EntityTrait, ModelTrait, PrimaryKeyTrait, Select};
 pub use serde;
 use serde::de::DeserializeOwned;
 pub use uuid::Uuid;
@@ -25,10 +26,13 @@ use crate::{
 pub mod test_hooks {
     use tokio::sync::watch;
 
-    pub use crate::fault::{Mutation, enable_mutation};
     use crate::{
         consumer::{ConsumerBuilder, ConsumerError, ConsumerStatus},
         transport::Source,
+    };
+    pub use crate::{
+        fault::{Mutation, enable_mutation},
+        testing::clock::advance_clock,
     };
 
     pub fn consumer_status(consumer: &ConsumerBuilder) -> watch::Receiver<ConsumerStatus> {

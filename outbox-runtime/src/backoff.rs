@@ -6,7 +6,10 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::settings::{Bounds, apply_settings};
+use crate::{
+    clock,
+    settings::{Bounds, apply_settings},
+};
 
 /// An endless sequence of delays that double from a minimum to a maximum.
 #[derive(Debug)]
@@ -25,10 +28,10 @@ impl Backoff {
             .with_min_delay(min)
             // Jitter can double a delay.
             .with_max_delay((max / 2).max(min))
-            .without_max_times()
-            .with_jitter()
-            .build();
-        Self { delays, max }
+            .without_max_times();
+        // A test's retries must be due at the same times in every run.
+        let delays = if clock::simulated().is_some() { delays } else { delays.with_jitter() };
+        Self { delays: delays.build(), max }
     }
 
     pub(crate) fn next(&mut self) -> Duration {

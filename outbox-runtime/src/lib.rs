@@ -36,6 +36,7 @@ pub mod aggregate;
 mod backoff;
 #[cfg(feature = "_database")]
 mod bus;
+mod clock;
 #[cfg(feature = "_database")]
 pub mod consumer;
 #[cfg(feature = "_database")]
@@ -96,6 +97,7 @@ pub use admin::migrations::{MigrateOptions, migrate};
 pub use aggregate::{transact, transact_once};
 #[cfg(feature = "_database")]
 pub use backoff::RetryPolicy;
+pub use clock::now;
 #[cfg(feature = "_database")]
 #[doc(inline)]
 pub use consumer::{Consumer, Delivery, HandlerError, Projection};
@@ -137,7 +139,7 @@ pub use outbox_macros::DomainEvent;
 /// ```
 #[doc(inline)]
 pub use outbox_macros::EventSet;
-/// Turns a SeaORM entity into an aggregate by generating its root type and an enum of its events.
+/// Turns a struct that holds a SeaORM row into an aggregate root, and generates an enum of its events.
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
@@ -149,7 +151,6 @@ pub use outbox_macros::EventSet;
 ///     pub by: String,
 /// }
 ///
-/// #[aggregate(root = Seat, name = "seat", events(SeatTaken), version = revision)]
 /// #[sea_orm::model]
 /// #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
 /// #[sea_orm(table_name = "seats")]
@@ -160,6 +161,11 @@ pub use outbox_macros::EventSet;
 ///     pub revision: i32,
 /// }
 /// impl ActiveModelBehavior for ActiveModel {}
+///
+/// #[aggregate(name = "seat", events(SeatTaken), version = revision)]
+/// pub struct Seat {
+///     row: Model,
+/// }
 ///
 /// impl Seat {
 ///     pub fn take(&mut self, by: &str) {

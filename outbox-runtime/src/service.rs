@@ -292,6 +292,8 @@ impl<T> ServiceBuilder<T> {
     /// Fires the timers of the outbox in `db`. Relays and services with the database transport do that, so this is only
     /// needed with [Debezium](crate::admin::debezium). Any number of processes can fire the timers of one outbox.
     pub fn add_timers(mut self, db: DatabaseConnection) -> Self {
+        #[cfg(feature = "testing")]
+        self.components.duties.push(Ok((db.clone(), Duty::Timers)));
         self.components.helpers.push(Box::pin(start_timers(db)));
         self
     }
@@ -335,6 +337,24 @@ impl<T> ServiceBuilder<T> {
     ///
     /// Returns the first failure of a component, once the others have stopped.
     pub async fn start(self) -> Result<Service, ServiceError> {
+        let components = self.into_components()?;
+        Box::pin(components.start()).await
+    }
+
+    /// Returns the consumers and projections, in the order in which they were added.
+    #[cfg(feature = "testing")]
+    pub(crate) fn consumers(&self) -> impl Iterator<Item = &ConsumerBuilder> {
+        self.components.consumers.iter().map(|consumer| &consumer.builder)
+    }
+
+    /// Returns a future that checks the configuration like [`start`](Self::start), but starts nothing.
+    #[cfg(feature = "testing")]
+    pub(crate) fn into_blueprint(self) -> BoxFuture<'static, Result<Blueprint, ServiceError>> {
+        let components = self.into_components();
+        Box::pin(async move { components?.into_blueprint().await })
+    }
+
+    fn into_components(self) -> Result<Components, ServiceError> {
         let Self { db, transport, publishing, retention, mut components } = self;
         // A `LocalBus` must close when its relay stops.
         drop(transport);
@@ -345,13 +365,15 @@ impl<T> ServiceBuilder<T> {
                 components.relays.rotate_right(1);
             }
             Publishing::Feed => {
+                #[cfg(feature = "testing")]
+                components.duties.push(Ok((db.clone(), Duty::Feed)));
                 components.helpers.push(Box::pin(start_feed(db.clone())));
                 components.add_retention(db, retention)?;
             }
             Publishing::Omitted => components.add_retention(db, retention)?,
             Publishing::Failed(error) => return Err(error),
         }
-        Box::pin(components.start()).await
+        components.error.take().map_or(Ok(components), Err)
     }
 }
 
@@ -360,10 +382,14 @@ type Stop = BoxFuture<'static, Result<(), ServiceError>>;
 
 /// Runs the startup checks of the database transport, and fires timers.
 async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceError> {
-    check_emitted_events()?;
-    check_outbox(&db).await?;
-    mover::check_settings(&db).await?;
+    check_feed(&db).await?;
     start_timers(db).await
+}
+
+async fn check_feed(db: &DatabaseConnection) -> Result<(), ServiceError> {
+    check_emitted_events()?;
+    check_outbox(db).await?;
+    Ok(mover::check_settings(db).await?)
 }
 
 async fn start_timers(db: DatabaseConnection) -> Result<Stop, ServiceError> {
@@ -387,11 +413,22 @@ async fn start_verification(
     interval: Duration,
     shutdown: CancellationToken,
 ) -> Result<Stop, ServiceError> {
+    prepare_verification(&mut targets, outbox.as_ref(), interval).await?;
+    let task = spawn(periodic::run(targets, interval, shutdown));
+    Ok(Box::pin(async move { task.await.map_err(ServiceError::Ended) }))
+}
+
+/// Checks the interval, and gives each target a log.
+async fn prepare_verification(
+    targets: &mut [Target],
+    outbox: Option<&DatabaseConnection>,
+    interval: Duration,
+) -> Result<(), ServiceError> {
     if interval.is_zero() {
         return Err(ServiceError::InvalidConfig("the interval of `verify_every` must be greater than zero".into()));
     }
-    for Target { consumer, logs, .. } in &mut targets {
-        if let (true, Some(db)) = (logs.is_empty(), &outbox) {
+    for Target { consumer, logs, .. } in targets {
+        if let (true, Some(db)) = (logs.is_empty(), outbox) {
             match check_outbox(db).await {
                 Ok(_) => logs.push(db.clone()),
                 Err(StoreError::NotMigrated) => {}
@@ -403,15 +440,43 @@ async fn start_verification(
             return Err(ServiceError::InvalidConfig(problem));
         }
     }
-    let task = spawn(periodic::run(targets, interval, shutdown));
-    Ok(Box::pin(async move { task.await.map_err(ServiceError::Ended) }))
+    Ok(())
+}
+
+/// The work of a service on an outbox. Each kind includes firing its timers.
+#[cfg(feature = "testing")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Duty {
+    Relay,
+    Feed,
+    Timers,
+}
+
+/// The components of a service without their transports, for a test that runs them itself.
+#[cfg(feature = "testing")]
+pub(crate) struct Blueprint {
+    /// The service's own database, which may have no outbox.
+    pub(crate) db: Option<DatabaseConnection>,
+    pub(crate) duties: Vec<(DatabaseConnection, Duty)>,
+    /// Each consumer, and the database whose feed it reads.
+    pub(crate) consumers: Vec<(ConsumerBuilder, Option<DatabaseConnection>)>,
+}
+
+/// A consumer and its source, whose type the closure hides.
+struct AddedConsumer {
+    builder: ConsumerBuilder,
+    #[cfg(feature = "testing")]
+    feed: Option<DatabaseConnection>,
+    into_task: Box<dyn FnOnce(ConsumerBuilder) -> (ConsumerControl, ConsumerTask) + Send>,
 }
 
 /// The components of a service before it starts.
 #[derive(Default)]
 struct Components {
     relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
-    consumers: Vec<(ConsumerControl, ConsumerTask)>,
+    consumers: Vec<AddedConsumer>,
+    #[cfg(feature = "testing")]
+    duties: Vec<Result<(DatabaseConnection, Duty), RelayError>>,
     /// The current and first names of the consumers.
     names: HashSet<String>,
     /// Notifiers, timer tasks and cleanup, which cannot fail once they have started.
@@ -428,6 +493,8 @@ struct Components {
 
 impl Components {
     fn add_relay<P: Publisher>(&mut self, relay: RelayBuilder<P>) {
+        #[cfg(feature = "testing")]
+        self.duties.push(relay.validate().map(|()| (relay.database().clone(), Duty::Relay)));
         self.relays.push(relay.start_after(Some(self.connected.clone())).boxed());
     }
 
@@ -468,16 +535,35 @@ impl Components {
                 // The feed may be in another database than the service's.
                 logs.extend(source.database());
                 self.verify_targets.push(Target { db, consumer: name, logs });
-                self.consumers.push(consumer.move_after(self.connected.clone()).into_task(source));
+                self.consumers.push(AddedConsumer {
+                    builder: consumer.move_after(self.connected.clone()),
+                    #[cfg(feature = "testing")]
+                    feed: source.database(),
+                    into_task: Box::new(move |builder: ConsumerBuilder| builder.into_task(source)),
+                });
             }
             Err(error) => self.error = self.error.take().or(Some(error)),
         }
     }
 
-    async fn start(self) -> Result<Service, ServiceError> {
-        if let Some(error) = self.error {
-            return Err(error);
+    #[cfg(feature = "testing")]
+    async fn into_blueprint(mut self) -> Result<Blueprint, ServiceError> {
+        if let Some(interval) = self.verify_interval {
+            Box::pin(prepare_verification(&mut self.verify_targets, self.outbox.as_ref(), interval)).await?;
         }
+        let duties = self.duties.into_iter().collect::<Result<Vec<_>, _>>()?;
+        for (db, duty) in &duties {
+            if *duty == Duty::Feed {
+                Box::pin(check_feed(db)).await?;
+            } else {
+                Box::pin(check_outbox(db)).await?;
+            }
+        }
+        let consumers = self.consumers.into_iter().map(|consumer| (consumer.builder, consumer.feed)).collect();
+        Ok(Blueprint { db: self.outbox, duties, consumers })
+    }
+
+    async fn start(self) -> Result<Service, ServiceError> {
         if self.consumers.is_empty() {
             self.connected.cancel();
         }
@@ -505,7 +591,8 @@ impl Components {
                 }
             }
         }
-        for (control, task) in self.consumers {
+        for consumer in self.consumers {
+            let (control, task) = (consumer.into_task)(consumer.builder);
             supervisor.add_consumer(control, task);
         }
         let (shutdown, consumers) = (supervisor.shutdown.clone(), supervisor.controls.clone());

@@ -13,8 +13,10 @@ pub(crate) struct OrderPlaced {
     pub(crate) dish: String,
 }
 
-#[aggregate(entity = entity::orders, events(OrderPlaced))]
-pub(crate) struct Order;
+#[aggregate(name = "orders", events(OrderPlaced), generated(id))]
+pub(crate) struct Order {
+    row: entity::orders::Model,
+}
 
 async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     entity::tickets::ActiveModel { dish: Set(event.dish), ..Default::default() }.insert(tx).await?;
@@ -22,9 +24,8 @@ async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Resu
 }
 
 async fn place_order(db: &DatabaseConnection, dish: String) -> Result<i64, DbErr> {
-    let row = entity::orders::ActiveModel { dish: Set(dish), ..Default::default() };
-    let mut order = Order::new_draft(row);
-    order.emit_with(|row| OrderPlaced { dish: row.dish.clone() });
+    let mut order = Order::new(entity::orders::Model { dish: dish.clone(), ..Default::default() });
+    order.emit(OrderPlaced { dish });
     Ok(order.save(db).await?.id)
 }
 

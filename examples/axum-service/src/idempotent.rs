@@ -13,7 +13,7 @@ use outbox_runtime::{
     prelude::*,
     transact_once,
 };
-use sea_orm::{DatabaseConnection, DbErr, Set};
+use sea_orm::{DatabaseConnection, DbErr};
 
 use crate::{
     after::{Order, OrderPlaced},
@@ -31,7 +31,7 @@ pub(crate) async fn post_order(
     let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok()).unwrap_or_default();
     let key = IdempotencyKey::new(key, &dish);
     let id = transact_once(&db, key, TxPolicy::default(), async move |tx| {
-        let mut order = Order::new_draft(orders::ActiveModel { dish: Set(dish.clone()), ..Default::default() });
+        let mut order = Order::new(orders::Model { dish: dish.clone(), ..Default::default() });
         order.emit(OrderPlaced { dish });
         Ok::<_, ApiError>(order.save(tx).await?.id)
     })

@@ -18,7 +18,6 @@ use checkout::{payments, shop, warehouse};
 use clap::Parser;
 use outbox_runtime::{
     admin::sagas::{self, SagaInstance},
-    prelude::*,
     saga::Phase,
 };
 use sea_orm::{
@@ -50,20 +49,13 @@ struct Args {
 async fn main() -> Result<()> {
     let args = Args::parse();
     tracing_subscriber::fmt().with_writer(io::stderr).with_max_level(LevelFilter::WARN).init();
-    let saga = shop::checkout(TIMEOUT).build()?;
     let purchases: Vec<Purchase> = input::purchases()?.into_iter().take(args.purchases).collect();
     let directory = tempfile::Builder::new().prefix("checkout").disable_cleanup(args.keep).tempdir()?;
     let db = open(&directory.path().join("shop.db")).await?;
     warehouse::create_tables(&db, INITIAL_STOCK).await?;
     payments::create_tables(&db).await?;
 
-    // With a broker, each consumer could run in a `Service` of its own, with a separate database.
-    let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()))
-        .consumer("shop", |consumer| consumer.saga(saga))
-        .consumer("warehouse", |consumer| consumer.on(warehouse::handle))
-        .consumer("payments", |consumer| consumer.on(payments::handle))
-        .start()
-        .await?;
+    let service = checkout::service(db.clone(), TIMEOUT)?.start().await?;
     println!("Running a checkout saga for each of {} real purchases.", purchases.len());
     let instances = service.run_until(place_all(&db, &purchases)).await??;
 

@@ -19,7 +19,7 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::Context as _;
 use outbox_runtime::{RetryPolicy, consumer::effects::CallError, prelude::*};
 use reqwest::Client;
-use sea_orm::{Database, Schema, Set, entity::prelude::*};
+use sea_orm::{Database, Schema, entity::prelude::*};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::gateway::Gateway;
@@ -44,8 +44,8 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Order {
-    fn place(cents: i64) -> Draft<Self> {
-        let mut order = Self::new_draft(ActiveModel { cents: Set(cents), ..Default::default() });
+    fn place(cents: i64) -> Self {
+        let mut order = Self::new(Model { id: i64::generated(), cents, receipt: None });
         order.emit(OrderPlaced { cents });
         order
     }

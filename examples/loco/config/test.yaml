@@ -14,7 +14,7 @@ database:
   idle_timeout: 600000
 
 settings:
-  # The tests call `deliver_pending` instead.
+  # The tests start a `TestService` instead.
   run_outbox: false
 
 server:

@@ -1,29 +1,21 @@
 use axum::http::StatusCode;
 use loco_example::{
     app::App,
-    consumers::kitchen,
+    initializers::outbox,
     models::{orders, tickets},
 };
-use loco_rs::{
-    prelude::{AppContext, data},
-    testing::prelude::request_with_create_db,
-};
-use outbox_runtime::{Consumer, testing::deliver_pending};
+use loco_rs::{prelude::data, testing::prelude::request_with_create_db};
+use outbox_runtime::testing::TestService;
 
 // ANCHOR: test
-/// Runs the consumers on every pending event, and returns the number of events.
-async fn deliver(ctx: &AppContext) -> usize {
-    let consumer = kitchen::configure(Consumer::builder(ctx.db.clone(), kitchen::NAME));
-    deliver_pending(&ctx.db, [consumer]).await.unwrap()
-}
-
 #[tokio::test]
 async fn placing_an_order_creates_a_ticket() {
     request_with_create_db::<App, _, _>(|request, ctx| async move {
+        let app = TestService::new(outbox::service(&ctx)).await.unwrap();
         let order: orders::Model = request.post("/api/orders").json(&data!({ "dish": "soup" })).await.json();
         request.get("/api/tickets").await.assert_json(&data!([]));
 
-        assert_eq!(deliver(&ctx).await, 1);
+        assert_eq!(app.settle().await.unwrap().deliveries().len(), 1);
 
         let ticket = data!({ "id": 1, "order_id": order.id, "dish": "soup" });
         request.get("/api/tickets").await.assert_json(&data!([ticket]));
@@ -35,6 +27,7 @@ async fn placing_an_order_creates_a_ticket() {
 #[tokio::test]
 async fn stale_revision_is_a_conflict_and_emits_nothing() {
     request_with_create_db::<App, _, _>(|request, ctx| async move {
+        let app = TestService::new(outbox::service(&ctx)).await.unwrap();
         let order: orders::Model = request.post("/api/orders").json(&data!({ "dish": "soup" })).await.json();
         let path = format!("/api/orders/{}", order.id);
 
@@ -42,7 +35,7 @@ async fn stale_revision_is_a_conflict_and_emits_nothing() {
             request.put(&path).json(&data!({ "dish": dish, "revision": order.revision })).await.assert_status(status);
         }
 
-        assert_eq!(deliver(&ctx).await, 2);
+        assert_eq!(app.settle().await.unwrap().deliveries().len(), 2);
         let tickets: Vec<tickets::Model> = request.get("/api/tickets").await.json();
         assert_eq!(tickets.into_iter().map(|ticket| ticket.dish).collect::<Vec<_>>(), ["soup", "salad"]);
     })

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::prelude::*;
-use sea_orm::{ConnectOptions, Database, Schema, Set, entity::prelude::*, sqlx::sqlite::SqliteJournalMode};
+use sea_orm::{ConnectOptions, Database, Schema, entity::prelude::*, sqlx::sqlite::SqliteJournalMode};
 
 use crate::{
     fault::{Fault, INVALID_TOWN},
@@ -29,8 +29,8 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Parcel {
-    fn send(town: &str) -> Draft<Self> {
-        let mut parcel = Self::new_draft(ActiveModel { town: Set(town.into()), ..Default::default() });
+    fn send(town: &str) -> Self {
+        let mut parcel = Self::new(Model { id: i64::generated(), town: town.into() });
         parcel.emit(ParcelSent { town: town.into() });
         parcel
     }
@@ -49,7 +49,7 @@ pub async fn send(db: &DatabaseConnection, fault: Option<Fault>) {
             // Keep running during a database outage, and discard the unsaved events.
             Err(error) => {
                 tracing::warn!(%error, "failed to save parcels");
-                parcels.into_iter().for_each(Draft::discard);
+                parcels.into_iter().for_each(Parcel::discard);
             }
         }
     }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::testing::advance_clock;
+use outbox_runtime::__private::test_hooks::advance_clock;
 use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 use serde_json::json;
 use tempfile::TempDir;

@@ -13,6 +13,7 @@
 //! ```text
 //! examples/orders/run          # start the services, place 20 orders and print their final state
 //! examples/orders/run 1000     # run long enough to `kill -9` a service
+//! cargo test -p orders         # test all three on SQLite, without servers
 //! ```
 //!
 //! Requires PostgreSQL (`DATABASE_URL`) and NATS with JetStream (`NATS_URL`). Each service has its own database schema,
@@ -41,12 +42,13 @@ async fn main() -> anyhow::Result<()> {
         Some("inventory") => {
             let db = service::database("inventory").await?;
             service::create_table(&db, orders_inventory::Entity).await?;
-            orders_inventory::start(db, service::nats().await?).await?
+            orders_inventory::seed(&db).await?;
+            orders_inventory::service(db, service::nats().await?).start().await?
         }
         Some("billing") => {
             let db = service::database("billing").await?;
             service::create_table(&db, orders_billing::Entity).await?;
-            orders_billing::start(db, service::nats().await?).await?
+            orders_billing::service(db, service::nats().await?).start().await?
         }
         _ => anyhow::bail!("usage: orders <ordering|inventory|billing>"),
     };

@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use chrono::{TimeDelta, Utc};
-use outbox_runtime::{RetryPolicy, prelude::*};
+use outbox_runtime::{RetryPolicy, ServiceBuilder, now, prelude::*};
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, DbErr, Schema, Statement, entity::prelude::*, sea_query::Value,
 };
@@ -45,13 +44,13 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 /// Time from the start of a loan to its reminder.
-pub const REMINDER_DELAY: TimeDelta = TimeDelta::days(21);
+pub const REMINDER_DELAY: Duration = Duration::from_hours(21 * 24);
 
 impl Loan {
     pub fn begin(id: i64, reader: &str, book: &str) -> Self {
         let mut loan = Self::new(Model { id, reader: reader.to_owned(), book: book.to_owned(), is_out: true });
         loan.emit(Begun { reader: reader.to_owned(), book: book.to_owned() });
-        loan.schedule_timer("reminder", Utc::now() + REMINDER_DELAY, EndsSoon { reader: reader.to_owned() });
+        loan.schedule_timer("reminder", now() + REMINDER_DELAY, EndsSoon { reader: reader.to_owned() });
         loan
     }
 
@@ -74,8 +73,13 @@ pub async fn migrate(db: &DatabaseConnection) -> Result<(), DbErr> {
     Ok(())
 }
 
+/// Configures the service, for production and for tests.
+pub fn service(db: DatabaseConnection) -> ServiceBuilder<DatabaseBus> {
+    Service::builder(db.clone(), DatabaseBus::new(db)).consumer("desk", |consumer| consumer.on(update_loan_count))
+}
+
 /// Updates the reader's count of borrowed books.
-pub async fn update_loan_count(event: LoanEvent, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+async fn update_loan_count(event: LoanEvent, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
     let (reader, delta) = match event {
         LoanEvent::Begun(begun) => (begun.reader, 1),
         LoanEvent::Ended(ended) => (ended.reader, -1),
@@ -94,9 +98,13 @@ pub async fn loan_count(db: &DatabaseConnection, reader: &str) -> Result<i64, Db
     db.query_one_raw(statement).await?.map_or(Ok(0), |row| row.try_get("", "books"))
 }
 
-/// Starts a relay that tries each event three times.
-pub async fn start_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> anyhow::Result<Relay> {
-    let relay = Relay::builder(db.clone(), publisher)
-        .retries(RetryPolicy::default().max_attempts(3).backoff(Duration::from_mins(1), Duration::from_mins(10)));
+/// Starts a relay that tries each event three times, and waits for `backoff` between attempts.
+pub async fn start_relay<P: Publisher>(
+    db: &DatabaseConnection,
+    publisher: P,
+    backoff: Duration,
+) -> anyhow::Result<Relay> {
+    let relay =
+        Relay::builder(db.clone(), publisher).retries(RetryPolicy::default().max_attempts(3).backoff(backoff, backoff));
     Ok(relay.start().await?)
 }

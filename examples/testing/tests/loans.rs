@@ -1,17 +1,16 @@
-//! Demonstrates `assert_emitted!`, `deliver_pending`, `RecordingPublisher` and `advance_clock`.
+//! Demonstrates `assert_emitted!`, `TestService` and `RecordingPublisher`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 use std::time::Duration;
 
-use chrono::TimeDelta;
 use outbox_runtime::{
-    Consumer, assert_emitted,
-    testing::{RecordingPublisher, advance_clock, deliver_pending},
+    assert_emitted,
+    testing::{RecordingPublisher, TestService},
     transport::PublishError,
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 use tempfile::TempDir;
-use testing::{Begun, Ended, Loan, REMINDER_DELAY, loan_count, migrate, start_relay, update_loan_count};
+use testing::{Begun, Ended, EndsSoon, Loan, REMINDER_DELAY, loan_count, migrate, service, start_relay};
 
 async fn open(url: &str) -> DatabaseConnection {
     let db = Database::connect(ConnectOptions::new(url)).await.unwrap();
@@ -43,26 +42,27 @@ fn loan_emits_lifecycle_events() {
 #[tokio::test]
 async fn loan_is_counted_and_reminder_is_delivered_when_due() {
     let db = open("sqlite::memory:").await;
-    let desk = || [Consumer::builder(db.clone(), "desk").on(update_loan_count)];
+    let app = TestService::new(service(db.clone())).await.unwrap();
     Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
-    assert_eq!(deliver_pending(&db, desk()).await.unwrap(), 1);
+    assert_eq!(app.settle().await.unwrap().deliveries().len(), 1);
     assert_eq!(loan_count(&db, "Ada").await.unwrap(), 1);
-    advance_clock(&db, (REMINDER_DELAY - TimeDelta::hours(1)).to_std().unwrap()).await.unwrap();
-    assert_eq!(deliver_pending(&db, desk()).await.unwrap(), 0);
-    advance_clock(&db, Duration::from_hours(2)).await.unwrap();
-    assert_eq!(deliver_pending(&db, desk()).await.unwrap(), 1);
+    let second = Duration::from_secs(1);
+    assert!(app.advance(REMINDER_DELAY.saturating_sub(second)).await.unwrap().is_empty());
+    let trace = app.advance(second).await.unwrap();
+    assert_eq!(trace.events::<EndsSoon>().len(), 1);
+    assert_eq!(trace.deliveries().len(), 1);
 }
 
 #[tokio::test]
 async fn rejected_event_is_retried() {
     let (_dir, url) = temp_database();
-    let (db, publisher) = (open(&url).await, RecordingPublisher::new());
+    let db = open(&url).await;
+    let publisher = RecordingPublisher::new();
     publisher.fail_next(PublishError::rejected_retryable("quota exceeded"));
-    let relay = start_relay(&db, publisher.clone()).await.unwrap();
+    // A running relay uses real time, so keep its backoff short.
+    let relay = start_relay(&db, publisher.clone(), Duration::from_millis(10)).await.unwrap();
     Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
     relay.status().wait_for(|status| status.rejected == 1 && status.in_memory == 0).await.unwrap();
-    // Skip ahead by the maximum retry delay.
-    advance_clock(&db, Duration::from_mins(10)).await.unwrap();
     publisher.wait_for(1).await;
     relay.stop().await.unwrap();
 }

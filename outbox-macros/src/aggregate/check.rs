@@ -3,20 +3,18 @@
 use heck::ToUpperCamelCase as _;
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens as _, format_ident, quote};
-use syn::{
-    Attribute, GenericArgument, Generics, ItemStruct, LitStr, Path, PathArguments, Type, TypePath, Visibility,
-    ext::IdentExt as _,
-};
+use syn::{Generics, ItemStruct, Path, PathArguments, Type, TypePath, Visibility, ext::IdentExt as _};
 
 use super::{
     entity::Target,
-    parse::{Args, Child, ReadEntry},
+    fields::{self, Fields, Owner},
+    parse::{Args, ReadEntry},
 };
 use crate::{
     diagnostics::Diagnostics,
     event_set::{EventSet, EventVariant, Split},
     names,
-    syntax::{source_text, ungroup},
+    syntax::source_text,
 };
 
 /// Type names that SeaORM uses in an entity module.
@@ -26,12 +24,9 @@ const SEA_ORM_NAMES: [&str; 8] =
 /// A validated aggregate. Invalid parts are omitted or replaced by defaults.
 #[derive(Debug)]
 pub(super) struct Aggregate {
-    /// The prefix of the entity's types, such as `entity::order::`. Empty if the attribute is on the model.
-    pub(super) module: TokenStream,
-    /// The type of the aggregate's ID, if it has no entity.
-    pub(super) key: Option<Type>,
-    /// The user's attributes on the root.
-    pub(super) attributes: Vec<Attribute>,
+    /// The struct, without its markers and its state field.
+    pub(super) item: ItemStruct,
+    pub(super) form: Form,
     pub(super) vis: Visibility,
     pub(super) root: Ident,
     pub(super) name: String,
@@ -43,9 +38,16 @@ pub(super) struct Aggregate {
     pub(super) set: Option<EventSet>,
     pub(super) event_derives: Vec<Path>,
     pub(super) version: Option<Version>,
-    pub(super) children: Vec<Child>,
+    pub(super) generated: Vec<Ident>,
     pub(super) requires_tenant: bool,
     pub(super) krate: TokenStream,
+}
+
+#[derive(Debug)]
+pub(super) enum Form {
+    Root(Box<Fields>),
+    /// An aggregate without an entity, with the type of its ID.
+    Rootless(Box<Type>),
 }
 
 /// The version column, as a field of the model and as a variant of `Column`.
@@ -55,31 +57,28 @@ pub(super) struct Version {
     pub(super) column: Ident,
 }
 
-/// Validates the arguments. Returns `None` if the root's name or its entity is unknown.
-pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Option<Aggregate> {
-    let is_rootless = matches!(target, Target::Root(_)) && args.entity.is_none() && args.seen_keys.contains(&"key");
-    if let Some(key) = args.key.take_if(|_| !is_rootless) {
-        errors.push_spanned(key, "the entity's primary key is already the aggregate's key; remove `key`");
-    }
-    let (vis, attributes, module, root) = match target {
+/// Validates the input, and removes the markers from `target`. Returns `None` if the root's name or row is unknown.
+pub(super) fn check(target: &mut Target, args: Args, errors: &Diagnostics) -> Option<Aggregate> {
+    let declaration = match target {
         Target::Root(item) => {
-            let attributes = check_unit_struct(item, &args, errors);
-            let module = if is_rootless { check_rootless(&args, errors) } else { entity_module(&mut args, errors) };
-            (&item.vis, attributes, module, Some(item.ident.clone()))
+            if let Some(root) = &args.root {
+                errors.push_spanned(root, format!("`{}` is already the root; remove `root`", item.ident));
+            }
+            check_form(item, &args, errors).map(|form| (form, (**item).clone()))
         }
         Target::Model(vis) => {
-            check_model_keys(&args, errors);
-            let is_root_valid = check_root(args.root.as_ref(), errors);
-            (vis, Vec::new(), Some(TokenStream::new()), args.root.take().filter(|_| is_root_valid))
+            root_of_model(vis, &args, errors).and_then(|mut item| Some((check_form(&mut item, &args, errors)?, item)))
         }
     };
+    require_name(&args, errors);
     check_names(&args, errors);
     if let Some(derive) = args.event_derives.first().filter(|_| args.events.is_empty() && args.reads.is_empty()) {
         errors.push_spanned(derive, "an aggregate without events has no event enum; remove `event_derives`");
     }
     let version = args.version.as_ref().and_then(|field| check_version(field, errors));
-    let krate = args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream());
-    let (module, root) = (module?, root?);
+    let krate = crate_path(args.krate);
+    let (form, item) = declaration?;
+    let root = item.ident.clone();
     let mut builder = EventSetBuilder::new(&root);
     let mut events = Vec::new();
     for path in args.events {
@@ -95,10 +94,9 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
     }
     let name = args.name.map(|name| name.value()).unwrap_or_default();
     Some(Aggregate {
-        module,
-        key: args.key,
-        attributes,
-        vis: vis.clone(),
+        vis: item.vis.clone(),
+        item,
+        form,
         root,
         former_names: args.formerly.iter().filter(|_| args.sequence.is_some()).map(syn::LitStr::value).collect(),
         sequence_name: match (args.sequence, args.formerly.first()) {
@@ -112,99 +110,65 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
         set: builder.build(&krate),
         event_derives: args.event_derives,
         version,
-        children: check_children(args.children, errors),
+        generated: args.generated,
         krate,
     })
 }
 
-/// Reports and omits each child that repeats a name or a model. Two fields of one model would load the same rows.
-fn check_children(children: Vec<Child>, errors: &Diagnostics) -> Vec<Child> {
-    let mut valid: Vec<Child> = Vec::new();
-    for child in children {
-        let model = child_model(&child.ty);
-        if valid.iter().any(|other| other.name == child.name) {
-            errors.push_spanned(&child.name, format!("`{}` is already listed in `children`", child.name));
-        } else if let Some(Child { name, .. }) = valid.iter().find(|other| child_model(&other.ty) == model) {
-            errors.push_spanned(&child.ty, format!("`{name}` already holds the rows of `{model}`; remove one field"));
-        } else {
-            valid.push(child);
-        }
-    }
-    valid
+pub(super) fn crate_path(path: Option<Path>) -> TokenStream {
+    path.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream())
 }
 
-/// Returns the innermost first type argument, such as `line::Model` for `Vec<WithChildren<line::Model, _>>`.
-fn child_model(ty: &Type) -> String {
-    if let Type::Path(path) = ungroup(ty)
-        && let Some(PathArguments::AngleBracketed(list)) = path.path.segments.last().map(|last| &last.arguments)
-        && let Some(GenericArgument::Type(inner)) = list.args.first()
-    {
-        return child_model(inner);
+fn check_form(item: &mut ItemStruct, args: &Args, errors: &Diagnostics) -> Option<Form> {
+    if matches!(item.fields, syn::Fields::Unit) && args.seen_keys.contains(&"key") {
+        check_rootless(item, args, errors);
+        return args.key.clone().map(Box::new).map(Form::Rootless);
     }
-    source_text(ty)
+    let fields = fields::check(item, Owner::Root, errors)?;
+    if let Some(key) = &args.key {
+        errors.push_spanned(key, "the entity's primary key is already the aggregate's key; remove `key`");
+    }
+    Some(Form::Root(Box::new(fields)))
 }
 
-/// Validates the struct that becomes the root, and returns the attributes to keep.
-fn check_unit_struct(item: &ItemStruct, args: &Args, errors: &Diagnostics) -> Vec<Attribute> {
-    if let Some(root) = &args.root {
-        errors.push_spanned(root, format!("`{}` is already the root; remove `root`", item.ident));
-    }
+/// Validates an aggregate without an entity, and removes its derives.
+fn check_rootless(item: &mut ItemStruct, args: &Args, errors: &Diagnostics) {
     if !item.generics.params.is_empty() {
         errors.push_spanned(&item.generics, "aggregate roots cannot be generic");
     }
-    let (derives, attributes): (Vec<_>, Vec<_>) =
-        item.attrs.iter().cloned().partition(|attribute| attribute.path().is_ident("derive"));
-    for derive in derives {
-        errors
-            .push_spanned(derive, "aggregate roots cannot derive traits; `Clone` and `Debug` are already implemented");
+    for derive in item.attrs.extract_if(.., |attribute| attribute.path().is_ident("derive")) {
+        let message = "an aggregate with `key` cannot derive traits; it already implements `Clone`, `Copy` and `Debug`";
+        errors.push_spanned(derive, message);
     }
-    attributes
+    if let Some(column) = args.version.as_ref().or(args.generated.first()) {
+        let message = "`version` and `generated` require a row; remove them, or replace `key` with a field such as \
+                       `row: order::Model`";
+        errors.push_spanned(column, message);
+    }
 }
 
-/// Returns the prefix of the entity's types, and defaults `name` to the name of the entity's module.
-///
-/// `sea-orm-cli` names the module after the table, so the default survives regeneration and renaming the root.
-fn entity_module(args: &mut Args, errors: &Diagnostics) -> Option<TokenStream> {
-    if !args.seen_keys.contains(&"entity") {
-        let message = "missing `entity`: add the entity's module, as in `entity = entity::order`, or `key = String` \
-                       for events without an entity";
-        errors.push_at(Span::call_site(), message);
-    }
-    let path = args.entity.as_ref()?;
-    let last = &path.segments.last()?.ident;
-    let name = last.unraw().to_string();
-    let has_arguments = path.segments.iter().any(|segment| !matches!(segment.arguments, PathArguments::None));
-    if has_arguments || name.starts_with(char::is_uppercase) {
-        errors.push_spanned(path, "`entity` must be the entity's module, not a type, as in `entity = entity::order`");
-        return None;
-    }
-    if matches!(name.as_str(), "self" | "super" | "crate") {
-        require_name(args, errors);
-    } else if !args.seen_keys.contains(&"name") {
-        args.name = Some(LitStr::new(&name, last.span()));
-    }
-    Some(quote!(#path::))
-}
-
-/// Validates an aggregate without an entity. Returns an empty prefix, or `None` if `key` is invalid.
-fn check_rootless(args: &Args, errors: &Diagnostics) -> Option<TokenStream> {
-    require_name(args, errors);
-    let key = args.key.as_ref()?;
-    if !args.children.is_empty() || args.version.is_some() {
-        let message = "`version` and `children` require an entity; remove them, or replace `key` with `entity`";
-        errors.push_spanned(key, message);
-    }
-    Some(TokenStream::new())
-}
-
-fn check_model_keys(args: &Args, errors: &Diagnostics) {
-    if let Some(entity) = &args.entity {
-        errors.push_spanned(entity, "`entity` cannot be used on a `Model`; remove it, or annotate a unit struct");
-    }
+/// Returns the struct for which `#[aggregate(root = …)]` on a model is the short form.
+fn root_of_model(vis: &Visibility, args: &Args, errors: &Diagnostics) -> Option<ItemStruct> {
     if !args.seen_keys.contains(&"root") {
         errors.push_at(Span::call_site(), "missing `root`: add the name of the type to generate, as in `root = Order`");
     }
-    require_name(args, errors);
+    let root = args.root.as_ref()?;
+    if SEA_ORM_NAMES.iter().any(|reserved| root == reserved) {
+        let message = format!("`root = {root}` conflicts with a type that SeaORM generates; choose another name");
+        errors.push_spanned(root, message);
+        return None;
+    }
+    let name = args.name.as_ref().map(syn::LitStr::value).unwrap_or_default();
+    let summary = format!("The root of the `{name}` aggregate, which holds its row and unsaved events.");
+    errors.ok_or_push(syn::parse2(quote! {
+        #[doc = #summary]
+        #[doc = ""]
+        #[doc = "Generated by `#[aggregate]`. Dereferences to the entity's `Model`."]
+        #[derive(::core::clone::Clone, ::core::fmt::Debug)]
+        #vis struct #root {
+            __outbox_row: Model,
+        }
+    }))
 }
 
 fn require_name(args: &Args, errors: &Diagnostics) {
@@ -212,16 +176,6 @@ fn require_name(args: &Args, errors: &Diagnostics) {
         let message = "missing `name`: add the aggregate type to store with each event, as in `name = \"order\"`";
         errors.push_at(Span::call_site(), message);
     }
-}
-
-/// Reports an error and returns `false` if `root` collides with a SeaORM type.
-fn check_root(root: Option<&Ident>, errors: &Diagnostics) -> bool {
-    let Some(root) = root.filter(|root| SEA_ORM_NAMES.iter().any(|reserved| *root == reserved)) else { return true };
-    errors.push_spanned(
-        root,
-        format!("`root = {root}` conflicts with a type that SeaORM generates; choose another name"),
-    );
-    false
 }
 
 fn check_names(args: &Args, errors: &Diagnostics) {

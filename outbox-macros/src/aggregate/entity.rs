@@ -1,12 +1,15 @@
-//! Checks that `#[aggregate]` is applied to a unit struct or a SeaORM entity. SeaORM validates the fields.
+//! Checks that `#[aggregate]` is applied to a struct, and distinguishes a root from a SeaORM entity.
 
 use proc_macro2::{Ident, TokenStream};
 use syn::{
-    Attribute, Fields, ItemStruct, Meta, Path, Token, Visibility,
+    Attribute, ItemStruct, Meta, Path, Token, Visibility,
     ext::IdentExt as _,
     parse::{ParseStream, Parser as _},
     punctuated::Punctuated,
 };
+
+use super::fields;
+use crate::diagnostics::Diagnostics;
 
 /// The name that SeaORM requires for an entity struct.
 const MODEL: &str = "Model";
@@ -20,41 +23,36 @@ const ENTITY_ATTRIBUTES: [&str; 2] = ["model", "compact_model"];
 /// The item that `#[aggregate]` is applied to.
 #[derive(Debug)]
 pub(super) enum Target {
-    /// A unit struct, which is replaced by the root.
+    /// The user's own struct.
     Root(Box<ItemStruct>),
     /// An entity's model, next to which the root is generated.
     Model(Visibility),
 }
 
 /// Returns `None` for [`MODEL_EX`], to which an enclosing `#[sea_orm::model]` copies the attribute.
-pub(super) fn parse(item: TokenStream) -> syn::Result<Option<Target>> {
-    if let Ok(item) = syn::parse2::<ItemStruct>(item.clone())
-        && matches!(item.fields, Fields::Unit)
-        && item.ident != MODEL
-    {
-        return Ok(Some(Target::Root(Box::new(item))));
-    }
-    let may_be_entity = may_be_entity(item.clone());
-    let parser = |input: ParseStream<'_>| {
+pub(super) fn parse(item: &TokenStream, errors: &Diagnostics) -> syn::Result<Option<Target>> {
+    let header = |input: ParseStream<'_>| {
         input.call(Attribute::parse_outer)?;
         let vis = input.parse()?;
         let is_struct = input.peek(Token![struct]);
         let keyword = input.call(Ident::parse_any)?;
         let ident = if input.peek(syn::Ident) { input.parse()? } else { keyword };
         input.parse::<TokenStream>()?;
-        if !is_struct || (ident != MODEL && ident != MODEL_EX) {
-            let message = "`#[aggregate]` must be applied to a unit struct, such as `struct Order;`, or to a SeaORM \
-                           entity struct named `Model`";
-            return Err(syn::Error::new(ident.span(), message));
-        }
-        if ident == MODEL && !may_be_entity {
-            let message = "`#[aggregate]` requires a SeaORM entity, but this `Model` has no `#[sea_orm(…)]` attribute \
-                           or entity derive; if the derive is above `#[aggregate]`, move it below";
-            return Err(syn::Error::new(ident.span(), message));
-        }
-        Ok((ident == MODEL).then_some(Target::Model(vis)))
+        Ok((vis, is_struct, ident))
     };
-    parser.parse2(item)
+    let (vis, is_struct, ident) = header.parse2(item.clone())?;
+    if !is_struct || (ident != MODEL && ident != MODEL_EX) {
+        let message = "`#[aggregate]` must be applied to a struct, such as `struct Order { row: order::Model }`, or to \
+                       a SeaORM entity struct named `Model`";
+        let root = fields::parse_struct(item.clone(), errors).ok_or_else(|| syn::Error::new(ident.span(), message))?;
+        return Ok(Some(Target::Root(Box::new(root))));
+    }
+    if ident == MODEL && !may_be_entity(item.clone()) {
+        let message = "`#[aggregate]` requires a SeaORM entity, but this `Model` has no `#[sea_orm(…)]` attribute or \
+                       entity derive; if the derive is above `#[aggregate]`, move it below";
+        return Err(syn::Error::new(ident.span(), message));
+    }
+    Ok((ident == MODEL).then_some(Target::Model(vis)))
 }
 
 /// Returns `false` if neither the struct nor its fields have a SeaORM attribute.

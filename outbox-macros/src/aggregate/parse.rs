@@ -1,19 +1,18 @@
-//! Parsing of `#[aggregate]` arguments.
+//! Parsing of the arguments of `#[aggregate]`, `#[children]` and `#[child]`.
 
 use proc_macro2::{Ident, TokenStream};
 use syn::{
-    LitStr, Path, Token, Type,
+    Attribute, LitStr, Meta, Path, Type,
     parse::{ParseStream, Parser as _},
 };
 
 use crate::{
     diagnostics::Diagnostics,
     event_set::{self, Split},
-    keys::{self, SingleValue},
+    keys::{self, Key, SingleValue},
 };
 
-const KEYS: [&str; 13] = [
-    "entity",
+const KEYS: [&str; 12] = [
     "key",
     "root",
     "name",
@@ -23,19 +22,27 @@ const KEYS: [&str; 13] = [
     "version",
     "formerly",
     "sequence",
-    "children",
+    "generated",
     "tenant",
     "crate",
 ];
+const HINTS: [(&str, &str); 2] = [
+    ("entity", "declare the row as a field of the root, as in `struct Order { row: order::Model }`"),
+    (
+        "children",
+        "declare children as fields of the root, as in `struct Order { row: order::Model, #[children] lines: \
+         Vec<line::Model> }`",
+    ),
+];
+const CRATE_EXAMPLE: &str = "crate = path::to::outbox_runtime";
 const EVENTS_EXAMPLE: &str = "events(OrderPlaced, OrderPaid)";
-const CHILDREN_EXAMPLE: &str = "children(lines: Vec<line::Model>)";
+const GENERATED_EXAMPLE: &str = "generated(created_at)";
 const DERIVES_EXAMPLE: &str = "event_derives(Clone, PartialEq)";
 const READS_EXAMPLE: &str = "reads(OldEvent, split(OlderEvent, with = path))";
 
 /// The parsed arguments, before validation.
 #[derive(Debug, Default)]
 pub(super) struct Args {
-    pub(super) entity: Option<Path>,
     pub(super) key: Option<Type>,
     pub(super) root: Option<Ident>,
     pub(super) name: Option<LitStr>,
@@ -45,18 +52,18 @@ pub(super) struct Args {
     pub(super) version: Option<Ident>,
     pub(super) formerly: Vec<LitStr>,
     pub(super) sequence: Option<LitStr>,
-    pub(super) children: Vec<Child>,
+    pub(super) generated: Vec<Ident>,
     pub(super) requires_tenant: bool,
     pub(super) krate: Option<Path>,
     /// All keys present, including those with invalid values.
     pub(super) seen_keys: Vec<&'static str>,
 }
 
-/// An entry of `children(…)`, which becomes a field of the root.
+/// The arguments of `#[children]`.
 #[derive(Debug)]
-pub(super) struct Child {
-    pub(super) name: Ident,
-    pub(super) ty: Type,
+pub(super) struct ChildrenArgs {
+    pub(super) position: Option<Ident>,
+    pub(super) generated: Vec<Ident>,
 }
 
 /// An entry of `reads(…)`.
@@ -67,17 +74,21 @@ pub(super) enum ReadEntry {
 }
 
 pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
-    let (mut entity, mut key_type, mut sequence) =
-        (SingleValue::default(), SingleValue::default(), SingleValue::default());
-    let (mut root, mut name, mut events, mut reads) =
-        (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
-    let (mut version, mut formerly, mut children, mut krate) =
-        (SingleValue::default(), Vec::new(), SingleValue::default(), SingleValue::default());
-    let (mut tenant, mut event_derives) = (SingleValue::default(), SingleValue::default());
+    let mut key_type = SingleValue::default();
+    let mut root = SingleValue::default();
+    let mut name = SingleValue::default();
+    let mut events = SingleValue::default();
+    let mut reads = SingleValue::default();
+    let mut event_derives = SingleValue::default();
+    let mut version = SingleValue::default();
+    let mut sequence = SingleValue::default();
+    let mut generated = SingleValue::default();
+    let mut tenant = SingleValue::default();
+    let mut krate = SingleValue::default();
+    let mut formerly = Vec::new();
     let parser = |input: ParseStream<'_>| {
-        keys::each_key(input, &KEYS, errors, |key, input| {
+        keys::each_key_with_hints(input, &KEYS, &HINTS, errors, |key, input| {
             match key.name {
-                "entity" => entity.set(key, key.path(input, "entity = entity::order")?, errors),
                 "key" => key_type.set(key, key.ty(input, "key = String")?, errors),
                 "root" => root.set(key, key.ident(input, "root = Order")?, errors),
                 "name" => name.set(key, key.string(input, r#"name = "order""#)?, errors),
@@ -89,18 +100,15 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                 "event_derives" => {
                     event_derives.set(key, key.list(input, DERIVES_EXAMPLE, |list| derive_list(list, errors))?, errors);
                 }
-                "children" => {
-                    children.set(key, key.list(input, CHILDREN_EXAMPLE, |list| child_list(list, errors))?, errors);
-                }
+                "generated" => generated.set(key, generated_list(key, input, errors)?, errors),
                 "tenant" => tenant.set(key, key.flag(input).map(|()| key.span)?, errors),
-                _ => krate.set(key, key.path(input, "crate = path::to::outbox_runtime")?, errors),
+                _ => krate.set(key, key.path(input, CRATE_EXAMPLE)?, errors),
             }
             Ok(())
         })
     };
     let seen_keys = errors.ok_or_push(parser.parse2(tokens));
     Args {
-        entity: entity.into_inner(),
         key: key_type.into_inner(),
         root: root.into_inner(),
         name: name.into_inner(),
@@ -110,7 +118,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         version: version.into_inner(),
         formerly,
         sequence: sequence.into_inner(),
-        children: children.into_inner().unwrap_or_default(),
+        generated: generated.into_inner().unwrap_or_default(),
         requires_tenant: tenant.into_inner().is_some(),
         krate: krate.into_inner(),
         // If the attribute failed to parse, do not also report its keys as missing.
@@ -118,18 +126,54 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
     }
 }
 
-fn child_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Child>> {
-    let mut children = Vec::new();
-    keys::each_item(list, errors, |item| {
-        let name = keys::field_name(item, CHILDREN_EXAMPLE)?;
-        if item.peek(Token![::]) || item.parse::<Token![:]>().is_err() {
-            let message = format!("expected a field name and its type, as in `{CHILDREN_EXAMPLE}`");
-            return Err(syn::Error::new(name.span(), message));
-        }
-        children.push(Child { name, ty: item.parse()? });
-        Ok(())
+pub(super) fn children_args(attribute: &Attribute, errors: &Diagnostics) -> ChildrenArgs {
+    let mut position = SingleValue::default();
+    let mut generated = SingleValue::default();
+    if !matches!(attribute.meta, Meta::Path(_)) {
+        errors.ok_or_push(attribute.parse_args_with(|input: ParseStream<'_>| {
+            keys::each_key(input, &["position", "generated"], errors, |key, input| {
+                match key.name {
+                    "position" => position.set(key, key.ident(input, "position = column")?, errors),
+                    _ => generated.set(key, generated_list(key, input, errors)?, errors),
+                }
+                Ok(())
+            })
+        }));
+    }
+    ChildrenArgs { position: position.into_inner(), generated: generated.into_inner().unwrap_or_default() }
+}
+
+/// Returns the path in `#[child(crate = path)]`.
+pub(super) fn child_crate(attributes: &[Attribute], errors: &Diagnostics) -> Option<Path> {
+    let mut krate = SingleValue::default();
+    for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("child")) {
+        errors.ok_or_push(attribute.parse_args_with(|input: ParseStream<'_>| {
+            keys::each_key(input, &["crate"], errors, |key, input| {
+                krate.set(key, key.path(input, CRATE_EXAMPLE)?, errors);
+                Ok(())
+            })
+        }));
+    }
+    // The compiler accepts a derive's helper attributes anywhere in the item.
+    for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("children")) {
+        errors.push_spanned(attribute, "`#[children]` belongs on the field that holds the children");
+    }
+    krate.into_inner()
+}
+
+fn generated_list(key: &Key, input: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Ident>> {
+    let mut columns = Vec::new();
+    key.list(input, GENERATED_EXAMPLE, |list| {
+        keys::each_item(list, errors, |item| {
+            let column = keys::field_name(item, GENERATED_EXAMPLE)?;
+            if columns.contains(&column) {
+                return Err(syn::Error::new(column.span(), format!("`{column}` is already listed in `generated`")));
+            }
+            columns.push(column);
+            Ok(())
+        })
     })?;
-    Ok(children)
+    Ok(columns)
 }
 
 fn derive_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Path>> {

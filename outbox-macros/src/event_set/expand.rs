@@ -84,6 +84,11 @@ fn event_types(EventSet { entries, splits, krate, .. }: &EventSet) -> Option<Tok
     let events: Vec<_> = events.chain(splits.iter().map(|split| split.old.to_token_stream())).collect();
     (!events.is_empty()).then(|| {
         quote! {
+            // Only tests call this, and an unused inline function generates no code.
+            #[inline]
+            fn __type_names() -> ::std::vec::Vec<&'static ::core::primitive::str> {
+                ::std::vec::Vec::from([#(::core::any::type_name::<#events>()),*])
+            }
             fn event_types(types: &mut ::std::vec::Vec<&'static ::core::primitive::str>) {
                 #(
                     types.push(<#events as #krate::Payload>::TYPE);

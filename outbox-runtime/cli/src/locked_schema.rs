@@ -38,6 +38,8 @@ pub(super) struct LockedSchema {
     _open_enums: IgnoredAny,
     #[serde(default, rename = "x-unerasable")]
     _unerasable: IgnoredAny,
+    #[serde(default, rename = "x-origin")]
+    _origin: IgnoredAny,
     #[serde(flatten)]
     pub(super) keywords: Map<String, Value>,
 }

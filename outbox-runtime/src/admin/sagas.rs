@@ -13,7 +13,6 @@
 
 use std::time::Duration;
 
-use chrono::Utc;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use uuid::Uuid;
 
@@ -25,6 +24,7 @@ pub use crate::store::inbox::{
     sagas::{SagaFilter, SagaProblems, SagaSummary},
 };
 use crate::{
+    clock,
     db::{Dialect, StoreError, Tx, read_committed},
     saga::Repair,
     store::inbox::{
@@ -110,7 +110,7 @@ pub async fn repair(
         let Some(SagaInstance { mut progress, headers, .. }) = store.lock(&tx, key).await?.filter(is_unchanged) else {
             return Err(AdminError::SagaChanged { name: name.clone(), key: key.clone() });
         };
-        progress.request(repair, audit.actor, audit.reason, Utc::now());
+        progress.request(repair, audit.actor, audit.reason, clock::now());
         let entry = [&format!("saga_{repair}"), audit.actor, audit.reason];
         let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(key), entry);
         tx.execute_raw(entry).await.map_err(StoreError::from)?;

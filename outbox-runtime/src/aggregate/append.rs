@@ -14,6 +14,7 @@ use super::{
     error::SaveError,
     key,
     pending::{PendingEvent, PendingTimer},
+    placeholder::Placeholders,
     root::Aggregate,
     save::{StoredEvent, append_events, build_events, prepare_rootless},
     save_transaction::{self, EventIds, SaveFailure},
@@ -236,8 +237,12 @@ fn build<E: DomainEvent>(
     }
     let mut built = Vec::with_capacity(events.len());
     for (id, event) in events {
-        let pending = [PendingEvent::<()>::ready(&event)];
-        built.extend(build_events(aggregate, sequence_name, &pending, &key::encode(aggregate, id)?, None)?);
+        if id.iter().any(|part| Placeholders::default().is_in_column(part)) {
+            return Err(SaveError::Placeholder { aggregate, place: "the key".into() });
+        }
+        let pending = PendingEvent::ready(&event);
+        pending.check(aggregate, &Placeholders::default())?;
+        built.extend(build_events(aggregate, sequence_name, &[pending], &key::encode(aggregate, id)?)?);
     }
     if propagation::is_tenant_missing(aggregate) {
         return Err(SaveError::TenantRequired { aggregate });

@@ -4,29 +4,42 @@
 //! this, as does a lock in the same `Tx` scope with no other save of the row since. Otherwise the save locks the row
 //! and compares it first. It always does so after a read without a lock.
 
-use std::{slice, sync::Arc};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use sea_orm::{ColumnTrait, EntityTrait, ModelTrait as _, PrimaryKeyTrait as _, Value};
+use sea_orm::{ColumnTrait, ModelTrait as _};
 
 use super::{
-    children::{Children, placeholder},
-    error::SaveError,
-    pending::PendingEvent,
-    root::{Aggregate, Loaded, RootState, adopt},
-    row::{
-        VersionCheck, Write, WriteError, delete_row, diff, has_changes, has_zero_key, lock_row, same_row, write_row,
+    children::{
+        moves,
+        plan::Plan,
+        write::{write, written_rows},
     },
+    error::SaveError,
+    pending::Queue,
+    placeholder::Placeholders,
+    record::{Node, Record, integer},
+    root::{Aggregate, Loaded},
+    row::{VersionCheck, Write, WriteError, check_scale, delete_row, diff, has_changes, lock_row, new_row, write_row},
     save_transaction::SaveFailure,
+    stored::{Written, WrittenRow},
 };
-use crate::db::{ConnectionRef, Tx};
+use crate::db::{ChildKeys, ConnectionRef, Tx};
+
+/// What happens to the root's rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Operation {
+    Save,
+    Delete,
+}
 
 /// The row and children that one save or delete writes.
-#[derive(Debug)]
-pub struct Change<A: Aggregate> {
+pub(super) struct Change<A: Aggregate> {
     /// Only the columns to write are `Set`.
     pub(super) row: A::Row,
-    children: A::Children,
+    given: Record,
+    plans: Vec<Plan>,
+    placeholders: Placeholders,
     loaded: Option<Arc<Loaded<A>>>,
     /// Neither a lock nor a version protects `loaded`, so it must be compared with the tables.
     may_be_stale: bool,
@@ -35,109 +48,121 @@ pub struct Change<A: Aggregate> {
 }
 
 impl<A: Aggregate> Change<A> {
-    pub(super) fn insert(row: A::Row, children: A::Children) -> Self {
-        Self { row, children, loaded: None, may_be_stale: false, is_empty: false }
-    }
-
-    /// Compares `root` with its loaded copy, for a save in `tx`.
-    pub(super) fn of(root: &A, tx: Option<&Tx>) -> Result<Self, SaveError> {
-        let (aggregate, (model, state)) = (A::NAME, root.__parts());
-        if state
-            .expected_version()
-            .is_some_and(|expected| state.loaded().and_then(|loaded| version_of::<A>(&loaded.model)) != Some(expected))
-        {
-            return Err(SaveError::Conflict { aggregate });
-        }
-        let Some(loaded) = state.loaded() else {
-            let is_generated = <A::Entity as EntityTrait>::PrimaryKey::auto_increment();
-            if has_zero_key(model) || (is_generated && placeholder(model).is_some()) {
-                let problem = "the auto-increment key is 0 or a placeholder; use `new_draft` to generate one".into();
-                return Err(SaveError::Key { aggregate, problem });
-            }
-            return Self::insert(diff::<A::Row>(model, None), root.__children()).check_placeholders(state);
-        };
-        if model.get_primary_key_value() != loaded.model.get_primary_key_value() {
-            let problem = "the key was changed; delete the root and create another".into();
+    /// Compares `root` with its loaded copy, and runs the checks that need no SQL.
+    pub(super) fn of(root: &A, operation: Operation, tx: Option<&Tx>) -> Result<Self, SaveError> {
+        let aggregate = A::NAME;
+        let (model, state) = root.__parts();
+        let (columns, relations) = A::__table().parts().map_err(save_error::<A>)?;
+        check_key_and_version(root)?;
+        let node = Node { row: Record::new(model.clone()), children: root.__children() };
+        let loaded = state.loaded().cloned();
+        let old = loaded.as_ref().map(|loaded| &loaded.node);
+        if old.is_none() && columns.has_zero_key(&node.row) {
+            let problem = "the auto-increment key is 0; use a placeholder such as `i64::generated()`".into();
             return Err(SaveError::Key { aggregate, problem });
         }
-        if version_of::<A>(model) != version_of::<A>(&loaded.model) {
-            return Err(SaveError::Version { aggregate });
+        if old.is_none() && columns.has_borrowed_key(&node.row) {
+            let problem = "the key is a placeholder, but not auto-incremented; first save the root that it comes \
+                           from, or list it in `generated` if it has a default";
+            return Err(SaveError::Key { aggregate, problem: problem.into() });
         }
-        let row = diff::<A::Row>(model, Some(&loaded.model));
-        let children = root.__children();
-        let is_empty = !state.has_pending() && !has_changes(&row) && children.same(&loaded.children);
-        let change =
-            Self { row, children, loaded: Some(Arc::clone(loaded)), may_be_stale: state.may_be_stale(tx), is_empty };
-        change.check_placeholders(state)
+        let omitted = state.omitted(columns, &node.row);
+        let row: A::Row = match &loaded {
+            Some(loaded) => diff(model, Some(&loaded.model)),
+            None => new_row(model, &omitted),
+        };
+        check_scale(&row).map_err(save_error::<A>)?;
+        let kept = (operation == Operation::Save).then_some(&node);
+        let plans = Plan::of_root(relations, kept, old).map_err(save_error::<A>)?;
+
+        let mut placeholders = Placeholders::default();
+        for &column in &omitted {
+            placeholders.insert(&node.row.get(column));
+        }
+        for plan in &plans {
+            plan.collect_placeholders(&mut placeholders);
+        }
+        state.queue().check(aggregate, &placeholders)?;
+        let copy =
+            columns.find_copy(&placeholders, &node.row, old.map(|old| &old.row), |column| omitted.contains(&column));
+        if let Some(place) = copy.or_else(|| plans.iter().find_map(|plan| plan.find_copy(&placeholders))) {
+            return Err(SaveError::Placeholder { aggregate, place });
+        }
+        let is_empty = old.is_some() && !state.has_pending() && !has_changes(&row) && plans.iter().all(Plan::is_empty);
+        let may_be_stale = old.is_some() && state.may_be_stale(tx);
+        Ok(Self { row, given: node.row, plans, placeholders, loaded, may_be_stale, is_empty })
     }
 
-    /// Fails if an event or timer would publish a key that the save is about to replace.
-    pub(super) fn check_placeholders(self, state: &RootState<A>) -> Result<Self, SaveError> {
-        if <A::Children as Children<A::Model>>::IS_NONE {
-            return Ok(self);
-        }
-        let timers = state.timers().iter().filter_map(|timer| timer.event()?.payload());
-        for payload in state.pending().iter().filter_map(PendingEvent::payload).chain(timers) {
-            if let Some(table) = self.children.find_placeholder(&payload.to_string()) {
-                let problem = "an event contains a key that is not generated yet; save the child before emitting it";
-                return Err(SaveError::Children { aggregate: A::NAME, table, problem });
-            }
-        }
-        Ok(self)
+    pub(super) fn collect_child_keys(&self, keys: &mut ChildKeys) {
+        moves::collect(&self.plans, &[&self.given], keys);
     }
 
-    fn kind(&self) -> Write {
-        if self.loaded.is_some() { Write::Update } else { Write::Insert }
-    }
-
-    /// Writes the row and then its children, and returns the root as a load would. `wrote` is set if the same save
-    /// has already written other rows.
-    pub(super) fn write(self, wrote: bool, tx: ConnectionRef<'_>) -> BoxFuture<'_, Result<A, SaveFailure>> {
+    /// Writes the row and then its children, and returns them as a load would. `wrote` is set if the same save has
+    /// already written other rows.
+    pub(super) fn write<'a>(
+        &'a mut self,
+        wrote: bool,
+        tx: ConnectionRef<'a>,
+    ) -> BoxFuture<'a, Result<Loaded<A>, SaveFailure>> {
         Box::pin(async move {
             let failure = move |error| SaveFailure::from_write::<A>(error, wrote);
             let partial = |error| SaveFailure::from_write::<A>(error, true);
             if self.is_empty {
-                let model = self.lock(tx).await.map_err(failure)?;
-                return Ok(adopt::<A>(model, self.children, None));
+                return Ok(self.with_loaded_children(self.lock(tx).await.map_err(failure)?));
             }
             if self.may_be_stale {
                 self.lock(tx).await.map_err(failure)?;
             }
-            let kind = self.kind();
-            let Self { mut row, mut children, loaded, .. } = self;
+            let kind = if self.loaded.is_some() { Write::Update } else { Write::Insert };
+            let mut row = self.row.clone();
             let version_check = A::__advance_version(&mut row, kind).map_err(failure)?;
             let model = write_row(row, kind, version_check, tx).await.map_err(failure)?;
-            let empty = A::Children::default();
-            let old = loaded.as_ref().map_or(&empty, |loaded| &loaded.children);
-            if !children.same(old) {
-                children.delete_removed(old, &model, tx).await.map_err(partial)?;
-                children.write(old, &model, tx).await.map_err(partial)?;
-                // Every snapshot includes the children that its own transaction has inserted.
-                children = read_children::<A>(&model, kind == Write::Update, tx).await.map_err(partial)?;
+            if self.plans.iter().all(Plan::is_empty) {
+                return Ok(self.with_loaded_children(model));
             }
-            Ok(adopt::<A>(model, children, None))
+            write(&mut self.plans, Record::new(model.clone()), tx).await.map_err(partial)?;
+            // Every snapshot includes the children that its own transaction has inserted.
+            read_children::<A>(model, kind == Write::Update, tx).await.map_err(partial)
         })
     }
 
+    fn with_loaded_children(&self, model: A::Model) -> Loaded<A> {
+        let children = self.loaded.as_ref().map(|loaded| loaded.node.children.clone());
+        Loaded::new(model, children.unwrap_or_else(|| vec![Vec::new(); self.plans.len()]))
+    }
+
+    /// Returns `queue` with the results of its closures, or `None` if it has none. `stored` is the written row.
+    pub(super) fn resolve(&self, queue: &Queue, stored: &A::Model) -> Result<Option<Queue>, SaveError> {
+        if !queue.has_closures() {
+            return Ok(None);
+        }
+        let root = WrittenRow { given: self.given.clone(), stored: Record::new(stored.clone()) };
+        let written = Written::new(root, written_rows(&self.plans));
+        let resolved = queue.resolve(&written);
+        if let Some(table) = written.unresolved.get() {
+            let problem = "an event or timer needs a new child that was removed again, or that shares its key with \
+                           another; save before removing it, and give each child its own `generated()` key";
+            return Err(SaveError::Children { aggregate: A::NAME, table, problem });
+        }
+        resolved.check(A::NAME, &self.placeholders)?;
+        Ok(Some(resolved))
+    }
+
     /// Deletes the loaded children and then the row.
-    pub(super) fn delete(self, tx: ConnectionRef<'_>) -> BoxFuture<'_, Result<(), SaveFailure>> {
+    pub(super) fn delete(mut self, tx: ConnectionRef<'_>) -> BoxFuture<'_, Result<(), SaveFailure>> {
         Box::pin(async move {
             let failure = |error| SaveFailure::from_write::<A>(error, false);
-            if self.may_be_stale {
+            if self.loaded.is_none() {
+                return Err(failure(WriteError::NotFound { hook_ran_sql: false }));
+            }
+            let has_children = !self.plans.iter().all(Plan::is_empty);
+            let partial = move |error| SaveFailure::from_write::<A>(error, has_children);
+            if self.may_be_stale || has_children {
                 self.lock(tx).await.map_err(failure)?;
             }
             let version_check = self.version_check();
-            let Self { row, loaded, .. } = self;
-            let loaded = loaded.ok_or(WriteError::NotFound { hook_ran_sql: false }).map_err(failure)?;
-
-            let empty = A::Children::default();
-            let has_children = !empty.same(&loaded.children);
-            let partial = move |error| SaveFailure::from_write::<A>(error, has_children);
-            if has_children {
-                lock_row(&row, version_check.clone(), tx).await.map_err(failure)?;
-                empty.delete_removed(&loaded.children, &loaded.model, tx).await.map_err(partial)?;
-            }
-            delete_row(row, version_check, tx).await.map_err(partial)?;
+            write(&mut self.plans, self.given, tx).await.map_err(partial)?;
+            delete_row(self.row, version_check, tx).await.map_err(partial)?;
             Ok(())
         })
     }
@@ -151,34 +176,64 @@ impl<A: Aggregate> Change<A> {
     async fn lock(&self, tx: ConnectionRef<'_>) -> Result<A::Model, WriteError> {
         let model = lock_row(&self.row, self.version_check(), tx).await?;
         let (true, Some(loaded)) = (self.may_be_stale, &self.loaded) else { return Ok(model) };
-        if same_row(&model, &loaded.model) && read_children::<A>(&model, true, tx).await?.same(&loaded.children) {
-            return Ok(model);
-        }
-        Err(WriteError::Conflict { hook_ran_sql: false })
+        let current = read_children::<A>(model, true, tx).await?;
+        if current.node == loaded.node { Ok(current.model) } else { Err(WriteError::Conflict { hook_ran_sql: false }) }
     }
+}
+
+/// Refreshes `root` as a save would, without a database. It keeps its events and timers, whose closures have run.
+#[cfg(feature = "testing")]
+pub(crate) fn preview<A: Aggregate>(root: &mut A, last_key: &mut i128) -> Result<(), SaveError> {
+    use super::{children::preview, root::refresh};
+
+    root.__parts_mut().1.mark_save_attempted();
+    let mut change = Change::of(root, Operation::Save, None)?;
+    let mut keys = ChildKeys::default();
+    change.collect_child_keys(&mut keys);
+    if let Some(table) = keys.find_move(&keys) {
+        return Err(SaveError::ChildMoved { aggregate: A::NAME, table });
+    }
+    let state = root.__parts().1;
+    let mut store = || -> Result<Loaded<A>, WriteError> {
+        let (columns, _) = A::__table().parts()?;
+        let mut row = change.given.clone();
+        preview::generate(columns, &mut row, &state.omitted(columns, &change.given), last_key)?;
+        let model = row.model::<A::Model>()?.clone();
+        let node = preview::store(&mut change.plans, &[row])?.pop();
+        Ok(Loaded::new(model, node.map(|node| node.children).unwrap_or_default()))
+    };
+    let stored = store().map_err(save_error::<A>)?;
+    let queue = change.resolve(state.queue(), &stored.model)?.unwrap_or_else(|| state.queue().clone());
+    refresh(root, stored);
+    root.__parts_mut().1.restore(queue);
+    Ok(())
+}
+
+fn check_key_and_version<A: Aggregate>(root: &A) -> Result<(), SaveError> {
+    let aggregate = A::NAME;
+    let (model, state) = root.__parts();
+    let version_of = |model: &A::Model| integer(&model.get(A::__VERSION?));
+    let loaded_version = state.loaded().and_then(|loaded| version_of(&loaded.model));
+    if state.expected_version().is_some_and(|expected| loaded_version != Some(expected)) {
+        return Err(SaveError::Conflict { aggregate });
+    }
+    let Some(loaded) = state.loaded() else { return Ok(()) };
+    if model.get_primary_key_value() != loaded.model.get_primary_key_value() {
+        let problem = "the key was changed; delete the root and create another".into();
+        return Err(SaveError::Key { aggregate, problem });
+    }
+    if version_of(model) == loaded_version { Ok(()) } else { Err(SaveError::Version { aggregate }) }
+}
+
+fn save_error<A: Aggregate>(error: WriteError) -> SaveError {
+    SaveFailure::from_write::<A>(error, false).into_joined_error(A::NAME)
 }
 
 async fn read_children<A: Aggregate>(
-    model: &A::Model,
+    model: A::Model,
     latest: bool,
     tx: ConnectionRef<'_>,
-) -> Result<A::Children, WriteError> {
-    if <A::Children as Children<A::Model>>::IS_NONE {
-        return Ok(A::Children::default());
-    }
-    let mut children = <A::Children as Children<A::Model>>::load(slice::from_ref(model), &tx, latest).await?;
-    Ok(children.pop().unwrap_or_default())
-}
-
-/// Returns the value of the version column, if the aggregate has one.
-fn version_of<A: Aggregate>(model: &A::Model) -> Option<i128> {
-    match model.get(A::__VERSION?) {
-        Value::SmallInt(number) => number.map(i128::from),
-        Value::Int(number) => number.map(i128::from),
-        Value::BigInt(number) => number.map(i128::from),
-        Value::SmallUnsigned(number) => number.map(i128::from),
-        Value::Unsigned(number) => number.map(i128::from),
-        Value::BigUnsigned(number) => number.map(i128::from),
-        _ => None,
-    }
+) -> Result<Loaded<A>, WriteError> {
+    let node = A::__table().load(vec![Record::new(model.clone())], &tx, latest).await?.pop();
+    Ok(Loaded::new(model, node.map(|node| node.children).unwrap_or_default()))
 }

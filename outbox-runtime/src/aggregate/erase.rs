@@ -1,6 +1,5 @@
 //! Erases the sensitive fields of an aggregate's events.
 
-use chrono::{SubsecRound as _, Utc};
 use futures_util::future::BoxFuture;
 use sea_orm::DbErr;
 use serde_json::json;
@@ -14,6 +13,7 @@ use super::{
 };
 pub use crate::store::outbox::erasure::Erasure;
 use crate::{
+    clock,
     db::{ConnectionRef, Dialect},
     event::{Erased, Payload as _, TENANT_HEADER, declared_rules, erase_headers, names_of},
     store::outbox::{
@@ -74,7 +74,7 @@ fn new_marker(
         schema_version: Erased::VERSION,
         payload: serde_json::Value::Null,
         headers,
-        occurred_at: Utc::now().trunc_subsecs(6),
+        occurred_at: clock::now(),
     })
 }
 

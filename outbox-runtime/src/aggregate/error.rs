@@ -120,7 +120,7 @@ pub enum SaveError {
         aggregate: &'static str,
         /// The column's name.
         column: &'static str,
-        /// The number of decimal places that the entity declares for it.
+        /// The number of decimal places that it stores.
         scale: u32,
     },
     /// The relation to a child is not supported, or the children do not fit it.
@@ -134,9 +134,35 @@ pub enum SaveError {
         /// The cause.
         problem: &'static str,
     },
-    /// The root's last save was rolled back or is not known to have committed. Load the root again.
+    /// A child was removed from one parent and added to another, which would delete and insert its row. The rows that
+    /// refer to it would be lost, so the transaction cannot commit.
     ///
-    /// A draft is spent after any successful save. Continue with the root that the save returned.
+    /// A child can move between the parents within one aggregate, unless its primary key includes its foreign key.
+    #[error(
+        "cannot save aggregate `{aggregate}`: moving a row of `{table}` would delete it and the rows that refer to it; \
+         update its foreign key with SeaORM instead of changing the lists, or make it an aggregate of its own"
+    )]
+    #[non_exhaustive]
+    ChildMoved {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The child's table.
+        table: &'static str,
+    },
+    /// The [placeholder](crate::aggregate::GeneratedKey) of a value that the database generates was copied to a place
+    /// where the save does not replace it.
+    #[error(
+        "cannot save aggregate `{aggregate}`: {place} contains the placeholder of a generated value; take it from the \
+         argument of `emit_with` or `schedule_timer_with`, save its row first, or use `now()` for a time"
+    )]
+    #[non_exhaustive]
+    Placeholder {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// Describes the event, header, timer or column.
+        place: String,
+    },
+    /// The root's last save was rolled back or is not known to have committed. Load the root again.
     #[error("aggregate `{aggregate}` was already saved in a transaction that may have rolled back; reload it")]
     #[non_exhaustive]
     Spent {

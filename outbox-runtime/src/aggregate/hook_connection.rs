@@ -16,12 +16,24 @@ pub(super) struct HookConnection<'t> {
     liveness: Liveness,
     /// A statement failed or was cancelled.
     failed: AtomicBool,
+    yields: bool,
 }
 
 impl<'t> HookConnection<'t> {
     /// Wraps the transaction of a save or delete.
     pub(super) fn new(tx: ConnectionRef<'t>) -> Self {
-        Self { tx, used: AtomicBool::new(false), liveness: Liveness::default(), failed: AtomicBool::new(false) }
+        Self {
+            tx,
+            used: AtomicBool::new(false),
+            liveness: Liveness::default(),
+            failed: AtomicBool::new(false),
+            yields: false,
+        }
+    }
+
+    /// Returns a connection that yields before each statement, so that the hook's caller can send its own first.
+    pub(super) fn yielding(tx: ConnectionRef<'t>) -> Self {
+        Self { yields: true, ..Self::new(tx) }
     }
 
     pub(super) fn was_used(&self) -> bool {
@@ -42,6 +54,9 @@ impl<'t> HookConnection<'t> {
 
     async fn track<T>(&self, statement: impl Future<Output = Result<T, DbErr>> + Send) -> Result<T, DbErr> {
         self.used.store(true, Ordering::Release);
+        if self.yields {
+            tokio::task::yield_now().await;
+        }
         let result = self.liveness.track(statement).await;
         if result.is_err() {
             self.failed.store(true, Ordering::Release);

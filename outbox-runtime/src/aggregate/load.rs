@@ -10,11 +10,11 @@ use sea_orm::{
 };
 
 use super::{
-    children::Children,
     connection::{OutboxConnection, OutboxTransaction, as_tx, sealed::ConnectionKind},
     error::LoadError,
     key, locks,
-    root::{Aggregate, adopt},
+    record::Record,
+    root::{Aggregate, Loaded, adopt},
     row::{WriteError, update_lock},
 };
 use crate::{
@@ -23,7 +23,8 @@ use crate::{
     store::outbox::append::lock_shared_sequence,
 };
 
-pub(super) type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
+/// The primary key of the aggregate `A`. A composite key is a tuple.
+pub type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
 
 /// Implements the generated `load` method.
 pub async fn load<A: Aggregate, C: OutboxTransaction>(tx: &C, id: KeyOf<A>) -> Result<A, LoadError> {
@@ -102,7 +103,7 @@ impl<A: Aggregate> Lookup<A> {
 
 async fn read_unlocked<A: Aggregate, C: OutboxConnection>(db: &C, lookup: Lookup<A>) -> Result<Vec<A>, LoadError> {
     let mut roots = match db.connection_kind() {
-        ConnectionKind::Pool(pool) if <A::Children as Children<A::Model>>::IS_NONE => {
+        ConnectionKind::Pool(pool) if A::__table().is_childless() => {
             select::<A, _>(&ConnectionRef::pool(pool), lookup.query).await?
         }
         ConnectionKind::Pool(pool) => {
@@ -178,17 +179,14 @@ async fn assemble<A: Aggregate, C: ConnectionTrait>(
         let mut keys = HashSet::new();
         models.retain(|model| keys.insert(model.get_primary_key_value()));
     }
-    let children = if <A::Children as Children<A::Model>>::IS_NONE || models.is_empty() {
-        vec![A::Children::default(); models.len()]
-    } else {
-        <A::Children as Children<A::Model>>::load(&models, db, is_locked).await.map_err(|error| match error {
-            WriteError::Db(source) => failed::<A>(source),
-            WriteError::Children { table, problem } => LoadError::Children { aggregate: A::NAME, table, problem },
-            // Only writes return the other variants.
-            other => failed::<A>(DbErr::Custom(format!("{other:?}"))),
-        })?
-    };
-    Ok(models.into_iter().zip(children).map(|(model, children)| adopt::<A>(model, children, locked_in)).collect())
+    let rows = models.iter().cloned().map(Record::new).collect();
+    let nodes = A::__table().load(rows, db, is_locked).await.map_err(|error| match error {
+        WriteError::Db(source) => failed::<A>(source),
+        WriteError::Children { table, problem } => LoadError::Children { aggregate: A::NAME, table, problem },
+        // Only writes return the other variants.
+        other => failed::<A>(DbErr::Custom(format!("{other:?}"))),
+    })?;
+    Ok(models.into_iter().zip(nodes).map(|(model, node)| adopt(Loaded { model, node }, locked_in)).collect())
 }
 
 fn failed<A: Aggregate>(source: DbErr) -> LoadError {

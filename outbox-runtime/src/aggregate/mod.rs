@@ -1,17 +1,17 @@
 //! Aggregate roots, which buffer emitted events and save them in the same transaction as their row.
 //!
-//! [`#[aggregate]`](macro@crate::aggregate) generates a root for an entity. Change it with its `modify` method, or
-//! load, change and save it inside [`transact()`]. Use [`transact_once`] if a client may repeat the request. A
-//! [`Draft`] inserts a row that the database completes, and [`Append`] stores events without a root.
+//! [`#[aggregate]`](macro@crate::aggregate) turns a struct into a root. Change it with its `modify` method, or
+//! load, change and save it inside [`transact()`]. Use [`transact_once`] if a client may repeat the request.
+//! [`Append`] stores events without a root.
 
 mod append;
 mod change;
 mod children;
+mod columns;
 mod connection;
-mod draft;
 mod erase;
 mod error;
-mod foreign_key;
+mod ext;
 mod history;
 mod hook_connection;
 mod idempotency;
@@ -20,28 +20,37 @@ mod load;
 mod locks;
 mod modify;
 mod pending;
+mod placeholder;
+mod record;
 mod root;
 mod row;
 mod save;
 mod save_transaction;
+mod stored;
 mod timers;
 mod transact;
 
 pub use append::Append;
-pub use children::{GeneratedKey, WithChildren};
+#[cfg(feature = "testing")]
+pub(crate) use change::preview;
+pub use children::fields::Child;
+#[cfg(feature = "testing")]
+pub(crate) use children::relation::linked_tables;
 pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
-pub use draft::Draft;
 pub use erase::Erasure;
 pub(crate) use erase::{EraseRequest, erase_aggregate};
 pub use error::{LoadError, ModifyError, SaveError, find_cause};
+pub use ext::AggregateExt;
 pub use history::{History, HistoryEntry};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
+pub use load::KeyOf;
 pub use modify::MethodResult;
+pub use outbox_macros::Child;
 pub use pending::{Emit, PendingEvent, PendingTimer};
+pub use placeholder::GeneratedKey;
 pub use root::Aggregate;
-#[cfg(feature = "testing")]
-pub(crate) use root::adopt;
-pub use save::{Save, Saved, StoredEvent, save_all};
+pub use save::{Saved, StoredEvent, save_all};
+pub use stored::Stored;
 pub use transact::{FromTxError, TxPolicy, transact};
 
 pub use crate::{store::outbox::timers::Timer, telemetry::propagation::with_tenant};
@@ -49,13 +58,16 @@ pub use crate::{store::outbox::timers::Timer, telemetry::propagation::with_tenan
 /// Items used by the code that `#[aggregate]` generates.
 pub(crate) mod generated {
     pub use super::{
-        children::Children,
-        draft::new_draft,
+        children::{
+            fields::{Children, check_position},
+            relation::{Field, LinkedTable, Table},
+        },
         history::history,
         load::{find, find_all, find_one, load, load_exclusive, read, read_all, read_one},
         modify::{find_or_create, modify},
         pending::{Emit, refused_event},
-        root::RootState,
+        record::Node,
+        root::{RootState, new_root},
         row::{VersionCheck, VersionNumber, Write, WriteError, next_version},
         save::{delete, save},
     };

@@ -14,7 +14,7 @@ use super::{
     error::{ModifyError, SaveError},
     load::{KeyOf, Lookup, read_locked, required},
     root::Aggregate,
-    save::{Save, Saved, save},
+    save::{Saved, save},
     transact::{FromTxError, TxPolicy, transact},
 };
 use crate::db::{Tx, TxError};
@@ -100,17 +100,16 @@ where
 }
 
 /// Implements the generated `find_or_create` method.
-pub async fn find_or_create<A, S, F>(tx: &Tx, query: Select<A::Entity>, create: F) -> Result<A, SaveError>
+pub async fn find_or_create<A, F>(tx: &Tx, query: Select<A::Entity>, create: F) -> Result<A, SaveError>
 where
     A: Aggregate,
-    S: Save<Root = A>,
-    F: FnOnce() -> S + Send,
+    F: FnOnce() -> A + Send,
 {
     let query = query.limit(1);
     if let Some(root) = read_locked::<A, Tx>(tx, Lookup::matching(query.clone())).await?.pop() {
         return Ok(root);
     }
-    let violation = Box::pin(try_insert(A::NAME, create(), tx)).await?;
+    let violation = Box::pin(try_insert(create(), tx)).await?;
     // A root that was saved on a savepoint cannot be saved again, so the new row is loaded too.
     if let Some(root) = read_locked::<A, Tx>(tx, Lookup::matching(query)).await?.pop() {
         return Ok(root);
@@ -128,7 +127,8 @@ where
 }
 
 /// Saves `root` on a savepoint. Returns the unique violation that prevented this, if any.
-async fn try_insert<S: Save>(aggregate: &'static str, mut root: S, tx: &Tx) -> Result<Option<DbErr>, SaveError> {
+async fn try_insert<A: Aggregate>(mut root: A, tx: &Tx) -> Result<Option<DbErr>, SaveError> {
+    let aggregate = A::NAME;
     let savepoint = tx.savepoint().await.map_err(|source| SaveError::Db { aggregate, source })?;
     let Err(error) = save(&mut root, &savepoint).await else {
         savepoint.commit().await.map_err(|source| SaveError::Db { aggregate, source })?;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use chrono::{DateTime, DurationRound as _, SubsecRound as _, TimeDelta, Utc};
+use chrono::{DateTime, SubsecRound as _, Utc};
 use serde_json::Value;
 use uuid::Uuid;
 
+use super::{error::SaveError, placeholder::Placeholders, stored::Written};
 use crate::{
     event::{
         COMPATIBLE_VERSION_HEADER, DomainEvent, EventOf, HeaderBuilder, HeaderError, Headers, Payload, PayloadError,
@@ -22,18 +23,18 @@ use crate::{
 )]
 pub trait Emit<Root> {
     #[doc(hidden)]
-    fn __pending(&self) -> PendingEvent<Root>;
+    fn __pending(&self) -> PendingEvent;
 }
 
 #[diagnostic::do_not_recommend]
 impl<Root, E: EventOf<Root>> Emit<Root> for E {
-    fn __pending(&self) -> PendingEvent<Root> {
+    fn __pending(&self) -> PendingEvent {
         PendingEvent::ready(self)
     }
 }
 
 /// Returns an event that fails the save, for a variant that is listed in `reads(…)`.
-pub fn refused_event<R, P: Payload>() -> PendingEvent<R> {
+pub fn refused_event<P: Payload>() -> PendingEvent {
     PendingEvent::with_body::<P>(Body::Ready(Err(PayloadError::ReadOnly)))
 }
 
@@ -53,13 +54,13 @@ pub fn refused_event<R, P: Payload>() -> PendingEvent<R> {
 #[derive(Clone, derive_more::Debug)]
 // Omits the payload, which may contain personal data.
 #[debug("{event_type} v{schema_version} {event_id}")]
-pub struct PendingEvent<M> {
+pub struct PendingEvent {
     event_id: Uuid,
     occurred_at: DateTime<Utc>,
     event_type: &'static str,
     schema_version: u16,
     headers: HeaderBuilder,
-    body: Body<M>,
+    body: Body,
 }
 
 /// The end of the year 9999, the latest time that every supported database can store.
@@ -68,33 +69,37 @@ const MAX_TIMESTAMP: DateTime<Utc> = match DateTime::from_timestamp(253_402_300_
     None => DateTime::<Utc>::MAX_UTC,
 };
 
-type PayloadBuilder<M> = dyn Fn(&M) -> Result<Value, PayloadError> + Send + Sync;
+/// Also returns the due time if the event belongs to a timer.
+type PayloadBuilder = dyn Fn(&Written) -> (Option<DateTime<Utc>>, Result<Value, PayloadError>) + Send + Sync;
 
 #[derive(Clone)]
-enum Body<M> {
+enum Body {
     Ready(Result<Value, PayloadError>),
-    FromRow(Arc<PayloadBuilder<M>>),
+    Deferred(Arc<PayloadBuilder>),
 }
 
-impl<M> PendingEvent<M> {
+impl PendingEvent {
     pub(super) fn ready<E: DomainEvent>(event: &E) -> Self {
         Self::with_body::<E>(Body::Ready(to_payload(event)))
     }
 
-    pub(super) fn from_row<E: DomainEvent>(build: impl Fn(&M) -> E + Send + Sync + 'static) -> Self {
-        Self::with_body::<E>(Body::FromRow(Arc::new(move |model| to_payload(&build(model)))))
+    pub(super) fn deferred<E: DomainEvent>(
+        build: impl Fn(&Written) -> (Option<DateTime<Utc>>, E) + Send + Sync + 'static,
+    ) -> Self {
+        Self::with_body::<E>(Body::Deferred(Arc::new(move |written| {
+            let (due_at, event) = build(written);
+            (due_at, to_payload(&event))
+        })))
     }
 
-    fn with_body<E: Payload>(body: Body<M>) -> Self {
-        let now = Utc::now();
+    fn with_body<E: Payload>(body: Body) -> Self {
         let mut headers = propagation::headers();
         if E::COMPATIBLE_VERSION < E::VERSION {
             headers.unchecked_mut().insert(COMPATIBLE_VERSION_HEADER.to_owned(), E::COMPATIBLE_VERSION.to_string());
         }
         Self {
             event_id: Uuid::now_v7(),
-            // PostgreSQL rounds to microseconds whereas the driver truncates. Truncate here so that both agree.
-            occurred_at: now.duration_trunc(TimeDelta::microseconds(1)).unwrap_or(now),
+            occurred_at: crate::clock::now(),
             event_type: E::TYPE,
             schema_version: E::VERSION,
             headers,
@@ -126,7 +131,7 @@ impl<M> PendingEvent<M> {
     pub fn payload(&self) -> Option<&Value> {
         match &self.body {
             Body::Ready(Ok(payload)) => Some(payload),
-            Body::Ready(Err(_)) | Body::FromRow(_) => None,
+            Body::Ready(Err(_)) | Body::Deferred(_) => None,
         }
     }
 
@@ -134,24 +139,37 @@ impl<M> PendingEvent<M> {
     pub fn payload_error(&self) -> Option<&PayloadError> {
         match &self.body {
             Body::Ready(Err(error)) => Some(error),
-            Body::Ready(Ok(_)) | Body::FromRow(_) => None,
+            Body::Ready(Ok(_)) | Body::Deferred(_) => None,
         }
     }
 
-    /// Returns the payload to store. An event of `emit_with` requires the saved `root`.
-    pub(super) fn build(&self, root: Option<&M>) -> Result<Value, PayloadError> {
-        match (&self.body, root) {
-            (Body::Ready(payload), _) => payload.clone(),
-            (Body::FromRow(build), Some(root)) => build(root),
-            (Body::FromRow(_), None) => {
+    /// Returns the payload to store.
+    pub(super) fn build(&self) -> Result<Value, PayloadError> {
+        match &self.body {
+            Body::Ready(payload) => payload.clone(),
+            Body::Deferred(_) => {
                 Err(PayloadError::Serialize { path: ".".into(), message: "`emit_with` requires the saved row".into() })
             }
         }
     }
 
-    #[cfg(feature = "testing")]
-    pub(super) fn resolve(&mut self, root: &M) {
-        self.body = Body::Ready(self.build(Some(root)));
+    /// Runs the closure, if there is one. Returns the due time that it has computed for a timer.
+    fn resolve(&mut self, written: &Written) -> Option<DateTime<Utc>> {
+        let Body::Deferred(build) = &self.body else { return None };
+        let (due_at, payload) = build(written);
+        self.body = Body::Ready(payload);
+        due_at
+    }
+
+    pub(super) fn check(&self, aggregate: &'static str, placeholders: &Placeholders) -> Result<(), SaveError> {
+        let place = if self.payload().is_some_and(|payload| placeholders.is_in_json(payload)) {
+            format!("event `{}`", self.event_type)
+        } else if let Some((name, _)) = self.headers().iter().find(|(_, value)| placeholders.is_in_text(value)) {
+            format!("header `{name}`")
+        } else {
+            return Ok(());
+        };
+        Err(SaveError::Placeholder { aggregate, place })
     }
 
     /// Returns the valid headers captured by `emit` or set by `with_header`. Excludes those that `save` adds from its
@@ -181,7 +199,7 @@ impl<M> PendingEvent<M> {
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// # fn main() {
 /// let mut order = Order::place(4_200);
-/// order.schedule_timer("fee", chrono::Utc::now(), order::OrderRaised { by_cents: 500 });
+/// order.schedule_timer("fee", outbox_runtime::now(), order::OrderRaised { by_cents: 500 });
 /// let timer = &order.pending_timers()[0];
 /// assert_eq!((timer.name(), timer.event().map(|event| event.event_type())), ("fee", Some("order.raised")));
 /// order.discard();
@@ -190,17 +208,28 @@ impl<M> PendingEvent<M> {
 #[derive(Clone, Debug)]
 pub struct PendingTimer {
     name: String,
-    scheduled: Option<(DateTime<Utc>, PendingEvent<()>)>,
+    due_at: Option<DateTime<Utc>>,
+    event: Option<PendingEvent>,
 }
 
 impl PendingTimer {
     pub(super) fn scheduled<E: DomainEvent>(name: &str, due_at: DateTime<Utc>, event: &E) -> Self {
-        let due_at = due_at.clamp(DateTime::UNIX_EPOCH, MAX_TIMESTAMP).trunc_subsecs(6);
-        Self { name: name.to_owned(), scheduled: Some((due_at, PendingEvent::ready(event))) }
+        Self { name: name.to_owned(), due_at: Some(due_at), event: Some(PendingEvent::ready(event)) }
+    }
+
+    pub(super) fn deferred<E: DomainEvent>(
+        name: &str,
+        build: impl Fn(&Written) -> (DateTime<Utc>, E) + Send + Sync + 'static,
+    ) -> Self {
+        let event = PendingEvent::deferred(move |written| {
+            let (due_at, event) = build(written);
+            (Some(due_at), event)
+        });
+        Self { name: name.to_owned(), due_at: None, event: Some(event) }
     }
 
     pub(super) fn cancelled(name: &str) -> Self {
-        Self { name: name.to_owned(), scheduled: None }
+        Self { name: name.to_owned(), due_at: None, event: None }
     }
 
     /// Returns the timer's name.
@@ -208,19 +237,58 @@ impl PendingTimer {
         &self.name
     }
 
-    /// Returns when the timer is due, or `None` if it is cancelled.
+    /// Returns when the timer is due, or `None` if it is cancelled or comes from `schedule_timer_with`.
     ///
     /// The time is truncated to microseconds, and limited to the years 1970 to 9999.
     pub fn due_at(&self) -> Option<DateTime<Utc>> {
-        self.scheduled.as_ref().map(|(due_at, _)| *due_at)
+        self.due_at.map(|due_at| due_at.clamp(DateTime::UNIX_EPOCH, MAX_TIMESTAMP).trunc_subsecs(6))
     }
 
     /// Returns the timer's event, or `None` if it is cancelled. Firing gives the event a new ID and time.
-    pub fn event(&self) -> Option<&PendingEvent<()>> {
-        self.scheduled.as_ref().map(|(_, event)| event)
+    pub fn event(&self) -> Option<&PendingEvent> {
+        self.event.as_ref()
     }
 
-    pub(super) fn event_mut(&mut self) -> Option<&mut PendingEvent<()>> {
-        self.scheduled.as_mut().map(|(_, event)| event)
+    pub(super) fn event_mut(&mut self) -> Option<&mut PendingEvent> {
+        self.event.as_mut()
+    }
+}
+
+/// The unsaved events and timers of a root.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Queue {
+    pub(super) events: Vec<PendingEvent>,
+    pub(super) timers: Vec<PendingTimer>,
+}
+
+impl Queue {
+    fn all_events(&self) -> impl Iterator<Item = &PendingEvent> {
+        self.events.iter().chain(self.timers.iter().filter_map(PendingTimer::event))
+    }
+
+    pub(super) fn has_closures(&self) -> bool {
+        self.all_events().any(|event| matches!(event.body, Body::Deferred(_)))
+    }
+
+    /// Runs the closures on a copy, because the retry of a failed save gets other keys.
+    pub(super) fn resolve(&self, written: &Written) -> Self {
+        let mut queue = self.clone();
+        for event in &mut queue.events {
+            event.resolve(written);
+        }
+        for timer in &mut queue.timers {
+            timer.due_at = timer.event.as_mut().and_then(|event| event.resolve(written)).or(timer.due_at);
+        }
+        queue
+    }
+
+    /// Fails if an event or timer contains one of `placeholders`.
+    pub(super) fn check(&self, aggregate: &'static str, placeholders: &Placeholders) -> Result<(), SaveError> {
+        for PendingTimer { name, due_at, .. } in &self.timers {
+            if placeholders.is_in_text(name) || due_at.is_some_and(|due_at| placeholders.is_in_time(&due_at)) {
+                return Err(SaveError::Placeholder { aggregate, place: format!("timer `{name}`") });
+            }
+        }
+        self.all_events().try_for_each(|event| event.check(aggregate, placeholders))
     }
 }

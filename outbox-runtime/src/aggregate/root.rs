@@ -1,7 +1,10 @@
 //! The aggregate root trait and the state that each root keeps between saves.
 
 use std::{
+    cmp::Ordering,
     fmt,
+    hash::{Hash, Hasher},
+    ops::DerefMut,
     sync::{Arc, Weak},
 };
 
@@ -10,27 +13,31 @@ use sea_orm::{ActiveModelBehavior, EntityName as _, EntityTrait, FromQueryResult
 use uuid::Uuid;
 
 use super::{
-    children::Children,
+    children::relation::Table,
+    columns::Columns,
     key,
-    pending::{Emit, PendingEvent, PendingTimer},
+    pending::{Emit, PendingEvent, PendingTimer, Queue},
+    record::{Node, Record},
     row::{VersionCheck, Write, WriteError},
+    stored::Stored,
 };
 use crate::{
     db::{CommitBlocker, Scope, Tx, Unsaved},
     event::EventOf,
 };
 
-/// A row with its children and unsaved events. Generated for a SeaORM entity by [`aggregate`](macro@crate::aggregate).
+/// A row with its children and unsaved events. Implemented by [`aggregate`](macro@crate::aggregate).
 ///
 /// A root dereferences to its model and keeps the copy that it loaded. `save` writes the differences.
+/// [`AggregateExt`](super::AggregateExt) loads and saves roots in generic code.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an aggregate root",
     label = "not an aggregate root",
-    note = "add `#[aggregate(entity = …, events(…))]` to a unit struct to make it a root"
+    note = "add `#[aggregate(name = …, events(…))]` to a struct that holds an entity's `Model`"
 )]
 #[doc(alias("aggregate root", "AggregateRoot", "raise", "register_event", "add_domain_event"))]
 #[doc(alias("schedule", "delayed message"))]
-pub trait Aggregate: Clone + fmt::Debug + Send + Sync + 'static {
+pub trait Aggregate: DerefMut<Target = <Self as Aggregate>::Model> + Sized + Send + Sync + 'static {
     /// The aggregate's type, stored in every outbox row.
     const NAME: &'static str;
     /// The aggregate's original name, which identifies its sequences across renames, or `outbox.shared.<name>`.
@@ -41,16 +48,21 @@ pub trait Aggregate: Clone + fmt::Debug + Send + Sync + 'static {
     type Entity: EntityTrait<Model = Self::Model>;
     /// The entity's model, to which the root dereferences.
     type Model: ModelTrait<Entity = Self::Entity> + FromQueryResult + IntoActiveModel<Self::Row> + Send + Sync;
-    /// The entity's active model, which `new_draft` and hooks receive.
+    /// The entity's active model, which hooks receive.
     type Row: ActiveModelBehavior<Entity = Self::Entity> + Send + Sync;
-    /// The fields in `children(…)`, as nested pairs.
     #[doc(hidden)]
-    type Children: Children<Self::Model>;
+    fn __table() -> &'static Table;
 
     #[doc(hidden)]
-    fn __assemble(model: Self::Model, children: Self::Children, state: RootState<Self>) -> Self;
+    fn __new(model: Self::Model, state: RootState<Self>) -> Self;
+
     #[doc(hidden)]
-    fn __children(&self) -> Self::Children;
+    fn __children(&self) -> Vec<Vec<Node>> {
+        Vec::new()
+    }
+
+    #[doc(hidden)]
+    fn __set_children(&mut self, _: &[Vec<Node>]) {}
     #[doc(hidden)]
     fn __parts(&self) -> (&Self::Model, &RootState<Self>);
     #[doc(hidden)]
@@ -61,27 +73,55 @@ pub trait Aggregate: Clone + fmt::Debug + Send + Sync + 'static {
     }
 }
 
+/// Implements the generated `new` method.
+pub fn new_root<A: Aggregate>(model: A::Model) -> A {
+    let mut state = RootState::<A>::default();
+    if A::__table().parts().is_ok_and(|(columns, _)| !columns.generated.is_empty()) {
+        state.initial = Some(Record::new(model.clone()));
+    }
+    A::__new(model, state)
+}
+
 /// Creates the root of a stored row. `locked_in` is the transaction that has just read the row under a lock.
-pub(crate) fn adopt<A: Aggregate>(model: A::Model, children: A::Children, locked_in: Option<&Tx>) -> A {
-    let mut state = RootState::<A>::fresh();
-    state.loaded = Some(Arc::new(Loaded { model: model.clone(), children: children.clone() }));
+pub(super) fn adopt<A: Aggregate>(loaded: Loaded<A>, locked_in: Option<&Tx>) -> A {
+    let mut root = A::__new(loaded.model.clone(), RootState::default());
+    root.__set_children(&loaded.node.children);
+    let state = root.__parts_mut().1;
+    state.loaded = Some(Arc::new(loaded));
     if let (Some(tx), Some(row)) = (locked_in, state.row_id()) {
         state.access = Access::Locked(tx.scope().clone(), tx.locks().write_count(&row));
         state.unsaved = Arc::downgrade(tx.unsaved());
     }
-    A::__assemble(model, children, state)
+    root
+}
+
+/// Replaces the rows of `root` with the stored ones. Transient fields keep their values.
+pub(super) fn refresh<A: Aggregate>(root: &mut A, stored: Loaded<A>) {
+    root.__set_children(&stored.node.children);
+    let (model, state) = root.__parts_mut();
+    model.clone_from(&stored.model);
+    state.loaded = Some(Arc::new(stored));
+    state.initial = None;
+    state.expected_version = None;
 }
 
 /// A row and its children, as the database last returned them.
-#[derive(Debug)]
 pub(super) struct Loaded<A: Aggregate> {
     pub(super) model: A::Model,
-    pub(super) children: A::Children,
+    pub(super) node: Node,
 }
 
-/// The persistence state and unsaved events of a generated root.
+impl<A: Aggregate> Loaded<A> {
+    pub(super) fn new(model: A::Model, children: Vec<Vec<Node>>) -> Self {
+        Self { node: Node { row: Record::new(model.clone()), children }, model }
+    }
+}
+
+/// The persistence state and unsaved events of a root. The root's derived comparisons and hash ignore it.
 #[derive(Clone)]
 pub struct RootState<A: Aggregate> {
+    /// The row that was passed to `new`, if the aggregate lists `generated` columns.
+    initial: Option<Record>,
     /// `None` until the row is inserted.
     loaded: Option<Arc<Loaded<A>>>,
     access: Access,
@@ -95,8 +135,7 @@ pub struct RootState<A: Aggregate> {
     commit_status: CommitStatus,
     /// Whether a save was attempted since the last `emit`. Suppresses the warning on drop.
     save_attempted: bool,
-    pending: Vec<PendingEvent<A>>,
-    timers: Vec<PendingTimer>,
+    queue: Queue,
     /// Whether a timer was queued after the last event, so that a header belongs to it.
     is_timer_last: bool,
 }
@@ -122,10 +161,10 @@ pub(super) enum CommitStatus {
     Unknown,
 }
 
-impl<A: Aggregate> RootState<A> {
-    /// Creates the state of a root whose row is new.
-    pub fn fresh() -> Self {
+impl<A: Aggregate> Default for RootState<A> {
+    fn default() -> Self {
         Self {
+            initial: None,
             loaded: None,
             access: Access::Untracked,
             unsaved: Weak::new(),
@@ -134,15 +173,16 @@ impl<A: Aggregate> RootState<A> {
             is_deleted: false,
             commit_status: CommitStatus::Committed,
             save_attempted: false,
-            pending: Vec::new(),
-            timers: Vec::new(),
+            queue: Queue::default(),
             is_timer_last: false,
         }
     }
+}
 
+impl<A: Aggregate> RootState<A> {
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[PendingEvent<A>] {
-        &self.pending
+    pub fn pending(&self) -> &[PendingEvent] {
+        &self.queue.events
     }
 
     /// Queues an event.
@@ -150,9 +190,19 @@ impl<A: Aggregate> RootState<A> {
         self.push_event(event.__pending());
     }
 
-    pub(super) fn push_event(&mut self, event: PendingEvent<A>) {
+    /// Queues an event that is built after the write, from `row` as it is now.
+    pub fn emit_with<E: EventOf<A>>(
+        &mut self,
+        row: &A::Model,
+        build: impl Fn(&Stored<'_, A::Model>) -> E + Send + Sync + 'static,
+    ) {
+        let row = row.clone();
+        self.push_event(PendingEvent::deferred(move |written| (None, build(&Stored::new(&row, written)))));
+    }
+
+    fn push_event(&mut self, event: PendingEvent) {
         (self.save_attempted, self.is_timer_last) = (false, false);
-        self.pending.push(event);
+        self.queue.events.push(event);
         self.block_commit();
     }
 
@@ -177,25 +227,47 @@ impl<A: Aggregate> RootState<A> {
 
     /// Returns whether any event or timer change is queued.
     pub(super) fn has_pending(&self) -> bool {
-        !self.pending.is_empty() || !self.timers.is_empty()
+        !self.queue.events.is_empty() || !self.queue.timers.is_empty()
     }
 
-    /// Builds the payloads of `emit_with` from `root`.
+    pub(super) fn queue(&self) -> &Queue {
+        &self.queue
+    }
+
     #[cfg(feature = "testing")]
-    pub(super) fn resolve(&mut self, root: &A) {
-        for event in &mut self.pending {
-            event.resolve(root);
+    pub(super) fn restore(&mut self, queue: Queue) {
+        self.queue = queue;
+    }
+
+    /// Returns the columns that the insert of `row` leaves to the database.
+    pub(super) fn omitted(&self, columns: &Columns, row: &Record) -> Vec<usize> {
+        let mut omitted = if self.loaded.is_none() { columns.omitted(row) } else { Vec::new() };
+        // A method may have assigned a value such as `false`, which looks like a placeholder.
+        if let Some(initial) = &self.initial {
+            omitted.retain(|&column| columns.key.contains(&column) || initial.get(column) == row.get(column));
         }
+        omitted
     }
 
     /// Returns the unsaved changes to timers, with at most one per name.
     pub fn timers(&self) -> &[PendingTimer] {
-        &self.timers
+        &self.queue.timers
     }
 
     /// Queues a timer.
     pub fn schedule_timer<E: EventOf<A>>(&mut self, name: &str, due_at: DateTime<Utc>, event: &E) {
         self.push_timer(PendingTimer::scheduled(name, due_at, event));
+    }
+
+    /// Queues a timer whose due time and event are built after the write, from `row` as it is now.
+    pub fn schedule_timer_with<E: EventOf<A>>(
+        &mut self,
+        name: &str,
+        row: &A::Model,
+        build: impl Fn(&Stored<'_, A::Model>) -> (DateTime<Utc>, E) + Send + Sync + 'static,
+    ) {
+        let row = row.clone();
+        self.push_timer(PendingTimer::deferred(name, move |written| build(&Stored::new(&row, written))));
     }
 
     /// Queues the cancellation of a timer.
@@ -205,16 +277,18 @@ impl<A: Aggregate> RootState<A> {
 
     fn push_timer(&mut self, timer: PendingTimer) {
         (self.save_attempted, self.is_timer_last) = (false, true);
-        self.timers.retain(|other| other.name() != timer.name());
-        self.timers.push(timer);
+        self.queue.timers.retain(|other| other.name() != timer.name());
+        self.queue.timers.push(timer);
         self.block_commit();
     }
 
     /// Sets a custom header on the last unsaved event. Logs a warning if there is none.
     pub fn set_header(&mut self, name: String, value: String) {
-        if let Some(event) = self.timers.last_mut().filter(|_| self.is_timer_last).and_then(PendingTimer::event_mut) {
+        if let Some(event) =
+            self.queue.timers.last_mut().filter(|_| self.is_timer_last).and_then(PendingTimer::event_mut)
+        {
             event.set_header(name, value);
-        } else if let Some(event) = self.pending.last_mut() {
+        } else if let Some(event) = self.queue.events.last_mut() {
             event.set_header(name, value);
         } else {
             tracing::warn!(header = name, "header ignored because there is no unsaved event; call `emit` first");
@@ -223,18 +297,18 @@ impl<A: Aggregate> RootState<A> {
 
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
     pub fn retract(&mut self, event_id: Uuid) -> bool {
-        let before = self.pending.len();
-        self.pending.retain(|event| event.event_id() != event_id);
+        let before = self.queue.events.len();
+        self.queue.events.retain(|event| event.event_id() != event_id);
         if !self.has_pending() {
             self.clear();
         }
-        self.pending.len() < before
+        self.queue.events.len() < before
     }
 
     /// Removes all unsaved events and timers.
     pub fn clear(&mut self) {
-        self.pending.clear();
-        self.timers.clear();
+        self.queue.events.clear();
+        self.queue.timers.clear();
         // A clone that has the same events must still be saved or discarded.
         self.blockers.drain(..).filter_map(Arc::into_inner).for_each(|blocker| blocker.release());
     }
@@ -330,9 +404,33 @@ impl<A: Aggregate> fmt::Debug for RootState<A> {
             .field("is_new", &self.loaded.is_none())
             .field("is_deleted", &self.is_deleted)
             .field("commit_status", &self.commit_status)
-            .field("pending", &self.pending)
+            .field("pending", &self.queue.events)
             .finish_non_exhaustive()
     }
+}
+
+impl<A: Aggregate> PartialEq for RootState<A> {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl<A: Aggregate> Eq for RootState<A> {}
+
+impl<A: Aggregate> PartialOrd for RootState<A> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl<A: Aggregate> Ord for RootState<A> {
+    fn cmp(&self, _: &Self) -> Ordering {
+        Ordering::Equal
+    }
+}
+
+impl<A: Aggregate> Hash for RootState<A> {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
 impl<A: Aggregate> Drop for RootState<A> {
@@ -340,8 +438,8 @@ impl<A: Aggregate> Drop for RootState<A> {
         // A transaction reports the events of its own roots when it commits.
         if self.has_pending() && self.blockers.is_empty() && !self.save_attempted && !std::thread::panicking() {
             tracing::warn!(
-                events = ?self.pending,
-                timers = ?self.timers,
+                events = ?self.queue.events,
+                timers = ?self.queue.timers,
                 "aggregate root dropped with unsaved events; call `save` or `discard`"
             );
         }

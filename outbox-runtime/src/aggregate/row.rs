@@ -47,7 +47,7 @@ pub enum WriteError {
     Scale {
         /// The column's name.
         column: &'static str,
-        /// The number of decimal places that the entity declares for it.
+        /// The number of decimal places that it stores.
         scale: u32,
     },
     /// The relation to a child is not supported, or the children do not fit it.
@@ -65,7 +65,8 @@ impl From<DbErr> for WriteError {
     }
 }
 
-type ModelOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Model;
+pub(super) type ColumnOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Column;
+pub(super) type ModelOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Model;
 
 /// The condition that a row still has the version with which its root was loaded, if it has a version column.
 pub type VersionCheck = Option<SimpleExpr>;
@@ -86,7 +87,14 @@ where
 {
     let hooks = HookConnection::new(tx);
     let model = match write {
-        Write::Insert => row.insert(&hooks).await?,
+        Write::Insert => {
+            let row = ActiveModelBehavior::before_save(row, &hooks, true).await?;
+            hooks.check_usable().await?;
+            let decimals = Decimals::of(&row);
+            let model = insert_row(row, tx).await?;
+            decimals.check_not_rounded(&model)?;
+            R::after_save(model, &hooks, true).await?
+        }
         Write::Update => {
             let key = row.get_primary_key_value();
             let row = ActiveModelBehavior::before_save(row, &hooks, false).await?;
@@ -95,6 +103,7 @@ where
                 return Err(WriteError::KeyChanged);
             }
             let is_changed = has_changes(&row);
+            let decimals = Decimals::of(&row);
             let mut update = R::Entity::update(row).validate()?;
             let versioned = version_check.is_some();
             if let Some(version_check) = version_check {
@@ -115,6 +124,7 @@ where
                 Ok(Some(model)) => model,
                 Err(error) => return Err(error.into()),
             };
+            decimals.check_not_rounded(&model)?;
             let stored_key = model.get_primary_key_value();
             let model = R::after_save(model, &hooks, false).await?;
             if model.get_primary_key_value() != stored_key {
@@ -125,6 +135,22 @@ where
     };
     hooks.check_usable().await?;
     Ok(model)
+}
+
+/// Inserts a row whose `before_save` has run.
+pub(super) async fn insert_row<R>(row: R, tx: ConnectionRef<'_>) -> Result<ModelOf<R>, DbErr>
+where
+    R: ActiveModelTrait + Send,
+    ModelOf<R>: IntoActiveModel<R>,
+{
+    let is_single_increment = <R::Entity as EntityTrait>::PrimaryKey::auto_increment();
+    let needs_returning = !tx.support_returning() && !is_single_increment && row.get_primary_key_value().is_none();
+    R::Entity::insert(row).exec_with_returning(&tx).await.map_err(|error| match error {
+        DbErr::UnpackInsertId | DbErr::RecordNotInserted if needs_returning => DbErr::Custom(
+            "MySQL only returns a generated key that is a single auto-increment column; assign the key".into(),
+        ),
+        error => error,
+    })
 }
 
 /// Deletes the row by primary key and returns the number of deleted rows.
@@ -156,15 +182,14 @@ where
     Ok(deleted)
 }
 
-/// Returns whether all columns are equal. Ignored fields do not count, and NaN equals NaN.
-pub(super) fn same_row<M: ModelTrait>(a: &M, b: &M) -> bool {
-    <M::Entity as EntityTrait>::Column::iter().all(|column| a.get(column) == b.get(column))
-}
-
-/// Returns whether the model has an auto-increment key of 0. The SQL literal covers every integer type.
-pub(super) fn has_zero_key<M: ModelTrait>(model: &M) -> bool {
-    <M::Entity as EntityTrait>::PrimaryKey::auto_increment()
-        && matches!(model.get_primary_key_value(), ValueTuple::One(key) if key.to_string() == "0")
+/// Returns a row to insert, in which all columns except the `omitted` ones are `Set`.
+pub(super) fn new_row<R: ActiveModelTrait>(model: &ModelOf<R>, omitted: &[usize]) -> R
+where
+    ModelOf<R>: IntoActiveModel<R>,
+{
+    let mut row = diff::<R>(model, None);
+    omitted.iter().filter_map(|&index| ColumnOf::<R>::iter().nth(index)).for_each(|column| row.not_set(column));
+    row
 }
 
 /// Returns a row in which the columns that differ from `loaded` are `Set`. Without `loaded`, all columns are.
@@ -194,6 +219,43 @@ pub(super) fn check_scale<R: ActiveModelTrait>(row: &R) -> Result<(), WriteError
         }
     }
     Ok(())
+}
+
+/// The decimals that a statement writes. An entity need not declare their scale, so only the stored row reveals it.
+pub(super) struct Decimals<E: EntityTrait>(Vec<(E::Column, Value)>);
+
+impl<E: EntityTrait> Decimals<E> {
+    pub(super) fn of<R: ActiveModelTrait<Entity = E>>(row: &R) -> Self {
+        let may_be_decimal = |column: &E::Column| {
+            matches!(
+                column.def().get_column_type(),
+                ColumnType::Decimal(_) | ColumnType::Money(_) | ColumnType::Custom(_)
+            )
+        };
+        let written = |column| if let ActiveValue::Set(value) = row.get(column) { Some((column, value)) } else { None };
+        Self(E::Column::iter().filter(may_be_decimal).filter_map(written).collect())
+    }
+
+    pub(super) fn check_not_rounded(self, stored: &E::Model) -> Result<(), WriteError> {
+        for (column, written) in self.0 {
+            if let Some(scale) = rounded_scale(&written.to_string(), &stored.get(column).to_string()) {
+                return Err(WriteError::Scale { column: column.as_str(), scale });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the decimal places of the literal `stored` if it is `written` after rounding, and not a trigger's value.
+fn rounded_scale(written: &str, stored: &str) -> Option<u32> {
+    let fraction = stored.split_once('.').map_or("", |(_, fraction)| fraction);
+    // sqlx pads a `BigDecimal` from PostgreSQL to groups of four digits.
+    let padding = if fraction.len().is_multiple_of(4) { 3 } else { 0 };
+    let places = fraction.trim_end_matches('0').len().max(fraction.len().saturating_sub(padding));
+    let has_lost_digits = written.split_once('.')?.1.trim_end_matches('0').len() > places;
+    let scale = u8::try_from(places).ok()?;
+    let difference = written.parse::<f64>().ok()? - stored.parse::<f64>().ok()?;
+    (has_lost_digits && difference.abs() < 0.1_f64.powi(scale.into())).then_some(scale.into())
 }
 
 /// Returns whether a column outside the primary key is set. Otherwise SeaORM skips the `UPDATE`.
@@ -278,5 +340,25 @@ pub fn next_version<V: VersionNumber>(column: &mut ActiveValue<V>, write: Write)
             Ok(number)
         }
         (Write::Update, None) => Err(WriteError::Version),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::rounded_scale;
+
+    #[test]
+    fn rounding_differs_from_padding_and_from_the_value_of_a_trigger() {
+        for (written, stored, scale) in [
+            ("10.005", "10.01", Some(2)),
+            ("10.005", "10.0100", Some(2)),
+            ("10.5", "11", Some(0)),
+            ("10.500", "10.50", None),
+            ("10.005", "10.0050", None),
+            ("0.5", "0.00", None),
+            ("10.005", "12.00", None),
+        ] {
+            assert_eq!(rounded_scale(written, stored), scale, "{written} {stored}");
+        }
     }
 }

@@ -9,17 +9,16 @@ use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
-    change::Change,
+    change::{Change, Operation},
     connection::{OutboxConnection, as_tx, sealed::ConnectionKind},
     error::SaveError,
     key, locks,
     pending::{PendingEvent, PendingTimer},
-    root::{Aggregate, RootState},
-    row::{WriteError, check_scale},
+    root::{Aggregate, Loaded, RootState, refresh},
     save_transaction::{self, EventIds, SaveFailure},
 };
 use crate::{
-    db::{ConnectionRef, Tx, check_not_nested},
+    db::{ChildKeys, ConnectionRef, Tx, check_not_nested},
     event::{MAX_AGGREGATE_ID, with_tenant_prefix},
     store::outbox::{
         append::{NewEvent, append, is_duplicate_event, lock_shared_sequence},
@@ -54,8 +53,8 @@ pub struct StoredEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Saved<M, T = ()> {
-    /// The row as returned by the database, including generated keys and defaults. For a draft and for `modify`, this
-    /// is the root. For `delete`, it is `()`.
+    /// The row as returned by the database, including generated keys and defaults. For `modify`, this is the root.
+    /// For `delete`, it is `()`.
     pub model: M,
     /// The encoded primary key, which is stored with each event.
     pub aggregate_id: String,
@@ -82,54 +81,14 @@ impl<M, T> Deref for Saved<M, T> {
     }
 }
 
-/// A root or a [`Draft`](crate::aggregate::Draft).
-#[diagnostic::on_unimplemented(message = "`{Self}` is not an aggregate root or a draft")]
-pub trait Save: Send + Sync + 'static {
-    /// The aggregate's root.
-    type Root: Aggregate;
-    /// The value that a save returns: the model of a root, or the root of a draft.
-    type Output: Send;
-
-    #[doc(hidden)]
-    fn __state(&self) -> &RootState<Self::Root>;
-    #[doc(hidden)]
-    fn __state_mut(&mut self) -> &mut RootState<Self::Root>;
-    #[doc(hidden)]
-    fn __change(&self, tx: Option<&Tx>) -> Result<Change<Self::Root>, SaveError>;
-    #[doc(hidden)]
-    fn __finish(&mut self, stored: Self::Root) -> Self::Output;
-}
-
-impl<A: Aggregate> Save for A {
-    type Root = A;
-    type Output = A::Model;
-
-    fn __state(&self) -> &RootState<A> {
-        self.__parts().1
-    }
-
-    fn __state_mut(&mut self) -> &mut RootState<A> {
-        self.__parts_mut().1
-    }
-
-    fn __change(&self, tx: Option<&Tx>) -> Result<Change<A>, SaveError> {
-        Change::of(self, tx)
-    }
-
-    fn __finish(&mut self, stored: A) -> A::Model {
-        *self = stored;
-        self.__parts().0.clone()
-    }
-}
-
 /// Implements the generated `save` method.
 #[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
-pub async fn save<S: Save, C: OutboxConnection>(root: &mut S, db: &C) -> Result<Saved<S::Output>, SaveError> {
+pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<A::Model>, SaveError> {
     let mut saved = save_all(std::slice::from_mut(root), db).await?;
-    saved.pop().ok_or(SaveError::NotFound { aggregate: S::Root::NAME })
+    saved.pop().ok_or(SaveError::NotFound { aggregate: A::NAME })
 }
 
-/// Saves several roots or drafts of the same type in one transaction and appends their events as one batch.
+/// Saves several roots of the same type in one transaction and appends their events as one batch.
 ///
 /// Rows are written individually so that hooks run, and in a consistent key order so that concurrent calls do not
 /// deadlock. The results are in the same order as `roots`.
@@ -150,32 +109,35 @@ pub async fn save<S: Save, C: OutboxConnection>(root: &mut S, db: &C) -> Result<
 /// # Ok(()) }
 /// # fn main() {}
 /// ```
-pub async fn save_all<S: Save, C: OutboxConnection>(
-    roots: &mut [S],
+pub async fn save_all<A: Aggregate, C: OutboxConnection>(
+    roots: &mut [A],
     db: &C,
-) -> Result<Vec<Saved<S::Output>>, SaveError> {
+) -> Result<Vec<Saved<A::Model>>, SaveError> {
     if roots.is_empty() {
         return Ok(Vec::new());
     }
-    let aggregate = S::Root::NAME;
-    let changes = roots.iter_mut().map(|root| prepare(root, db)).collect::<Result<Vec<_>, _>>()?;
-    let shared: &[S] = roots;
+    let aggregate = A::NAME;
+    let changes = roots.iter_mut().map(|root| prepare(root, Operation::Save, db)).collect::<Result<Vec<_>, _>>()?;
+    let shared: &[A] = roots;
     check_distinct(shared)?;
-    let events = EventIds::of(shared.iter().map(|root| root.__state().pending()));
-    let span = span::save(aggregate, shared.iter().map(|root| root.__state().pending().len()).sum());
+    let child_keys = check_moves(&changes, db)?;
+    let events = EventIds::of(shared.iter().map(|root| root.__parts().1.pending()));
+    let span = span::save(aggregate, shared.iter().map(|root| root.__parts().1.pending().len()).sum());
     let work = async move |tx: ConnectionRef<'_>| write_all(shared, changes, tx).await;
     let (written, commit_status) = save_transaction::run(aggregate, db, events, work)
         .instrument(span)
         .await
         .map_err(|error| classify_conflict(error, shared, db))?;
+    remember_moves(child_keys, db);
     let mut results = Vec::with_capacity(roots.len());
-    for (root, Saved { model: mut stored, aggregate_id, events, cancelled_timers, returned }) in
+    for (root, Saved { model: stored, aggregate_id, events, cancelled_timers, returned }) in
         roots.iter_mut().zip(written)
     {
-        locks::record(db, S::Root::SEQUENCE_NAME, &aggregate_id);
-        stored.__parts_mut().1.mark_saved(commit_status.clone(), as_tx(db));
-        root.__state_mut().unblock_commit();
-        results.push(Saved { model: root.__finish(stored), aggregate_id, events, cancelled_timers, returned });
+        locks::record(db, A::SEQUENCE_NAME, &aggregate_id);
+        let model = stored.model.clone();
+        refresh(root, stored);
+        root.__parts_mut().1.mark_saved(commit_status.clone(), as_tx(db));
+        results.push(Saved { model, aggregate_id, events, cancelled_timers, returned });
     }
     Ok(results)
 }
@@ -183,16 +145,19 @@ pub async fn save_all<S: Save, C: OutboxConnection>(
 /// Implements the generated `delete` method.
 #[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
 pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<()>, SaveError> {
-    let change = prepare::<A, A, C>(root, db)?;
+    let change = prepare(root, Operation::Delete, db)?;
+    let child_keys = check_moves(std::slice::from_ref(&change), db)?;
     let (model, state) = root.__parts();
+    let resolved = change.resolve(state.queue(), model)?;
+    let queue = resolved.as_ref().unwrap_or(state.queue());
     let aggregate_id = key::encode(A::NAME, model.get_primary_key_value())?;
-    let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
+    let new_events = build_events(A::NAME, A::SEQUENCE_NAME, &queue.events, &aggregate_id)?;
     let mut timers = Vec::new();
     // A projection may delete its rows, for which it cannot have scheduled timers.
     if check_may_append(db, A::NAME).is_ok() {
         timers.push((timer_owner(A::NAME, A::SEQUENCE_NAME, &aggregate_id)?, TimerChange::CancelAll));
     }
-    timers.extend(build_timers(A::NAME, A::SEQUENCE_NAME, state.timers(), &aggregate_id)?);
+    timers.extend(build_timers(A::NAME, A::SEQUENCE_NAME, &queue.timers, &aggregate_id)?);
     let (id, new_events) = (aggregate_id.as_str(), &new_events);
     let work = async move |tx: ConnectionRef<'_>| {
         lock_shared_sequence(&tx, A::SEQUENCE_NAME)
@@ -210,23 +175,24 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
         .await
         .map_err(|error| classify_conflict(error, std::slice::from_ref(&*root), db))?;
     locks::record(db, A::SEQUENCE_NAME, &deleted.aggregate_id);
+    remember_moves(child_keys, db);
     root.__parts_mut().1.mark_deleted(commit_status, as_tx(db));
     Ok(deleted)
 }
 
 /// Tells a conflict within `db` from one with another transaction, and records whether a retry may succeed.
-fn classify_conflict<S: Save, C: OutboxConnection>(error: SaveError, roots: &[S], db: &C) -> SaveError {
+fn classify_conflict<A: Aggregate, C: OutboxConnection>(error: SaveError, roots: &[A], db: &C) -> SaveError {
     let (&SaveError::Conflict { aggregate }, Some(tx)) = (&error, as_tx(db)) else { return error };
-    if roots.iter().any(|root| root.__state().is_superseded_in(tx)) {
+    if roots.iter().any(|root| root.__parts().1.is_superseded_in(tx)) {
         return SaveError::Superseded { aggregate };
     }
     // A retry cannot restore the version that the caller has stated.
-    let retryable = roots.iter().map(S::__state).filter(|state| state.expected_version().is_none());
+    let retryable = roots.iter().map(|root| root.__parts().1).filter(|state| state.expected_version().is_none());
     if retryable.clone().any(|state| state.is_unlocked_read_in(tx)) {
         tx.mark_transient();
     }
     // `transact` stops when a retry expects the same rows again.
-    let expected: Vec<_> = retryable.filter_map(RootState::loaded).collect();
+    let expected: Vec<_> = retryable.filter_map(RootState::loaded).map(|loaded| &loaded.node).collect();
     if !expected.is_empty() {
         // The rows may be large, or contain personal data.
         let digest = Sha256::digest(format!("{expected:?}"));
@@ -236,8 +202,12 @@ fn classify_conflict<S: Save, C: OutboxConnection>(error: SaveError, roots: &[S]
 }
 
 /// Runs the checks that need no SQL, and returns the change to write.
-fn prepare<A: Aggregate, S: Save<Root = A>, C: OutboxConnection>(root: &mut S, db: &C) -> Result<Change<A>, SaveError> {
-    let state = root.__state_mut();
+fn prepare<A: Aggregate, C: OutboxConnection>(
+    root: &mut A,
+    operation: Operation,
+    db: &C,
+) -> Result<Change<A>, SaveError> {
+    let state = root.__parts_mut().1;
     state.mark_save_attempted();
     let tx = as_tx(db);
     if tx.is_some_and(|tx| tx.is_savepoint() && !tx.has_open_savepoint()) {
@@ -268,10 +238,7 @@ fn prepare<A: Aggregate, S: Save<Root = A>, C: OutboxConnection>(root: &mut S, d
     if state.is_deleted() {
         return Err(SaveError::Deleted { aggregate: A::NAME });
     }
-    let change = root.__change(tx)?;
-    if let Err(WriteError::Scale { column, scale }) = check_scale(&change.row) {
-        return Err(SaveError::Scale { aggregate: A::NAME, column, scale });
-    }
+    let change = Change::of(root, operation, tx)?;
     let id = || change.row.get_primary_key_value().and_then(|id| key::encode(A::NAME, id).ok()).unwrap_or_default();
     if locks::would_wait_forever(db, A::SEQUENCE_NAME, id) {
         return Err(SaveError::OutsideTransaction { aggregate: A::NAME });
@@ -279,22 +246,47 @@ fn prepare<A: Aggregate, S: Save<Root = A>, C: OutboxConnection>(root: &mut S, d
     Ok(change)
 }
 
+/// Fails if `changes` complete the move of a child. Returns their keys, which later saves in `db` are compared with.
+fn check_moves<A: Aggregate>(changes: &[Change<A>], db: &impl OutboxConnection) -> Result<ChildKeys, SaveError> {
+    let mut keys = ChildKeys::default();
+    for change in changes {
+        change.collect_child_keys(&mut keys);
+    }
+    let with_earlier = match db.connection_kind() {
+        ConnectionKind::Pool(_) => None,
+        // The first half of the move is already written.
+        ConnectionKind::Tx(tx) => keys.find_move(&tx.locks().child_keys()).inspect(|_| tx.mark_lost()),
+        // The other saves in this transaction are unknown.
+        _ => keys.taken.iter().next().map(|(table, _)| *table),
+    };
+    match with_earlier.or_else(|| keys.find_move(&keys)) {
+        Some(table) => Err(SaveError::ChildMoved { aggregate: A::NAME, table }),
+        None => Ok(keys),
+    }
+}
+
+fn remember_moves(keys: ChildKeys, db: &impl OutboxConnection) {
+    if let Some(tx) = as_tx(db) {
+        tx.locks().child_keys().remember(keys);
+    }
+}
+
 /// Fails if two roots were loaded from one row, because writing the first would make the second stale.
-fn check_distinct<S: Save>(roots: &[S]) -> Result<(), SaveError> {
+fn check_distinct<A: Aggregate>(roots: &[A]) -> Result<(), SaveError> {
     let mut seen = HashSet::new();
-    if roots.len() > 1 && !roots.iter().filter_map(|root| root.__state().row_id()).all(|row| seen.insert(row)) {
+    if roots.len() > 1 && !roots.iter().filter_map(|root| root.__parts().1.row_id()).all(|row| seen.insert(row)) {
         let problem = "two roots have the same key; make all changes on one of them".into();
-        return Err(SaveError::Key { aggregate: S::Root::NAME, problem });
+        return Err(SaveError::Key { aggregate: A::NAME, problem });
     }
     Ok(())
 }
 
 /// Writes all rows in key order, then appends all events. Returns the stored roots in the order of `roots`.
-async fn write_all<A: Aggregate, S: Save<Root = A>>(
-    roots: &[S],
+async fn write_all<A: Aggregate>(
+    roots: &[A],
     changes: Vec<Change<A>>,
     tx: ConnectionRef<'_>,
-) -> Result<Vec<Saved<A>>, SaveFailure> {
+) -> Result<Vec<Saved<Loaded<A>>>, SaveFailure> {
     lock_shared_sequence(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
     let mut in_key_order: Vec<_> = changes.into_iter().enumerate().collect();
     if roots.len() > 1 {
@@ -305,45 +297,45 @@ async fn write_all<A: Aggregate, S: Save<Root = A>>(
         });
     }
     let mut written = Vec::with_capacity(roots.len());
-    for (index, change) in in_key_order {
-        let root = change.write(!written.is_empty(), tx).await?;
-        let aggregate_id = key::encode(A::NAME, root.__parts().0.get_primary_key_value())?;
-        written.push((
-            index,
-            Saved { model: root, aggregate_id, events: Vec::new(), cancelled_timers: Vec::new(), returned: () },
-        ));
+    for (index, mut change) in in_key_order {
+        let stored = change.write(!written.is_empty(), tx).await?;
+        written.push((index, change, stored));
     }
-    written.sort_by_key(|(index, _)| *index);
+    written.sort_by_key(|(index, ..)| *index);
 
     let mut new_events = Vec::new();
-    for (root, (_, saved)) in roots.iter().zip(&written) {
-        let pending = root.__state().pending();
-        new_events.extend(build_events(A::NAME, A::SEQUENCE_NAME, pending, &saved.aggregate_id, Some(&saved.model))?);
+    let mut rows = Vec::with_capacity(roots.len());
+    for (root, (_, change, stored)) in roots.iter().zip(written) {
+        let aggregate_id = key::encode(A::NAME, stored.model.get_primary_key_value())?;
+        let queue = root.__parts().1.queue();
+        let resolved = change.resolve(queue, &stored.model)?;
+        let queue = resolved.as_ref().unwrap_or(queue);
+        new_events.extend(build_events(A::NAME, A::SEQUENCE_NAME, &queue.events, &aggregate_id)?);
+        let timers = build_timers(A::NAME, A::SEQUENCE_NAME, &queue.timers, &aggregate_id)?;
+        rows.push((stored, aggregate_id, queue.events.len(), timers));
     }
-    let mut stored = append_events(A::NAME, tx, &new_events).await?.into_iter();
+    let mut appended = append_events(A::NAME, tx, &new_events).await?.into_iter();
+
     let mut results = Vec::with_capacity(roots.len());
-    for (root, (_, mut saved)) in roots.iter().zip(written) {
-        let state = root.__state();
-        saved.events = stored.by_ref().take(state.pending().len()).collect();
-        let timers = build_timers(A::NAME, A::SEQUENCE_NAME, state.timers(), &saved.aggregate_id)?;
-        saved.cancelled_timers = change_timers(A::NAME, tx, timers).await?;
-        results.push(saved);
+    for (model, aggregate_id, event_count, timers) in rows {
+        let events = appended.by_ref().take(event_count).collect();
+        let cancelled_timers = change_timers(A::NAME, tx, timers).await?;
+        results.push(Saved { model, aggregate_id, events, cancelled_timers, returned: () });
     }
     Ok(results)
 }
 
-pub(super) fn build_events<M>(
+pub(super) fn build_events(
     aggregate: &'static str,
     sequence_name: &'static str,
-    pending: &[PendingEvent<M>],
+    pending: &[PendingEvent],
     aggregate_id: &str,
-    model: Option<&M>,
 ) -> Result<Vec<NewEvent>, SaveError> {
     pending
         .iter()
         .map(|event| {
             let (event_type, event_id) = (event.event_type(), event.event_id());
-            let payload = event.build(model).map_err(|source| SaveError::Payload { event_type, event_id, source })?;
+            let payload = event.build().map_err(|source| SaveError::Payload { event_type, event_id, source })?;
             let new_event = NewEvent {
                 event_id,
                 sequence_name,
@@ -386,7 +378,7 @@ pub(super) fn build_timers(
             return Err(SaveError::TimerName { name });
         }
         let event = timer.event().map(std::slice::from_ref).unwrap_or_default();
-        let event = build_events(aggregate, sequence_name, event, aggregate_id, None)?.pop();
+        let event = build_events(aggregate, sequence_name, event, aggregate_id)?.pop();
         let Some((due_at, event)) = timer.due_at().zip(event) else {
             changes.push((owner, TimerChange::Cancel(name)));
             continue;

@@ -37,7 +37,7 @@ impl EventIds {
     }
 
     /// Collects the IDs from the pending events of each root.
-    pub(super) fn of<'a, A: 'a>(mut roots: impl Iterator<Item = &'a [PendingEvent<A>]> + Clone) -> Self {
+    pub(super) fn of<'a>(mut roots: impl Iterator<Item = &'a [PendingEvent]> + Clone) -> Self {
         Self {
             ids: roots.clone().flatten().map(PendingEvent::event_id).collect(),
             covers_all_roots: !roots.any(<[_]>::is_empty),
@@ -63,7 +63,7 @@ impl SaveFailure {
             WriteError::Conflict { hook_ran_sql } => (SaveError::Conflict { aggregate }, wrote || hook_ran_sql),
             WriteError::Version => (SaveError::Version { aggregate }, wrote),
             WriteError::Children { table, problem } => (SaveError::Children { aggregate, table, problem }, true),
-            WriteError::Scale { column, scale } => (SaveError::Scale { aggregate, column, scale }, wrote),
+            WriteError::Scale { column, scale } => (SaveError::Scale { aggregate, column, scale }, true),
             WriteError::KeyChanged => (SaveError::Key { aggregate, problem: "a hook changed the key".into() }, true),
             // The error may come from a hook that ran after the row was written.
             WriteError::Db(source) => (SaveError::Db { aggregate, source }, true),
@@ -80,7 +80,7 @@ impl SaveFailure {
 
     /// Returns the error for a joined transaction. A failed transaction cannot query the log, so only the error from
     /// the append can reveal an earlier commit.
-    fn into_joined_error(self, aggregate: &'static str) -> SaveError {
+    pub(super) fn into_joined_error(self, aggregate: &'static str) -> SaveError {
         match self.duplicate {
             Some(event_id) => SaveError::AlreadyCommitted { aggregate, event_id },
             None => self.error,

@@ -5,7 +5,7 @@ use crate::{db::StoreError, transport::SourceError};
 /// An error of the [database transport](crate::transport::DatabaseBus). Usually the cause of a
 /// [`PublishError`](crate::transport::PublishError) or a [`SourceError`].
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DatabaseBusError {
+pub(crate) enum DatabaseBusError {
     /// An event was redelivered, but no consumer has ever subscribed.
     #[error("the database transport has no subscriptions")]
     NoSubscriptions,

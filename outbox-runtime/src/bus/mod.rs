@@ -7,10 +7,10 @@ pub(crate) mod buffer;
 mod error;
 mod handle;
 pub(crate) mod options;
-mod page;
+pub(crate) mod page;
 mod reader;
 mod source;
-mod subscribe;
+pub(crate) mod subscribe;
 pub(crate) mod subscriber;
 
 pub use handle::DatabaseBus;

@@ -21,7 +21,7 @@ use crate::{
 
 /// Returns events from the position `start` up to at most the batch `last`, and the position after them. Returns
 /// `None` if the feed no longer has that position.
-pub(super) async fn read(
+pub(crate) async fn read(
     db: &DatabaseConnection,
     last: &Batch,
     start: i64,

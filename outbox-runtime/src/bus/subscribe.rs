@@ -16,7 +16,7 @@ use crate::{
 const MAX_NAME_CHARS: usize = 255;
 
 /// Returns the consumer's subscription. Every step can be repeated, also concurrently.
-pub(super) async fn subscribe(
+pub(crate) async fn subscribe(
     db: &DatabaseConnection,
     consumer: &ConsumerInfo,
 ) -> Result<Subscription, DatabaseBusError> {

@@ -15,6 +15,8 @@ mod history;
 pub(crate) mod instance;
 mod projection;
 pub(crate) mod scheduling;
+#[cfg(feature = "testing")]
+pub(crate) mod stepping;
 
 pub(crate) use api::control::{ConsumerControl, ConsumerTask};
 pub use api::{
@@ -27,6 +29,4 @@ pub use api::{
     settings::ConsumerSettings,
     status::ConsumerStatus,
 };
-#[cfg(feature = "testing")]
-pub(crate) use delivery::types::Halt;
 pub use projection::rebuild::{Omission, RebuildError, RebuildReport};

@@ -121,6 +121,13 @@ pub(crate) fn may_be_missing_table(error: &DbErr) -> bool {
     matches!(code(error).as_deref(), Some("42P01" | "42S02" | "1"))
 }
 
+/// Returns whether `outbox_meta` may be empty. Use this only for hints, because MySQL does not name the table.
+pub(super) fn may_lack_producer_id(error: &DbErr) -> bool {
+    // A `NOT NULL` violation. The message contains the column's name in every locale.
+    (mysql_number(error) == Some(1048) || matches!(code(error).as_deref(), Some("23502" | "1299")))
+        && database_error(error).is_some_and(|details| details.message().contains("producer_id"))
+}
+
 /// Returns whether a PostgreSQL or MySQL server, session or transaction is read-only.
 pub(crate) fn is_read_only(error: &DbErr) -> bool {
     matches!(mysql_number(error), Some(1290 | 1836 | 1874)) || code(error).as_deref() == Some("25006")

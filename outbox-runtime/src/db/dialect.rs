@@ -38,7 +38,24 @@ impl Dialect {
         self.bind(sql.into(), values.into_iter().collect())
     }
 
+    /// Replaces the database clock with a parameter, if the test has a clock of its own.
+    #[cfg(feature = "testing")]
+    fn with_test_clock(self, sql: String, mut values: Vec<Value>) -> (String, Vec<Value>) {
+        let reads_clock = || sql.contains(self.now()) || sql.contains(self.stable_now());
+        let Some(now) = crate::clock::simulated().filter(|_| reads_clock()) else { return (sql, values) };
+        values.push(self.timestamp(now));
+        let number = values.len();
+        let parameter = match self {
+            Self::Postgres => format!("CAST(${number} AS timestamptz)"),
+            Self::MySql => format!("CAST(${number} AS DATETIME(6))"),
+            Self::Sqlite => format!("(${number})"),
+        };
+        (sql.replace(self.now(), &parameter).replace(self.stable_now(), &parameter), values)
+    }
+
     fn bind(self, sql: String, values: Vec<Value>) -> Statement {
+        #[cfg(feature = "testing")]
+        let (sql, values) = self.with_test_clock(sql, values);
         if self == Self::Postgres {
             return Statement::from_sql_and_values(DbBackend::Postgres, sql + MARKER, values);
         }

@@ -6,6 +6,7 @@ use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr};
 
 use super::classify::{
     is_permission_denied, is_prepared_statement_conflict, is_rolled_back, is_startup_parameter_refused, is_transient,
+    may_lack_producer_id,
 };
 
 /// Returns a suffix for an error message if the setup of the database caused `error`, and otherwise an empty string.
@@ -15,6 +16,9 @@ pub(crate) fn setup_hint(error: &DbErr) -> &'static str {
     } else if is_prepared_statement_conflict(error) {
         ": a pooler in transaction mode mixed up prepared statements; set `max_prepared_statements` in PgBouncer 1.21 \
          or later, or add `statement-cache-capacity=0` to the database URL and run every query in a transaction"
+    } else if may_lack_producer_id(error) {
+        "; if `outbox_meta` is empty, as after a `TRUNCATE`, restore it or, in a test, call \
+         `outbox_runtime::testing::reset`"
     } else if is_startup_parameter_refused(error) {
         ": the pooler refused a connection parameter; add `extra_float_digits` to PgBouncer's \
          `ignore_startup_parameters`, and set other parameters on the role or database"

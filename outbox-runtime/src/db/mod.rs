@@ -12,6 +12,8 @@ mod params;
 pub(crate) mod pool;
 mod pooler;
 mod quota;
+#[cfg(feature = "testing")]
+pub(crate) mod reads;
 mod row;
 mod schemas;
 mod timeout;
@@ -34,6 +36,7 @@ pub(crate) use schemas::Schemas;
 pub(crate) use timeout::with_timeout;
 pub(crate) use transaction::{
     atomic::AtomicSection,
+    child_keys::ChildKeys,
     guard::{TransactionGuard, begin, default_options, read_committed, read_only_snapshot},
     liveness::{Liveness, PROBE},
     locks::{Locks, check_not_nested, in_effects},

@@ -53,6 +53,12 @@ impl Insert {
         self.sql(column, |_| sql.into())
     }
 
+    /// Names a column whose default is the current time. A default cannot read a test's clock, so this then sets it.
+    pub(crate) fn default_now(self, column: &'static str) -> Self {
+        let now = self.dialect.now();
+        if crate::clock::simulated().is_some() { self.expr(column, now) } else { self }
+    }
+
     /// Sets `column` to the time `delay` from now by the database clock, or to null.
     pub(crate) fn after(self, column: &'static str, delay: Option<Duration>) -> Self {
         let dialect = self.dialect;

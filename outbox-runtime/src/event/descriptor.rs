@@ -54,6 +54,9 @@ pub struct EventDescriptor {
     /// Generates the JSON Schema of each version, oldest first.
     #[cfg(feature = "_schemas")]
     pub schemas: &'static [fn(Contract) -> Schema],
+    /// Returns the Rust name of the struct of each version, oldest first.
+    #[cfg(feature = "_schemas")]
+    pub type_names: &'static [fn() -> &'static str],
     /// Formats the decoded fields of each version, oldest first.
     #[cfg(feature = "_schemas")]
     pub show: &'static [super::show::ShowFields],
@@ -89,6 +92,8 @@ impl EventDescriptor {
         #[cfg(feature = "_schemas")]
         schemas: &[],
         #[cfg(feature = "_schemas")]
+        type_names: &[],
+        #[cfg(feature = "_schemas")]
         show: &[],
         #[cfg(feature = "_schemas")]
         upcast: |_| Ok(None),
@@ -117,6 +122,17 @@ impl EventDescriptor {
     pub(super) fn all_of(event_type: &str) -> impl Iterator<Item = &'static Self> + use<> {
         let current = Self::find(event_type).map(|latest| latest.event_type);
         Self::all().filter(move |event| Some(event.event_type) == current)
+    }
+
+    /// Finds the descriptor and version of the struct with this `type_name`, which may be in a `Box`.
+    #[cfg(all(feature = "_database", feature = "testing"))]
+    pub(crate) fn of_struct(type_name: &str) -> Option<(&'static Self, u16)> {
+        let unboxed =
+            type_name.strip_suffix('>').and_then(|name| name.split_once("Box<")).map_or(type_name, |(_, inner)| inner);
+        Self::all().find_map(|event| {
+            let mut versions = (event.oldest_version..=event.latest_version).zip(event.type_names);
+            versions.find(|(_, name)| name() == unboxed).map(|(version, _)| (event, version))
+        })
     }
 
     /// Returns the redaction rule for `version`, or `None` if this descriptor does not cover that version.

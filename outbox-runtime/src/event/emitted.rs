@@ -68,6 +68,12 @@ pub(crate) fn emitters(event_type: &str) -> Vec<&'static str> {
         .collect()
 }
 
+/// Returns the name of each linked aggregate with the Rust name of each struct that it can emit.
+#[cfg(feature = "schema-lock")]
+pub(crate) fn emitted_structs() -> impl Iterator<Item = (&'static str, &'static str)> {
+    inventory::iter::<EmittedEvent>().map(|event| (event.aggregate, (event.rust_path)()))
+}
+
 pub(crate) fn check_emitted_events() -> Result<(), DuplicateEventError> {
     let mut seen = HashMap::new();
     // rustdoc links unrelated examples into one program, as modules with this prefix.

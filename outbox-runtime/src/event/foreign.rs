@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::envelope::{Envelope, EventContext, FOREIGN_PRODUCER, Headers, MAX_AGGREGATE_ID};
+use crate::clock;
 
 const AGGREGATE_TYPE: &str = "outbox.foreign";
 /// The number of ordering keys that foreign events share, which bounds a consumer's position rows.
@@ -48,7 +49,7 @@ pub(super) fn envelope(mut attributes: Headers, time: Option<DateTime<Utc>>, dat
         producer_id: FOREIGN_PRODUCER.into(),
         sequence_name: None,
         sequence_id: Some(key.to_string()),
-        occurred_at: time.unwrap_or_else(Utc::now).trunc_subsecs(6),
+        occurred_at: time.unwrap_or_else(clock::now).trunc_subsecs(6),
         headers: attributes,
     };
     // Events are structs, so the payload must be an object.

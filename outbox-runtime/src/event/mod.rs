@@ -21,6 +21,8 @@ mod error;
 mod foreign;
 pub(crate) mod headers;
 mod payload;
+#[cfg(all(feature = "_database", feature = "testing"))]
+mod reader;
 mod redact;
 mod revert;
 #[cfg(feature = "_schemas")]
@@ -41,6 +43,8 @@ pub use descriptor::{EventDescriptor, Redaction};
 pub(crate) use descriptor::{check_decodable, reset_compatible_version};
 pub use emitted::DuplicateEventError;
 pub(crate) use emitted::check_emitted_events;
+#[cfg(feature = "schema-lock")]
+pub(crate) use emitted::emitted_structs;
 #[cfg(feature = "_database")]
 pub(crate) use emitted::emitters;
 pub use envelope::{
@@ -60,6 +64,8 @@ pub(crate) use headers::is_reserved;
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};
 pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, reply_to, with_tenant_prefix};
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
+#[cfg(all(feature = "_database", feature = "testing"))]
+pub(crate) use reader::Reader;
 #[cfg(feature = "_database")]
 pub(crate) use redact::is_sensitive;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};

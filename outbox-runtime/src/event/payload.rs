@@ -173,7 +173,8 @@ pub trait DomainEvent: Payload + Serialize + JsonSchema + Send + Sync + 'static 
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event of the aggregate `{Root}`",
     label = "`{Root}` cannot emit `{Self}`",
-    note = "list it in the `#[aggregate(…, events({Self}))]` attribute of `{Root}`"
+    note = "list it in the `#[aggregate(…, events({Self}))]` attribute of `{Root}`",
+    note = "if this is the aggregate's event enum, pass the event inside it instead; only `emit` takes the enum"
 )]
 pub trait EventOf<Root>: DomainEvent {}
 
@@ -217,6 +218,12 @@ pub trait EventSet: Sized {
     /// Appends the `external` steps of all events in the set.
     #[doc(hidden)]
     fn required_upcasters(_: &mut Vec<ExternalStep>) {}
+
+    /// Returns the Rust names of the payloads in a derived set.
+    #[doc(hidden)]
+    fn __type_names() -> Vec<&'static str> {
+        Vec::new()
+    }
 
     /// Appends the current and former types of all events in the set.
     ///

@@ -398,13 +398,28 @@ impl<P: Publisher> RelayBuilder<P> {
         Box::pin(self.start_after(None)).await
     }
 
+    #[cfg(feature = "testing")]
+    pub(crate) fn database(&self) -> &DatabaseConnection {
+        &self.db
+    }
+
+    /// Runs the startup checks that need no I/O.
+    pub(crate) fn validate(&self) -> Result<(), RelayError> {
+        check_emitted_events()?;
+        self.config.validate(self.publisher.client_timeout())?;
+        if self.publisher.destination().is_database() {
+            let problem = "the database transport needs no relay; start only its consumers";
+            return Err(RelayError::InvalidConfig(problem.into()));
+        }
+        Ok(())
+    }
+
     /// Like [`start`](Self::start), but the relay claims no lanes until `gate` is cancelled.
     pub(crate) async fn start_after(self, gate: Option<CancellationToken>) -> Result<Relay, RelayError> {
+        self.validate()?;
         let gate = gate.filter(|gate| !gate.is_cancelled());
         let (publisher, mut config) = (self.publisher, self.config);
         config.max_in_flight = publisher.max_in_flight().unwrap_or(usize::MAX).clamp(1, config.max_in_flight);
-        check_emitted_events()?;
-        config.validate(publisher.client_timeout())?;
         let RelayConfig { lease, publish_timeout, shutdown_timeout, .. } = config;
         let id = config.relay_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string());
 
@@ -412,10 +427,6 @@ impl<P: Publisher> RelayBuilder<P> {
         let lanes = Box::pin(check_outbox(&db)).await?;
         let schemas = Box::pin(quiet(pin_schemas(&db))).await?;
         let destination = publisher.destination();
-        if destination.is_database() {
-            let problem = "the database transport needs no relay; start only its consumers";
-            return Err(RelayError::InvalidConfig(problem.into()));
-        }
         copy::check_transport(destination.is_broker())?;
         if let Some(problem) = Box::pin(feed_state(&db)).await?.find_conflict() {
             return Err(RelayError::OtherTransport(problem));

@@ -11,6 +11,8 @@ use super::{
     },
     progress::{Cause, Phase, StoredState, UnusedReason},
 };
+#[cfg(feature = "testing")]
+use crate::event::Reader;
 use crate::event::{
     AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload,
     is_shared_sequence, to_payload,
@@ -58,6 +60,10 @@ impl Saga {
             on_completed: None,
             on_compensated: None,
             external_steps: Vec::new(),
+            #[cfg(feature = "testing")]
+            readers: Vec::new(),
+            #[cfg(feature = "testing")]
+            emitted_structs: Vec::new(),
         };
         S::external_steps(&mut definition.external_steps);
         SagaBuilder { definition, error: None, types: PhantomData }
@@ -84,6 +90,16 @@ impl Saga {
     /// Returns the `external` upcaster steps of the state and of all events that the saga reads.
     pub(crate) fn external_steps(&self) -> &[ExternalStep] {
         &self.0.external_steps
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn readers(&self) -> &[Reader] {
+        &self.0.readers
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn emitted_structs(&self) -> &[&'static str] {
+        &self.0.emitted_structs
     }
 
     /// Returns the current and former types of all events that the saga reads.
@@ -184,6 +200,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         timeout: Duration,
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
+        #[cfg(feature = "testing")]
+        self.definition.emitted_structs.push(std::any::type_name::<C>());
         self.add_step(name, Work::Send(action(timeout, command)));
         self
     }
@@ -232,6 +250,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         mut self,
         event: impl Fn(E, UnusedReason) -> U + Send + Sync + 'static,
     ) -> Self {
+        #[cfg(feature = "testing")]
+        self.definition.emitted_structs.push(std::any::type_name::<U>());
         let emit: UnusedFn = Box::new(move |unused, reason| message(&event(load_event(unused)?, reason)));
         self.definition.unused_rules.push(UnusedRule { event_type: E::TYPE, emit: Some((U::TYPE, emit)) });
         self
@@ -287,6 +307,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         timeout: Duration,
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
+        #[cfg(feature = "testing")]
+        self.definition.emitted_structs.push(std::any::type_name::<C>());
         self.set_undo(Undo::Compensate(action(timeout, command)));
         self
     }
@@ -345,12 +367,16 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     /// Sets the event that is emitted when all steps have succeeded. By default there is none.
     pub fn on_completed<E: DomainEvent>(mut self, event: impl Fn(&S) -> E + Send + Sync + 'static) -> Self {
+        #[cfg(feature = "testing")]
+        self.definition.emitted_structs.push(std::any::type_name::<E>());
         self.definition.on_completed = Some(Box::new(move |state| message(&event(&load_state(state)?))));
         self
     }
 
     /// Sets the event that is emitted when all compensations have succeeded. By default there is none.
     pub fn on_compensated<E: DomainEvent>(mut self, event: impl Fn(&S, &Cause) -> E + Send + Sync + 'static) -> Self {
+        #[cfg(feature = "testing")]
+        self.definition.emitted_structs.push(std::any::type_name::<E>());
         self.definition.on_compensated =
             Some(Box::new(move |state, cause| message(&event(&load_state(state)?, cause))));
         self
@@ -433,6 +459,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
             let step = trigger.reply().map(|reply| reply.step);
             self.fail(step, format!("`{name}` is already a start event or a reply; use a separate event type"));
         }
+        #[cfg(feature = "testing")]
+        self.definition.readers.push(Reader::of::<E>(std::any::type_name::<S>()));
         E::external_steps(&mut self.definition.external_steps);
         self.definition.subscriptions.push(Subscription { event_type: E::TYPE, formerly: E::FORMERLY, trigger });
     }

@@ -163,6 +163,11 @@ pub(super) struct Definition {
     pub(super) on_completed: Option<CommandFn>,
     pub(super) on_compensated: Option<CompensatedFn>,
     pub(super) external_steps: Vec<ExternalStep>,
+    #[cfg(feature = "testing")]
+    pub(super) readers: Vec<crate::event::Reader>,
+    /// The Rust names of the commands and other emitted events.
+    #[cfg(feature = "testing")]
+    pub(super) emitted_structs: Vec<&'static str>,
 }
 
 impl Definition {

@@ -44,6 +44,8 @@ mod samples;
 mod suggest;
 mod value;
 
+#[cfg(all(feature = "_database", feature = "testing"))]
+pub(crate) use lock::contracts::{ContractCheck, Subscriber};
 pub use lock::{LockError, SchemaLock};
 
 #[doc(hidden)]

@@ -378,7 +378,7 @@ fn length(shape: &Shape, keyword: &str) -> Option<usize> {
     shape.get(keyword)?.as_u64()?.try_into().ok()
 }
 
-fn is_required(shape: &Shape, name: &str) -> bool {
+pub(super) fn is_required(shape: &Shape, name: &str) -> bool {
     shape.get("required").and_then(Value::as_array).is_some_and(|names| names.iter().any(|required| required == name))
 }
 
@@ -393,7 +393,7 @@ fn fields(shape: &Shape) -> Vec<(String, &Value)> {
     fields
 }
 
-fn map_values(shape: &Shape) -> Option<&Value> {
+pub(super) fn map_values(shape: &Shape) -> Option<&Value> {
     let by_pattern = shape.get("patternProperties").and_then(Value::as_object).and_then(|all| all.values().next());
     let mut by_name = ["additionalProperties", "unevaluatedProperties"].into_iter().filter_map(|name| shape.get(name));
     by_pattern.or_else(|| by_name.find(|schema| **schema != false))

@@ -11,6 +11,8 @@ pub(crate) mod preview;
 pub(crate) mod quarantine;
 pub(crate) mod quarantined;
 pub(crate) mod stats;
+#[cfg(feature = "testing")]
+pub(crate) mod stepping;
 
 pub use migrations::{DEFAULT_LANES, MAX_LANES, apply::MigrateError};
 pub use outbox::lanes::lane_of;

@@ -1,4 +1,4 @@
-//! Simulates the passage of time in the database.
+//! Simulates the passage of time for the library's own tests of running services, which need the database clock.
 
 use std::time::Duration;
 
@@ -39,29 +39,6 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 14] = [
 /// instead. Leases are unchanged because their owners are still running. Relays in this process check their holds
 /// immediately, and consumers poll within two seconds. Do not call this during a catch-up or a replay, whose position
 /// in the log does not move.
-///
-/// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use std::time::Duration;
-/// use order::OrderRaised;
-/// use outbox_runtime::testing::advance_clock;
-///
-/// /// `publisher` belongs to a running relay.
-/// async fn reminder_is_published_after_a_week(
-///     db: &sea_orm::DatabaseConnection,
-///     publisher: &outbox_runtime::testing::RecordingPublisher,
-/// ) -> anyhow::Result<()> {
-///     let week = Duration::from_secs(7 * 24 * 3_600);
-///     let mut order = Order::place(4_200);
-///     order.schedule_timer("reminder", chrono::Utc::now() + week, OrderRaised { by_cents: 0 });
-///     order.save(db).await?;
-///     publisher.wait_for(1).await;
-///     advance_clock(db, week).await?;
-///     publisher.wait_for(2).await;
-///     Ok(())
-/// }
-/// # fn main() {}
-/// ```
 ///
 /// # Errors
 /// Returns [`StoreError`] if a query fails. Missing tables are skipped.

@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use crate::{
     aggregate::key,
+    clock,
     consumer::Delivery,
     event::{Envelope, Payload},
 };
@@ -41,7 +42,7 @@ impl DeliveryBuilder {
         let mut event = Envelope::new(E::TYPE, E::VERSION, serde_json::Value::Null);
         event.context.event_id = Uuid::now_v7();
         event.context.aggregate_sequence = 1;
-        event.context.occurred_at = Utc::now();
+        event.context.occurred_at = clock::now();
         Self { event, aggregate_type: name, key: key.into(), consumer: "test".into(), attempt: 1 }
     }
 

@@ -4,12 +4,12 @@ use std::fmt;
 
 use serde_json::Value;
 
-use crate::aggregate::{Emit, PendingEvent};
+use crate::aggregate::{Aggregate, Emit, PendingEvent, generated::RootState};
 
 /// Asserts that an aggregate has emitted exactly these events, in order, since it was last loaded or saved.
 ///
-/// Accepts a root or a draft, and event structs or variants of the event enum. The payloads of `emit_with` are built on
-/// save, so pass such a draft through [`preview`](crate::testing::preview) first.
+/// Accepts event structs or variants of the event enum. The payloads of `emit_with` are built on
+/// save, so pass such a root through [`preview`](crate::testing::preview) first.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -26,12 +26,14 @@ use crate::aggregate::{Emit, PendingEvent};
 #[macro_export]
 macro_rules! assert_emitted {
     ($root:expr, [$($event:expr),* $(,)?]) => {{
+        #[allow(unused_imports)]
+        use $crate::aggregate::Aggregate as _;
         // Unlike `let`, `match` keeps the temporaries of the root expression alive.
-        match $root.pending() {
-            pending => {
+        match $root.__parts().1 {
+            state => {
                 let expected: ::std::vec::Vec<$crate::testing::Emitted> =
-                    ::std::vec![$($crate::testing::Emitted::expected(pending, &$event)),*];
-                ::std::assert_eq!($crate::testing::Emitted::actual(pending), expected);
+                    ::std::vec![$($crate::testing::Emitted::expected(state, &$event)),*];
+                ::std::assert_eq!($crate::testing::Emitted::actual(state.pending()), expected);
             }
         }
     }};
@@ -48,20 +50,20 @@ pub struct Emitted {
 
 impl Emitted {
     /// Converts an expected event. The first argument only determines the root's type.
-    pub fn expected<R, E: Emit<R>>(_: &[PendingEvent<R>], event: &E) -> Self {
+    pub fn expected<A: Aggregate, E: Emit<A>>(_: &RootState<A>, event: &E) -> Self {
         Self::of(&event.__pending(), "")
     }
 
-    pub fn actual<R>(pending: &[PendingEvent<R>]) -> Vec<Self> {
+    pub fn actual(pending: &[PendingEvent]) -> Vec<Self> {
         // The prefix makes the assertion fail even if the expected event has the same error.
         pending.iter().map(|event| Self::of(event, "cannot be saved: ")).collect()
     }
 
-    fn of<R>(event: &PendingEvent<R>, error_prefix: &str) -> Self {
+    fn of(event: &PendingEvent, error_prefix: &str) -> Self {
         let payload = match (event.payload(), event.payload_error()) {
             (Some(payload), _) => Ok(payload.clone()),
             (None, Some(error)) => Err(format!("{error_prefix}{error}")),
-            (None, None) => Err("<built by `emit_with` on save; pass the draft to `testing::preview`>".to_owned()),
+            (None, None) => Err("<built by `emit_with` on save; pass the root to `testing::preview`>".to_owned()),
         };
         Self { event_type: event.event_type(), schema_version: event.schema_version(), payload }
     }

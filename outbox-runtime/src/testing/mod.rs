@@ -5,38 +5,48 @@
 //! | The events that an aggregate emits | [`assert_emitted!`](crate::assert_emitted), with [`loaded`] or [`preview`] |
 //! | Code that saves or appends on a `MockDatabase` | [`MockOutbox`] |
 //! | A handler, by calling it | [`DeliveryBuilder`] |
-//! | The effect of a request on consumers | [`deliver_pending`] |
-//! | That a rebuild reproduces a projection's tables | [`check_rebuild`] |
+//! | A whole service, with its timers, retries and sagas | [`TestService`] |
+//! | The same under other orders, duplicates and faults | [`explore`] |
+//! | That a rebuild reproduces a projection's tables | [`TestService::check_rebuilds`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
-//! | Retries, timers and retention | [`advance_clock`] |
 //! | The transitions of a saga | [`SagaTest`] |
+//! | That handlers can read the events of their producers | [`Contracts`] |
 //! | A broker adapter | [`conformance`] |
+//!
+//! [`EventMap`] draws a service, and [`reset()`] empties the library's tables between tests.
 
-mod clock;
+pub(crate) mod clock;
 pub mod conformance;
+mod contracts;
 mod delivery;
 mod emitted;
-mod error;
 mod local;
+mod map;
 mod mock;
-mod pending;
-mod rebuild;
 mod recording;
+mod reset;
 mod roots;
 mod saga;
+mod service;
 
-pub use clock::advance_clock;
+pub use contracts::Contracts;
 pub use delivery::DeliveryBuilder;
 pub use emitted::Emitted;
-pub use error::TestError;
 #[doc(hidden)]
 pub use local::{LocalBus, LocalBusError, LocalSource};
+pub use map::EventMap;
 pub use mock::MockOutbox;
-pub use pending::deliver_pending;
-pub use rebuild::{check_rebuild, check_rebuild_with};
 pub use recording::RecordingPublisher;
+pub use reset::reset;
 pub use roots::{loaded, preview};
 pub use saga::SagaTest;
+pub use service::{
+    error::TestError,
+    exploration::{Exploration, explore},
+    handle::{TestService, TestServiceBuilder},
+    problem::{Problem, ProblemKind},
+    trace::{Trace, TracedCall, TracedDelivery},
+};
 
 #[doc(hidden)]
 pub mod fault {

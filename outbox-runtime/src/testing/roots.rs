@@ -1,27 +1,53 @@
 //! Creates roots for tests that have no database.
 
-use crate::aggregate::{Aggregate, Draft, adopt};
+use std::cell::Cell;
 
-/// Returns `root` as if an earlier transaction had loaded it, without its unsaved events and timers.
+use crate::aggregate::{self, Aggregate, SaveError};
+
+thread_local! {
+    /// The last key that was generated for a root.
+    static LAST_KEY: Cell<i128> = const { Cell::new(0) };
+}
+
+/// Returns `root` as if it had been saved and loaded again, without its events and timers.
+///
+/// New children get distinct keys, their foreign keys and their positions, and each list has the order of a load. A
+/// root's generated key counts from 1 in each thread. Of the other `generated` columns, chrono's types get
+/// [`now`](crate::now), UUIDs get a new value, and the rest keep their placeholders. No hook runs, and the version is
+/// unchanged. Transient fields start as `Default` again.
 ///
 /// The root holds no lock. Saving it fails unless the table has its version or, without a version column, its values.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// # fn main() {
-/// let mut order = outbox_runtime::testing::loaded(Order::place(4_200));
+/// # fn main() -> anyhow::Result<()> {
+/// let mut order = outbox_runtime::testing::loaded(Order::place(4_200))?;
 /// order.raise(100);
 /// outbox_runtime::assert_emitted!(order, [order::OrderRaised { by_cents: 100 }]);
-/// # }
+/// # Ok(()) }
 /// ```
-pub fn loaded<A: Aggregate>(mut root: A) -> A {
-    root.__parts_mut().1.clear();
-    adopt(root.__parts().0.clone(), root.__children(), None)
+///
+/// # Errors
+///
+/// Fails like a save if the rows are invalid, for example if two children have one key or a placeholder was copied.
+pub fn loaded<A: Aggregate>(root: A) -> Result<A, SaveError> {
+    let mut root = preview(root)?;
+    let (model, state) = root.__parts_mut();
+    state.clear();
+    let mut loaded = A::__new(model.clone(), std::mem::take(state));
+    loaded.__set_children(&root.__children());
+    Ok(loaded)
 }
 
-/// Returns a new root with the children, events and timers of `draft`, as if the database had completed it to `row`.
+/// Like [`loaded`], but keeps the events, timers and transient fields. Runs the closures of `emit_with` and
+/// `schedule_timer_with`, so that [`assert_emitted!`](crate::assert_emitted) can compare their events.
 ///
-/// Builds the events of [`Draft::emit_with`], so that [`assert_emitted!`](crate::assert_emitted) can compare them.
-pub fn preview<A: Aggregate>(draft: Draft<A>, row: A::Model) -> A {
-    draft.into_root(row)
+/// # Errors
+///
+/// Fails like [`loaded`].
+pub fn preview<A: Aggregate>(mut root: A) -> Result<A, SaveError> {
+    let mut last_key = LAST_KEY.get();
+    aggregate::preview(&mut root, &mut last_key)?;
+    LAST_KEY.set(last_key);
+    Ok(root)
 }

@@ -31,6 +31,7 @@ mod saga;
 mod sample;
 mod soak;
 mod stream;
+mod test_clock;
 mod timers;
 mod upcast;
 mod verify;
@@ -74,6 +75,8 @@ enum Suite {
     SagaChild { url: String, sagas: u32 },
     /// Measures the cost of waiting timers, and of many that are due at once.
     Timers(timers::TimersArguments),
+    /// Measures the cost of simulated time in a test. Use a debug build.
+    TestClock(test_clock::TestClockArguments),
     /// Measures the time to decode and upcast an old payload.
     Upcast(upcast::UpcastArguments),
     /// Measures end-to-end throughput through real brokers.
@@ -150,6 +153,7 @@ impl Suite {
             Self::Stream(arguments) => (postgres, arguments.options.json),
             Self::Saga(arguments) => (postgres, arguments.options.json),
             Self::Timers(arguments) => (postgres, arguments.options.json),
+            Self::TestClock(arguments) => (Some(DatabaseKind::Sqlite), arguments.options.json),
             Self::Upcast(arguments) => (None, arguments.options.json),
             #[cfg(feature = "brokers")]
             Self::Brokers(arguments) => (postgres, arguments.options.json),
@@ -199,7 +203,9 @@ async fn main() -> anyhow::Result<()> {
             ensure_servers(&suite)?;
         }
         // `peers` measures other programs, which are always release builds. Sizes do not depend on the build.
-        let is_debug = cfg!(debug_assertions) && !matches!(suite, Suite::Peers(_) | Suite::Disk(_));
+        // Applications run their tests in debug builds.
+        let is_debug =
+            cfg!(debug_assertions) && !matches!(suite, Suite::Peers(_) | Suite::Disk(_) | Suite::TestClock(_));
         // Print the parsed arguments so that defaults are included.
         machine::describe(database, &format!("{suite:?}"), is_debug, json_output).await?;
     }
@@ -219,6 +225,7 @@ async fn main() -> anyhow::Result<()> {
         Suite::Saga(arguments) => Box::pin(saga::run(&arguments)).await,
         Suite::SagaChild { url, sagas } => Box::pin(saga::run_child(&url, sagas)).await,
         Suite::Timers(arguments) => Box::pin(timers::run(&arguments)).await,
+        Suite::TestClock(arguments) => Box::pin(test_clock::run(&arguments)).await,
         Suite::Upcast(arguments) => upcast::run(arguments.payloads, &arguments.options).await,
         #[cfg(feature = "brokers")]
         Suite::Brokers(arguments) => Box::pin(brokers::run(&arguments)).await,

@@ -15,8 +15,11 @@ use crate::{
     report::{Case, Goal, IS_SET, RunOptions},
 };
 
-#[aggregate(entity = order, name = "bench_entry", sequence = "bench", events(Placed))]
-pub struct Entry;
+#[aggregate(name = "bench_entry", sequence = "bench", events(Placed))]
+#[derive(Clone, Debug)]
+pub struct Entry {
+    row: order::Model,
+}
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct StreamArguments {

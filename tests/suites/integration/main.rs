@@ -55,4 +55,5 @@ mod saga;
 mod schema;
 mod store;
 mod telemetry;
+mod testing;
 mod timers;

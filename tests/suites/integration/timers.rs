@@ -5,11 +5,12 @@ use std::{cell::Cell, time::Duration};
 use chrono::{DateTime, Utc};
 use futures_util::future::join_all;
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     admin::{self, AdminError, debezium, unstable::Severity},
     aggregate::{NotCancelSafe, SaveError, Timer, with_tenant},
     event::EventOf,
     prelude::*,
-    testing::{LocalBus, MockOutbox, advance_clock, deliver_pending},
+    testing::{LocalBus, MockOutbox},
 };
 use sea_orm::{DbBackend, MockDatabase, MockExecResult};
 use serde_json::json;
@@ -26,6 +27,7 @@ use crate::{
     },
     relay::long_lease_relay,
     support::{Failed, Kind, RETRY, TestDb, publisher::Recorder},
+    testing::fixture::settle,
 };
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -46,8 +48,11 @@ pub struct Alarm;
 #[aggregate(name = "bell", key = i64, sequence = "tower", formerly = "gong", events(Rang))]
 pub struct Bell;
 
-#[aggregate(entity = tally, name = "countdown", events(Rang))]
-pub struct Countdown;
+#[aggregate(name = "countdown", events(Rang))]
+#[derive(Clone, Debug)]
+pub struct Countdown {
+    row: tally::Model,
+}
 
 fn rang(number: i64) -> Rang {
     Rang { number, email: "ada@example.com".into() }
@@ -190,7 +195,7 @@ async fn payment_between_firing_and_handling_is_kept(db: TestDb) {
 
     let consumer = Consumer::builder(db.conn.clone(), "expiry").on(delete_unpaid);
     // Three openings, two payments and two timers.
-    assert_eq!(deliver_pending(&db.conn, [consumer]).await.unwrap(), 7);
+    assert_eq!(settle(&db, [consumer]).await.unwrap().events::<Envelope>().len(), 7);
     assert_eq!((db.rows("tallies").await, db.count("SELECT count(*) FROM tallies WHERE paid").await), (2, 2));
 }
 

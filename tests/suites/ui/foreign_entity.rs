@@ -3,29 +3,34 @@
 use outbox_runtime::{aggregate, aggregate::Aggregate};
 use outbox_ui_tests::{
     children, expanded_format,
-    unit_struct::{CartLine, Purse},
+    struct_fields::{CartLine, Purse},
     version,
 };
 
-#[aggregate(entity = version::raw_name, name = "foreign_compact", version = r#try)]
-struct Compact;
+#[aggregate(name = "foreign_compact", version = r#try)]
+struct Compact {
+    row: version::raw_name::Model,
+}
 
-#[aggregate(entity = ::outbox_ui_tests::version, formerly = "foreign_dense", events(version::AccountDebited))]
-struct Dense;
+#[aggregate(name = "version", formerly = "foreign_dense", events(version::AccountDebited))]
+struct Dense {
+    row: ::outbox_ui_tests::version::Model,
+}
 
-#[aggregate(
-    entity = children,
-    name = "foreign_nested",
-    events(children::LineAdded),
-    children(lines: Vec<children::line::Model>),
-)]
-struct Nested;
+#[aggregate(name = "foreign_nested", events(children::LineAdded))]
+struct Nested {
+    row: children::Model,
+    #[children]
+    lines: Vec<children::line::Model>,
+}
 
-#[aggregate(entity = expanded_format)]
-struct Expanded;
+#[aggregate(name = "expanded_format")]
+struct Expanded {
+    row: expanded_format::Model,
+}
 
 #[test]
-fn name_defaults_to_entity_module() {
+fn roots_expose_their_declared_names() {
     assert_eq!((CartLine::NAME, Expanded::NAME), ("line", "expanded_format"));
     assert_eq!((Dense::NAME, Dense::SEQUENCE_NAME), ("version", "foreign_dense"));
     assert_eq!((Purse::NAME, Purse::SEQUENCE_NAME), ("purse", "wallet"));

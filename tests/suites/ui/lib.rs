@@ -30,6 +30,8 @@ pub mod inside_a_handler;
 pub mod inside_a_macro;
 #[path = "pass/long_chain.rs"]
 pub mod long_chain;
+#[path = "pass/nested_children.rs"]
+pub mod nested_children;
 #[path = "pass/new_format_above.rs"]
 pub mod new_format_above;
 #[path = "pass/new_format_below.rs"]
@@ -54,7 +56,7 @@ pub mod shadowed_names;
 pub mod strict_lints;
 #[path = "pass/string_key.rs"]
 pub mod string_key;
-#[path = "pass/unit_struct.rs"]
-pub mod unit_struct;
+#[path = "pass/struct_fields.rs"]
+pub mod struct_fields;
 #[path = "pass/version.rs"]
 pub mod version;

@@ -12,16 +12,20 @@ use std::{fs, path::Path};
 
 use outbox_runtime::{
     Envelope, EventSet,
-    aggregate::Aggregate,
+    aggregate::{Aggregate, SaveError},
     event::{DecodeError, EventDescriptor},
+    testing,
 };
 use outbox_ui_tests::{
-    children::Cart,
+    children::{self, Cart, LineAdded, line},
     event_set::CustomerEvent,
     formerly::Member,
+    nested_children::{Board, board},
     new_format_above::Order,
     reads::{self, Bill, BillEvent, BillPrinted, BillSettled},
+    struct_fields::Conditional,
 };
+use sea_orm::prelude::Uuid;
 use serde_json::{Value, json};
 
 #[test]
@@ -39,6 +43,27 @@ fn event_enum_is_emitted_unless_its_variant_is_only_read() {
         bill.pending().iter().map(|event| (event.event_type(), event.payload_error().is_some())).collect();
     assert_eq!(queued, [("bill.settled", false), ("bill.printed", true)]);
     bill.discard();
+}
+
+#[test]
+fn derives_ignore_unsaved_events() -> serde_json::Result<()> {
+    let mut board = Board::new(board::Model { id: 1, views: 2 });
+    board.emit(LineAdded { sku: "4711".into() });
+    let json = serde_json::to_value(&board)?;
+    assert_eq!(json, json!({"id": 1, "views": 2, "lists": []}));
+    assert_eq!(serde_json::from_value::<Board>(json)?, board);
+    board.discard();
+    Ok(())
+}
+
+#[test]
+fn children_after_a_disabled_field_are_kept() -> Result<(), SaveError> {
+    let cart_id = Uuid::from_u128(1);
+    let line = line::Model { id: 1, cart_id, sku: "4711".into() };
+    let mut cart = Conditional::new(children::Model { id: cart_id, owner: "Ada".into(), revision: 1 });
+    cart.lines.push(line.clone());
+    assert_eq!(testing::loaded(cart)?.lines, [line]);
+    Ok(())
 }
 
 /// A file in `pass/` is only compiled if `lib.rs` declares it as a module.

@@ -40,8 +40,10 @@ pub(crate) struct OrderPlaced {
     dish: String,
 }
 
-#[aggregate(entity = entity::orders, events(OrderPlaced))]
-pub(crate) struct Order;
+#[aggregate(name = "orders", events(OrderPlaced), generated(id))]
+pub(crate) struct Order {
+    row: entity::orders::Model,
+}
 
 /// Runs on only one of the replicas.
 async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
@@ -51,7 +53,7 @@ async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> anyhow::Resu
 }
 
 async fn post_order(Extension(db): Extension<DatabaseConnection>, dish: String) -> Result<Json<i64>, StatusCode> {
-    let mut order = Order::new_draft(entity::orders::ActiveModel { dish: Set(dish.clone()), ..Default::default() });
+    let mut order = Order::new(entity::orders::Model { dish: dish.clone(), ..Default::default() });
     order.emit(OrderPlaced { dish });
     order.save(&db).await.map(|order| Json(order.id)).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }

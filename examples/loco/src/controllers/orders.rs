@@ -18,8 +18,9 @@ struct ChangeParams {
 }
 
 async fn place(State(ctx): State<AppContext>, Json(params): Json<PlaceParams>) -> Result<Response> {
-    let saved = Order::place(params.dish).save(&ctx.db).await.map_err(DbErr::from)?;
-    format::json(&**saved)
+    let mut order = Order::place(params.dish);
+    order.save(&ctx.db).await.map_err(DbErr::from)?;
+    format::json(order)
 }
 
 // ANCHOR: transact
@@ -29,7 +30,7 @@ async fn change(
     Json(ChangeParams { dish, revision }): Json<ChangeParams>,
 ) -> Result<Response> {
     match Order::modify(&ctx.db, id, move |order| order.expect_version(revision).change(dish)).await {
-        Ok(saved) => format::json(&**saved),
+        Ok(saved) => format::json(&*saved),
         Err(ModifyError::Load(LoadError::NotFound { .. })) => Err(Error::NotFound),
         Err(ModifyError::Save(SaveError::Conflict { .. })) => {
             Err(Error::CustomError(StatusCode::CONFLICT, ErrorDetail::new("conflict", "The order has changed")))

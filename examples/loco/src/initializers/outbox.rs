@@ -1,13 +1,18 @@
 //! Creates the library's tables, and runs the consumers.
 
 use loco_rs::prelude::*;
-use outbox_runtime::{Service, transport::DatabaseBus};
+use outbox_runtime::{Service, ServiceBuilder, transport::DatabaseBus};
 use serde::Deserialize;
 use tokio::{sync::oneshot, task::JoinHandle};
 
 use crate::consumers::kitchen;
 
 // ANCHOR: initializer
+/// Configures the service, for the initializer and for tests.
+pub fn service(ctx: &AppContext) -> ServiceBuilder<DatabaseBus> {
+    Service::builder(ctx.db.clone(), DatabaseBus::new(ctx.db.clone())).consumer(kitchen::NAME, kitchen::configure)
+}
+
 pub struct Outbox;
 
 #[derive(Deserialize)]
@@ -32,8 +37,7 @@ impl Initializer for Outbox {
         if !ctx.config.settings::<Settings>()?.run_outbox {
             return Ok(());
         }
-        let service = Service::builder(ctx.db.clone(), DatabaseBus::new(ctx.db.clone()));
-        let service = service.consumer(kitchen::NAME, kitchen::configure).start().await.map_err(Error::wrap)?;
+        let service = service(ctx).start().await.map_err(Error::wrap)?;
 
         let (shutdown, requested) = oneshot::channel();
         let task = tokio::spawn(async move {

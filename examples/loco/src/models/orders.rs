@@ -1,5 +1,5 @@
 use outbox_runtime::prelude::*;
-use sea_orm::{ActiveModelBehavior, Set};
+use sea_orm::ActiveModelBehavior;
 
 pub use super::_entities::orders::{ActiveModel, Entity, Model};
 
@@ -18,13 +18,17 @@ pub struct OrderChanged {
     pub dish: String,
 }
 
-#[aggregate(entity = super::_entities::orders, events(OrderPlaced, OrderChanged), version = revision)]
-pub struct Order;
+#[aggregate(name = "orders", events(OrderPlaced, OrderChanged), version = revision)]
+#[derive(Debug, Serialize)]
+pub struct Order {
+    #[serde(flatten)]
+    row: Model,
+}
 // ANCHOR_END: aggregate
 
 impl Order {
-    pub fn place(dish: String) -> Draft<Self> {
-        let mut order = Self::new_draft(ActiveModel { dish: Set(dish.clone()), ..Default::default() });
+    pub fn place(dish: String) -> Self {
+        let mut order = Self::new(Model { id: i64::generated(), dish: dish.clone(), revision: 1 });
         order.emit(OrderPlaced { dish });
         order
     }

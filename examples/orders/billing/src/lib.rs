@@ -5,8 +5,8 @@
 
 use anyhow::Context as _;
 use orders_contracts::{BillVoided, BillWritten, OrderCancelled};
-use outbox_runtime::{prelude::*, transport::StartFrom};
-use sea_orm::{Set, entity::prelude::*};
+use outbox_runtime::{ServiceBuilder, prelude::*};
+use sea_orm::entity::prelude::*;
 
 #[aggregate(root = Bill, name = "bill", events(BillWritten, BillVoided))]
 #[sea_orm::model]
@@ -24,11 +24,10 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Bill {
-    fn create(order: Uuid, cents: i64) -> Draft<Self> {
-        let row = ActiveModel { order_id: Set(order), cents: Set(cents), voided: Set(false), ..Default::default() };
-        let mut bill = Self::new_draft(row);
+    fn create(order: Uuid, cents: i64) -> Self {
+        let mut bill = Self::new(Model { number: i64::generated(), order_id: order, cents, voided: false });
         // The database generates the bill number, so build the event after the insert.
-        bill.emit_with(|row| BillWritten { order: row.order_id, bill: row.number });
+        bill.emit_with(|stored| BillWritten { order: stored.order_id, bill: stored.number });
         bill
     }
 
@@ -61,12 +60,9 @@ async fn void(event: OrderCancelled, _: Delivery, tx: &Tx) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Starts the service's relay and consumer.
-///
-/// # Errors
-/// Returns an error if the database is unavailable or has not been migrated.
-pub async fn start(db: DatabaseConnection, transport: impl Transport) -> anyhow::Result<Service> {
+/// Configures the service's relay and consumer.
+pub fn service<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
     // Orders may have been placed before this service first starts.
     let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(bill).on(void);
-    Ok(Service::builder(db, transport).consumer("billing", configure).start().await?)
+    Service::builder(db, transport).consumer("billing", configure)
 }

@@ -5,7 +5,7 @@
 
 use anyhow::Context as _;
 use orders_contracts::{ITEMS, Line, OrderCancelled, OrderPlaced, StockReleased, StockReserved};
-use outbox_runtime::{prelude::*, transport::StartFrom};
+use outbox_runtime::{ServiceBuilder, prelude::*};
 use sea_orm::{Set, entity::prelude::*};
 
 const INITIAL_STOCK: i32 = 10_000;
@@ -59,18 +59,23 @@ async fn update_stock(tx: &Tx, lines: &[Line], change: impl Fn(&mut Stock, i32))
     Ok(())
 }
 
-/// Starts the service's relay and consumer.
+/// Inserts the initial stock of each item that has no row.
 ///
 /// # Errors
 /// Returns an error if the database is unavailable or has not been migrated.
-pub async fn start(db: DatabaseConnection, transport: impl Transport) -> anyhow::Result<Service> {
+pub async fn seed(db: &DatabaseConnection) -> Result<(), DbErr> {
     let rows = ITEMS.map(|(item, _)| ActiveModel {
         item: Set(item.into()),
         pieces: Set(INITIAL_STOCK),
         express_orders: Set(0),
     });
-    Entity::insert_many(rows).on_conflict_do_nothing().exec_without_returning(&db).await?;
+    Entity::insert_many(rows).on_conflict_do_nothing().exec_without_returning(db).await?;
+    Ok(())
+}
+
+/// Configures the service's relay and consumer.
+pub fn service<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
     // Orders may have been placed before this service first starts.
     let configure = |consumer: ConsumerBuilder| consumer.start_from(StartFrom::Beginning).on(reserve).on(release);
-    Ok(Service::builder(db, transport).consumer("inventory", configure).start().await?)
+    Service::builder(db, transport).consumer("inventory", configure)
 }

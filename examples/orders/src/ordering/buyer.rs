@@ -1,7 +1,7 @@
 //! The `Buyer` aggregate, which is registered with its first order.
 
 use outbox_runtime::{aggregate::SaveError, prelude::*};
-use sea_orm::{Set, entity::prelude::*};
+use sea_orm::entity::prelude::*;
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "buyer.registered", version = 1)]
@@ -23,10 +23,10 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Buyer {
-    /// Returns a draft, because the database generates the ID.
-    fn register(username: String) -> Draft<Self> {
-        let mut buyer = Self::new_draft(ActiveModel { username: Set(username), ..Default::default() });
-        buyer.emit_with(|buyer| BuyerRegistered { buyer: buyer.id });
+    fn register(username: String) -> Self {
+        let mut buyer = Self::new(Model { id: i64::generated(), username });
+        // The database generates the ID, so build the event after the insert.
+        buyer.emit_with(|stored| BuyerRegistered { buyer: stored.id });
         buyer
     }
 

@@ -1,7 +1,5 @@
 //! The HTTP API. A client can safely retry every request.
 
-use std::collections::BTreeMap;
-
 use anyhow::anyhow;
 use axum::{
     Json, Router,
@@ -11,7 +9,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post, put},
 };
-use chrono::{TimeDelta, Utc};
+use chrono::TimeDelta;
 use outbox_runtime::{
     aggregate::{IdempotencyError, IdempotencyKey, LoadError, SaveError},
     prelude::*,
@@ -42,8 +40,8 @@ pub fn routes(db: DatabaseConnection) -> Router {
 struct OrderRequest {
     /// The buyer's user name. A real service would authenticate it.
     buyer: String,
-    /// The quantity of each item.
-    items: BTreeMap<String, i32>,
+    /// Each item with its quantity, such as `[["tea", 2], ["sugar", 1]]`.
+    items: Vec<(String, i32)>,
     #[serde(flatten)]
     shipping: Shipping,
     /// Shortens the payment period, to demonstrate a cancellation.
@@ -59,7 +57,7 @@ async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: B
     let request: OrderRequest =
         serde_json::from_slice(&body).map_err(|error| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, error))?;
     let seconds = request.payment_seconds.unwrap_or(MAX_PAYMENT_SECONDS).min(MAX_PAYMENT_SECONDS);
-    let pay_by = Utc::now() + TimeDelta::seconds(seconds.into());
+    let pay_by = outbox_runtime::now() + TimeDelta::seconds(seconds.into());
     let placing = transact_once(&db, IdempotencyKey::new(key, &body), TxPolicy::default(), async move |tx| {
         let buyer = Buyer::find_or_register(tx, request.buyer).await?;
         let mut order = Order::place(buyer.id, request.items, request.shipping, pay_by)?;
@@ -82,7 +80,7 @@ async fn pay(State(db): State<DatabaseConnection>, Path(id): Path<Uuid>) -> Resu
 /// Handles `GET /orders/{id}`.
 async fn show(State(db): State<DatabaseConnection>, Path(id): Path<Uuid>) -> Result<Json<Value>, ApiError> {
     let order = Order::read(&db, id).await?;
-    let items: BTreeMap<_, _> = order.lines.iter().map(|line| (&line.item, line.pieces)).collect();
+    let items: Vec<_> = order.lines().iter().map(|line| (&line.item, line.pieces)).collect();
     Ok(Json(json!({
         "id": id,
         "buyer": order.buyer_id,

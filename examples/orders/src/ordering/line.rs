@@ -19,6 +19,8 @@ pub struct Model {
     pub order_id: Uuid,
     #[sea_orm(primary_key, auto_increment = false)]
     pub item: String,
+    /// Keeps the lines in the order in which they were added. `save` assigns it.
+    pub position: i32,
     pub pieces: i32,
     /// The price of all pieces.
     pub cents: i64,

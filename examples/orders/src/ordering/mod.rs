@@ -5,11 +5,14 @@ mod http;
 mod line;
 mod order;
 mod sales;
+#[cfg(test)]
+mod tests;
 
 use std::env;
 
 use orders_contracts::{BillVoided, BillWritten, StockReleased, StockReserved};
-use outbox_runtime::prelude::*;
+use outbox_runtime::{ServiceBuilder, prelude::*};
+use sea_orm::DatabaseConnection;
 
 use self::{
     line::Reservation,
@@ -48,17 +51,24 @@ fn apply(order: &mut Order, event: &ConsumedEvent) -> Result<(), OrderError> {
     Ok(())
 }
 
-pub async fn run() -> anyhow::Result<()> {
-    let (db, nats) = (service::database("ordering").await?, service::nats().await?);
-    service::create_table(&db, buyer::Entity).await?;
-    service::create_table(&db, order::Entity).await?;
-    service::create_table(&db, line::Entity).await?;
-    service::create_table(&db, sales::Entity).await?;
-    let service = Service::builder(db.clone(), nats)
+async fn create_tables(db: &DatabaseConnection) -> anyhow::Result<()> {
+    service::create_table(db, buyer::Entity).await?;
+    service::create_table(db, order::Entity).await?;
+    service::create_table(db, line::Entity).await?;
+    service::create_table(db, sales::Entity).await
+}
+
+/// Configures the service's relay, consumer and projection.
+fn builder<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
+    Service::builder(db.clone(), transport)
         .consumer("ordering", |consumer| consumer.start_from(StartFrom::Beginning).on(update_order))
-        .projection("sales", |projection| {
-            projection.entity(sales::Entity).order_by_aggregate().log(db.clone()).on(sales::add)
-        });
+        .projection("sales", |projection| projection.entity(sales::Entity).order_by_aggregate().log(db).on(sales::add))
+}
+
+pub async fn run() -> anyhow::Result<()> {
+    let db = service::database("ordering").await?;
+    create_tables(&db).await?;
+    let service = builder(db.clone(), service::nats().await?);
     let app = http::routes(db);
     let address = env::var("ORDERS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;

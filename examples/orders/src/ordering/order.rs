@@ -1,7 +1,5 @@
 //! The `Order` aggregate. Its methods hold the business rules and need no database.
 
-use std::collections::BTreeMap;
-
 use orders_contracts::{ITEMS, Line, OrderCancelled, OrderPaid, OrderPlaced};
 use outbox_runtime::prelude::*;
 use sea_orm::entity::prelude::*;
@@ -40,18 +38,14 @@ pub enum OrderError {
     Empty,
     #[error("unknown item `{0}`")]
     UnknownItem(String),
+    #[error("cannot order `{0}` twice; use one line with the total quantity")]
+    RepeatedItem(String),
     #[error("cannot order {0} pieces; expected 1 to 100")]
     Quantity(i32),
     #[error("cannot pay a cancelled order")]
     Cancelled,
 }
 
-#[aggregate(
-    root = Order,
-    name = "order",
-    events(OrderPlaced, OrderPaid, PaymentDue, OrderCancelled),
-    children(lines: Vec<line::Model>)
-)]
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
 #[sea_orm(table_name = "orders")]
@@ -66,11 +60,20 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
+/// An order with its lines. The lines are private, so only the methods below can change them.
+#[aggregate(name = "order", events(OrderPlaced, OrderPaid, PaymentDue, OrderCancelled))]
+#[derive(Debug)]
+pub struct Order {
+    row: Model,
+    #[children(position = position)]
+    lines: Vec<line::Model>,
+}
+
 impl Order {
     /// Places an order for the given quantity of each item, and starts its payment timer.
     pub fn place(
         buyer: i64,
-        items: BTreeMap<String, i32>,
+        items: Vec<(String, i32)>,
         Shipping { note, express }: Shipping,
         pay_by: DateTimeUtc,
     ) -> Result<Self, OrderError> {
@@ -83,7 +86,8 @@ impl Order {
         for (item, pieces) in items {
             order.add_line(item, pieces)?;
         }
-        let (lines, cents) = (order.published_lines(), order.total_cents());
+        let lines = order.published_lines();
+        let cents = order.total_cents();
         order.emit(OrderPlaced { order: id, buyer, lines, cents, note, express });
         order.schedule_timer(PAYMENT_TIMER, pay_by, PaymentDue { order: id });
         Ok(order)
@@ -116,6 +120,10 @@ impl Order {
         Ok(())
     }
 
+    pub fn lines(&self) -> &[line::Model] {
+        &self.lines
+    }
+
     pub fn total_cents(&self) -> i64 {
         self.lines.iter().map(|line| line.cents).sum()
     }
@@ -137,8 +145,17 @@ impl Order {
         if !(1..=100).contains(&pieces) {
             return Err(OrderError::Quantity(pieces));
         }
-        let (order_id, cents) = (self.id, price * i64::from(pieces));
-        self.lines.push(line::Model { order_id, item, pieces, cents, reservation: Reservation::Requested });
+        if self.lines.iter().any(|line| line.item == item) {
+            return Err(OrderError::RepeatedItem(item));
+        }
+        self.lines.push(line::Model {
+            order_id: self.row.id,
+            item,
+            position: 0,
+            pieces,
+            cents: price * i64::from(pieces),
+            reservation: Reservation::Requested,
+        });
         Ok(())
     }
 
@@ -154,8 +171,9 @@ mod tests {
 
     use super::{Order, OrderError, Shipping};
 
-    fn place(item: &str, pieces: i32) -> Result<Order, OrderError> {
-        Order::place(1, [(item.to_owned(), pieces)].into(), Shipping::default(), chrono::Utc::now())
+    fn place(items: &[(&str, i32)]) -> Result<Order, OrderError> {
+        let items = items.iter().map(|&(item, pieces)| (item.to_owned(), pieces)).collect();
+        Order::place(1, items, Shipping::default(), outbox_runtime::now())
     }
 
     fn two_teas() -> Vec<Line> {
@@ -164,13 +182,22 @@ mod tests {
 
     #[test]
     fn invalid_lines_are_rejected() {
-        assert_eq!(place("tea", 0).err(), Some(OrderError::Quantity(0)));
-        assert_eq!(place("milk", 1).err(), Some(OrderError::UnknownItem("milk".into())));
+        assert_eq!(place(&[("tea", 0)]).err(), Some(OrderError::Quantity(0)));
+        assert_eq!(place(&[("milk", 1)]).err(), Some(OrderError::UnknownItem("milk".into())));
+        assert_eq!(place(&[("tea", 1), ("tea", 2)]).err(), Some(OrderError::RepeatedItem("tea".into())));
     }
 
     #[test]
-    fn paid_order_ignores_a_repeated_payment_and_a_late_timer() -> Result<(), OrderError> {
-        let mut order = loaded(place("tea", 2)?);
+    fn lines_keep_their_order() -> anyhow::Result<()> {
+        let order = loaded(place(&[("tea", 2), ("coffee", 1)])?)?;
+        let items: Vec<_> = order.lines().iter().map(|line| line.item.as_str()).collect();
+        assert_eq!(items, ["tea", "coffee"]);
+        Ok(())
+    }
+
+    #[test]
+    fn paid_order_ignores_a_repeated_payment_and_a_late_timer() -> anyhow::Result<()> {
+        let mut order = loaded(place(&[("tea", 2)])?)?;
         order.pay()?;
         order.pay()?;
         order.cancel_if_unpaid();
@@ -180,8 +207,8 @@ mod tests {
     }
 
     #[test]
-    fn cancelled_order_cannot_be_paid() -> Result<(), OrderError> {
-        let mut order = loaded(place("tea", 2)?);
+    fn cancelled_order_cannot_be_paid() -> anyhow::Result<()> {
+        let mut order = loaded(place(&[("tea", 2)])?)?;
         order.cancel_if_unpaid();
         assert_eq!(order.pay(), Err(OrderError::Cancelled));
         assert_emitted!(order, [OrderCancelled { order: order.id, lines: two_teas() }]);

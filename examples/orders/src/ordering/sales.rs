@@ -21,7 +21,9 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 /// Adds an order to the totals. Reads only the event, so a rebuild has the same result.
-pub async fn add(event: OrderPaid, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+pub async fn add(mut event: OrderPaid, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    // Lock the rows in one order, so that concurrent handlers cannot deadlock.
+    event.lines.sort_by(|a, b| a.item.cmp(&b.item));
     for Line { item, pieces, cents } in event.lines {
         let row = ActiveModel { item: Set(item), pieces: Set(pieces.into()), cents: Set(cents) };
         let increment = OnConflict::column(Column::Item)

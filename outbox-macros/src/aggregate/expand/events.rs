@@ -3,7 +3,7 @@
 use proc_macro2::TokenStream;
 use quote::quote;
 
-use super::super::check::Aggregate;
+use super::super::check::{Aggregate, Form};
 use crate::event_set::{self, EventSet, EventVariant};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
@@ -29,7 +29,7 @@ fn event_enum(aggregate: &Aggregate, set: &EventSet) -> TokenStream {
         quote!(#[doc = #doc] #variant(#ty))
     });
     let impls = event_set::impls(set);
-    let emit = aggregate.key.is_none().then(|| emit_impl(aggregate, set));
+    let emit = matches!(aggregate.form, Form::Root(_)).then(|| emit_impl(aggregate, set));
     let history = history_method(aggregate, set);
     quote! {
         #[doc = #doc]
@@ -53,13 +53,13 @@ fn emit_impl(aggregate: &Aggregate, EventSet { ident, entries, .. }: &EventSet) 
         if index < events.len() {
             quote!(Self::#variant(ref event) => <#ty as #krate::aggregate::Emit<#root>>::__pending(event))
         } else {
-            quote!(Self::#variant(_) => #krate::__private::refused_event::<#root, #ty>())
+            quote!(Self::#variant(_) => #krate::__private::refused_event::<#ty>())
         }
     });
     quote! {
         #[automatically_derived]
         impl #krate::aggregate::Emit<#root> for #ident {
-            fn __pending(&self) -> #krate::aggregate::PendingEvent<#root> {
+            fn __pending(&self) -> #krate::aggregate::PendingEvent {
                 match *self {
                     #(#arms,)*
                 }

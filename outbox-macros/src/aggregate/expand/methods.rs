@@ -1,16 +1,19 @@
 //! Generates the root's inherent methods.
 
-use proc_macro2::{Ident, Span, TokenStream};
+use proc_macro2::TokenStream;
 use quote::quote;
 
 use super::{
-    super::{check::Aggregate, parse::Child},
-    root::child_tuple,
+    super::{check::Aggregate, fields::Field},
+    root::state_field,
 };
 
-pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { module, vis, root, krate, .. } = aggregate;
-    let (constructors, timers) = (constructors(aggregate), timer_methods(aggregate));
+pub(super) fn expand(aggregate: &Aggregate, row: &Field) -> TokenStream {
+    let Aggregate { vis, root, krate, .. } = aggregate;
+    let model = &row.ty;
+    let state = state_field(aggregate);
+    let deferred = deferred_methods(aggregate, row);
+    let timers = timer_methods(aggregate);
     let load = load_methods(aggregate);
     let read = read_methods(aggregate);
     let modify = modify_methods(aggregate);
@@ -24,7 +27,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 &mut self,
                 version: impl ::core::convert::Into<::core::primitive::i128>,
             ) -> &mut Self {
-                self.__outbox_state.expect_version(version.into());
+                self.#state.expect_version(version.into());
                 self
             }
         }
@@ -33,13 +36,19 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
         #[automatically_derived]
         #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
         impl #root {
-            #constructors
+            /// Creates a root that `save` inserts. It has no children, and its transient fields have their defaults.
+            ///
+            /// The database supplies each column that holds a placeholder: `generated()` in a key, or
+            /// `Default::default()` in a column that is listed in `generated(…)`.
+            #vis fn new(model: #model) -> Self {
+                #krate::__private::new_root::<Self>(model)
+            }
 
             /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
             ///
             /// Also accepts the aggregate's event enum. A variant from `reads(…)` makes the save fail.
             #vis fn emit<__E: #krate::aggregate::Emit<Self>>(&mut self, event: __E) -> &mut Self {
-                self.__outbox_state.emit(&event);
+                self.#state.emit(&event);
                 self
             }
 
@@ -51,23 +60,23 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 name: impl ::core::convert::Into<::std::string::String>,
                 value: impl ::core::convert::Into<::std::string::String>,
             ) -> &mut Self {
-                self.__outbox_state.set_header(name.into(), value.into());
+                self.#state.set_header(name.into(), value.into());
                 self
             }
 
             /// Returns the unsaved events in the order they were emitted.
-            #vis fn pending(&self) -> &[#krate::aggregate::PendingEvent<Self>] {
-                self.__outbox_state.pending()
+            #vis fn pending(&self) -> &[#krate::aggregate::PendingEvent] {
+                self.#state.pending()
             }
 
             /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
             #vis fn retract(&mut self, event_id: #krate::__private::Uuid) -> bool {
-                self.__outbox_state.retract(event_id)
+                self.#state.retract(event_id)
             }
 
             /// Drops the root, explicitly discarding its unsaved changes and events.
             #vis fn discard(mut self) {
-                self.__outbox_state.clear();
+                self.#state.clear();
             }
 
             /// Writes the changed columns and children and the queued events atomically, and refreshes the root.
@@ -80,7 +89,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             #vis async fn save<__C: #krate::aggregate::OutboxConnection>(
                 &mut self,
                 db: &__C,
-            ) -> ::core::result::Result<#krate::aggregate::Saved<#module Model>, #krate::aggregate::SaveError> {
+            ) -> ::core::result::Result<#krate::aggregate::Saved<#model>, #krate::aggregate::SaveError> {
                 #krate::__private::save(self, db).await
             }
 
@@ -97,6 +106,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             }
 
             #expect_version
+            #deferred
             #timers
             #load
             #read
@@ -105,31 +115,40 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     }
 }
 
-fn constructors(Aggregate { module, vis, children, krate, .. }: &Aggregate) -> TokenStream {
-    // A child may also be named `row`.
-    let row = Ident::new("row", Span::mixed_site());
-    let parameters = children.iter().map(|Child { name, ty }| quote!(#name: #ty));
-    let arguments = child_tuple(children, |Child { name, .. }| quote!(#name));
+fn deferred_methods(aggregate: &Aggregate, Field { name: row, ty: model, .. }: &Field) -> TokenStream {
+    let Aggregate { vis, krate, .. } = aggregate;
+    let state = state_field(aggregate);
+    let closure = quote!(::core::ops::Fn(&#krate::aggregate::Stored<'_, #model>));
+    let bounds = quote!(::core::marker::Send + ::core::marker::Sync + 'static);
+    let time = quote!(#krate::__private::chrono::DateTime<#krate::__private::chrono::Utc>);
     quote! {
-        /// Creates a root without children from a complete row, which `save` inserts.
+        /// Queues an event that needs a value from the database, such as a generated key.
         ///
-        /// Use `new_draft` if the database generates the key or another column.
-        #vis fn new(model: #module Model) -> Self {
-            <Self as #krate::aggregate::Aggregate>::__assemble(
-                model,
-                ::core::default::Default::default(),
-                #krate::__private::RootState::fresh(),
-            )
+        /// `build` runs after the write, and again if the save is retried. It receives the row as it is at this call,
+        /// with the database's values filled in. `Stored::child` completes the row of a child.
+        #vis fn emit_with<__E: #krate::event::EventOf<Self>>(
+            &mut self,
+            build: impl #closure -> __E + #bounds,
+        ) -> &mut Self {
+            self.#state.emit_with(&self.#row, build);
+            self
         }
 
-        /// Creates a draft from a row whose unset columns the database fills in. Saving it returns the root.
-        #vis fn new_draft(#row: #module ActiveModel #(, #parameters)*) -> #krate::aggregate::Draft<Self> {
-            #krate::__private::new_draft::<Self>(#row, #arguments)
+        /// Queues a timer like `schedule_timer`. `build` returns its due time and event, and runs as for `emit_with`.
+        #vis fn schedule_timer_with<__E: #krate::event::EventOf<Self>>(
+            &mut self,
+            name: &::core::primitive::str,
+            build: impl #closure -> (#time, __E) + #bounds,
+        ) -> &mut Self {
+            self.#state.schedule_timer_with(name, &self.#row, build);
+            self
         }
     }
 }
 
-fn timer_methods(Aggregate { vis, krate, .. }: &Aggregate) -> TokenStream {
+fn timer_methods(aggregate: &Aggregate) -> TokenStream {
+    let Aggregate { vis, krate, .. } = aggregate;
+    let state = state_field(aggregate);
     quote! {
         /// Queues a timer that appends `event` at `due_at`, by the database clock. It does not delay other events.
         ///
@@ -141,19 +160,19 @@ fn timer_methods(Aggregate { vis, krate, .. }: &Aggregate) -> TokenStream {
             due_at: #krate::__private::chrono::DateTime<#krate::__private::chrono::Utc>,
             event: __E,
         ) -> &mut Self {
-            self.__outbox_state.schedule_timer(name, due_at, &event);
+            self.#state.schedule_timer(name, due_at, &event);
             self
         }
 
         /// Queues the cancellation of a timer. After the save, `Saved::cancelled_timers` tells whether it was in time.
         #vis fn cancel_timer(&mut self, name: &::core::primitive::str) -> &mut Self {
-            self.__outbox_state.cancel_timer(name);
+            self.#state.cancel_timer(name);
             self
         }
 
         /// Returns the unsaved changes to timers, with at most one per name.
         #vis fn pending_timers(&self) -> &[#krate::aggregate::PendingTimer] {
-            self.__outbox_state.timers()
+            self.#state.timers()
         }
     }
 }
@@ -164,7 +183,7 @@ fn key_type(Aggregate { krate, .. }: &Aggregate) -> TokenStream {
 }
 
 fn load_methods(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { module, vis, krate, .. } = aggregate;
+    let Aggregate { vis, krate, .. } = aggregate;
     let key = key_type(aggregate);
     let connection = quote!(#krate::aggregate::OutboxTransaction);
     quote! {
@@ -215,7 +234,7 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
         /// See `LoadError`.
         #vis async fn find_one<__C: #connection>(
             db: &__C,
-            query: #krate::__private::Select<#module Entity>,
+            query: #krate::__private::Select<<Self as #krate::aggregate::Aggregate>::Entity>,
         ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
             #krate::__private::find_one(db, query).await
         }
@@ -226,7 +245,7 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
         /// See `LoadError`.
         #vis async fn find_all<__C: #connection>(
             db: &__C,
-            query: #krate::__private::Select<#module Entity>,
+            query: #krate::__private::Select<<Self as #krate::aggregate::Aggregate>::Entity>,
         ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::aggregate::LoadError> {
             #krate::__private::find_all(db, query).await
         }
@@ -234,7 +253,7 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
 }
 
 fn read_methods(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { module, vis, krate, .. } = aggregate;
+    let Aggregate { vis, krate, .. } = aggregate;
     let key = key_type(aggregate);
     quote! {
         /// Reads the row and its children without a lock. Works in a read-only transaction and on a replica.
@@ -259,7 +278,7 @@ fn read_methods(aggregate: &Aggregate) -> TokenStream {
         /// See `LoadError`.
         #vis async fn read_one<__C: #krate::aggregate::OutboxConnection>(
             db: &__C,
-            query: #krate::__private::Select<#module Entity>,
+            query: #krate::__private::Select<<Self as #krate::aggregate::Aggregate>::Entity>,
         ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
             #krate::__private::read_one(db, query).await
         }
@@ -270,7 +289,7 @@ fn read_methods(aggregate: &Aggregate) -> TokenStream {
         /// See `LoadError`.
         #vis async fn read_all<__C: #krate::aggregate::OutboxConnection>(
             db: &__C,
-            query: #krate::__private::Select<#module Entity>,
+            query: #krate::__private::Select<<Self as #krate::aggregate::Aggregate>::Entity>,
         ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::aggregate::LoadError> {
             #krate::__private::read_all(db, query).await
         }
@@ -278,20 +297,20 @@ fn read_methods(aggregate: &Aggregate) -> TokenStream {
 }
 
 fn modify_methods(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { module, vis, krate, .. } = aggregate;
+    let Aggregate { vis, krate, .. } = aggregate;
     let key = key_type(aggregate);
     quote! {
-        /// Locks and loads the root that `query` selects. If there is none, first saves the root or draft of `create`.
+        /// Locks and loads the root that `query` selects. If there is none, first saves the root from `create`.
         ///
         /// Requires a unique index on the columns that `query` filters by, so that only one of several concurrent
         /// calls stores its row and events.
         ///
         /// # Errors
         /// See `SaveError`. Returns `SaveError::Key` if `query` does not select the created row.
-        #vis async fn find_or_create<__S: #krate::aggregate::Save<Root = Self>>(
+        #vis async fn find_or_create(
             tx: &#krate::Tx,
-            query: #krate::__private::Select<#module Entity>,
-            create: impl ::core::ops::FnOnce() -> __S + ::core::marker::Send,
+            query: #krate::__private::Select<<Self as #krate::aggregate::Aggregate>::Entity>,
+            create: impl ::core::ops::FnOnce() -> Self + ::core::marker::Send,
         ) -> ::core::result::Result<Self, #krate::aggregate::SaveError> {
             #krate::__private::find_or_create(tx, query, create).await
         }

@@ -7,7 +7,8 @@ use syn::Type;
 use super::{super::check::Aggregate, root::descriptor};
 
 pub(super) fn expand(aggregate: &Aggregate, key: &Type) -> TokenStream {
-    let Aggregate { attributes, vis, root, name, sequence_name, krate, .. } = aggregate;
+    let Aggregate { item, vis, root, name, sequence_name, krate, .. } = aggregate;
+    let attributes = &item.attrs;
     let descriptor = descriptor(aggregate);
     quote! {
         #(#attributes)*

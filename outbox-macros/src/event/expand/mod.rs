@@ -50,6 +50,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
             quote!(#krate::__private::schema_of::<#ident>)
         }
     });
+    let structs = with_struct().map(|version| &version.ident);
     let show = with_struct().map(|version| show_fields(event, version));
     let oldest = with_struct().map(|version| version.number).min().unwrap_or(*version);
     let shapes = (!redactions.is_empty()).then(|| {
@@ -95,6 +96,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 check: |raw| <#ident as #krate::Payload>::load(raw).map(::core::mem::drop),
             }
             schemas: &[#(#schemas),*],
+            type_names: &[#(::core::any::type_name::<#structs>),*],
             show: &[#(#show),*],
             upcast: #upcast,
             #changes

@@ -2,9 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use sea_orm::DatabaseConnection;
 use serde_json::Value;
 
-use crate::event::{DecodeError, Envelope, EventDescriptor, diff::diff};
+use crate::{
+    db::StoreError,
+    event::{DecodeError, Envelope, EventDescriptor, diff::diff},
+    store::inbox::registry,
+};
 
 /// An event type and its versions.
 #[derive(Clone, Debug)]
@@ -38,6 +43,19 @@ pub fn event_types() -> Vec<EventType> {
         Some(EventType { descriptor: EventDescriptor::find(name)?, description, versions })
     };
     schemas.into_iter().filter_map(describe).collect()
+}
+
+/// Returns the first names of the consumers in the inbox of `db` that handle each type, under its current name.
+/// Includes removed consumers whose inbox was kept.
+///
+/// # Errors
+/// Returns [`StoreError`] if the inbox cannot be read.
+pub async fn handlers(db: &DatabaseConnection) -> Result<BTreeMap<&'static str, Vec<String>>, StoreError> {
+    let entries = Box::pin(registry::list(db)).await?;
+    let names = |event_type: &str| -> Vec<String> {
+        entries.iter().filter(|entry| entry.record.handles(event_type)).map(|entry| entry.name.clone()).collect()
+    };
+    Ok(EventDescriptor::all().map(|event| (event.event_type, names(event.event_type))).collect())
 }
 
 /// Returns `event` with the latest version of its type, or `None` if that type is unknown or retired.

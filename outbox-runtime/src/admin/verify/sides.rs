@@ -65,7 +65,7 @@ impl Subject {
             return Ok(Some(stop.progress()));
         }
         let record = &entry.record;
-        // A consumer that only runs in `deliver_pending` never subscribes.
+        // A consumer that has never subscribed has no catch-up to wait for.
         let is_blocked = (matches!(record.stage, Stage::New | Stage::Reading) && record.subscription.is_some())
             || matches!(entry.progress(), ConsumerProgress::Waiting { .. })
             || (!record.added_types.is_empty() && record.unknown.is_none())

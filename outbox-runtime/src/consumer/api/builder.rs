@@ -360,7 +360,7 @@ impl ConsumerBuilder<Projection> {
         self.rebuild_with(async move |tx: &Tx| rebuild::clear_tables(tx, &tables).await).await
     }
 
-    pub(crate) fn tables_to_reset(&self) -> Result<Vec<Table>, RebuildError> {
+    fn tables_to_reset(&self) -> Result<Vec<Table>, RebuildError> {
         if self.config.has_unmanaged_tables { Err(RebuildError::NoReset) } else { Ok(self.config.tables.clone()) }
     }
 
@@ -531,6 +531,12 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// Returns the name with which the builder was created.
     pub fn name(&self) -> &str {
         self.config.alias.as_deref().unwrap_or(&self.name)
+    }
+
+    /// Returns the options, and the event sets of the handlers and effects.
+    #[cfg(feature = "testing")]
+    pub(crate) fn outline(&self) -> (&Config, &[crate::event::Reader]) {
+        (&self.config, &self.handlers.readers)
     }
 
     /// Returns the database, first name and logs.
@@ -996,12 +1002,7 @@ impl<K: 'static> ConsumerBuilder<K> {
         result
     }
 
-    #[cfg(feature = "testing")]
-    pub(crate) fn into_direct(self) -> Result<super::direct::DirectConsumer, ConsumerError> {
-        self.into_processor().map(|processor| super::direct::DirectConsumer { processor })
-    }
-
-    fn into_processor(self) -> Result<Processor, ConsumerError> {
+    pub(crate) fn into_processor(self) -> Result<Processor, ConsumerError> {
         let Self { db, name, mut config, status, mut handlers, .. } = self;
         handlers.skips_older_versions = config.skips_older_versions;
         let acts = handlers.has_effects() || !config.sagas.is_empty();
@@ -1061,6 +1062,8 @@ impl<K: 'static> ConsumerBuilder<K> {
         let (schemas, turn, suspects, tracked_version, shutdown) = Default::default();
         let instance = Instance {
             presence: Presence::new(config.lease),
+            #[cfg(feature = "testing")]
+            probe: crate::consumer::stepping::probe::Probe::default(),
             name,
             config,
             db,

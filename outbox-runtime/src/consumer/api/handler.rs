@@ -21,6 +21,8 @@ use super::{
     delivery::Delivery,
     error::{ConsumerError, HandlerError, permanent},
 };
+#[cfg(feature = "testing")]
+use crate::event::Reader;
 use crate::{
     consumer::{
         delivery::types::{Failure, Handling},
@@ -325,12 +327,16 @@ pub(crate) struct Handlers {
     pub(crate) has_unlisted_types: bool,
     /// The Rust names of the event sets.
     pub(crate) set_names: Vec<&'static str>,
+    #[cfg(feature = "testing")]
+    pub(crate) readers: Vec<Reader>,
     /// Copied from the configuration at startup.
     pub(crate) skips_older_versions: bool,
 }
 
 impl Handlers {
     pub(crate) fn add<E: EventSet + Send + 'static>(&mut self, handler: impl Handler<E>) {
+        #[cfg(feature = "testing")]
+        self.readers.push(Reader::of::<E>(std::any::type_name_of_val(&handler)));
         self.handler_types.extend(types_of::<E>());
         self.add_set::<E>();
         let handler = Arc::new(handler);
@@ -341,6 +347,8 @@ impl Handlers {
     }
 
     pub(crate) fn add_batch<E: EventSet + Send + 'static, H: BatchHandler<E>>(&mut self, handler: H) {
+        #[cfg(feature = "testing")]
+        self.readers.push(Reader::of::<E>(std::any::type_name::<H>()));
         self.handler_types.extend(types_of::<E>());
         self.add_set::<E>();
         let handler = Arc::new(handler);
@@ -361,6 +369,8 @@ impl Handlers {
         F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
         Fut: Future<Output = Result<T, HandlerError>> + Send + 'static,
     {
+        #[cfg(feature = "testing")]
+        self.readers.push(Reader::of::<E>(std::any::type_name::<F>()));
         self.effect_types.extend(types_of::<E>());
         self.add_set::<E>();
         let closure = Arc::new(closure);

@@ -4,8 +4,6 @@ pub(crate) mod builder;
 pub(crate) mod config;
 pub(crate) mod control;
 pub(crate) mod delivery;
-#[cfg(feature = "testing")]
-pub(crate) mod direct;
 pub(crate) mod error;
 pub(crate) mod handler;
 pub(crate) mod key;

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{error::ConsumerError, status::StatusReporter};
 use crate::{
+    clock,
     retention::{CleanupConfig, CleanupRunner, CleanupStatus, policy::retention_millis},
     store::cleanup::lease::CleanupTask,
 };
@@ -23,7 +24,7 @@ pub(crate) struct InboxRetention {
 impl InboxRetention {
     /// Returns whether cleanup may have deleted the row of an event, which cannot be older than the event itself.
     pub(crate) fn may_have_expired(&self, occurred_at: DateTime<Utc>) -> bool {
-        let age = Utc::now().signed_duration_since(occurred_at).to_std().unwrap_or_default();
+        let age = clock::now().signed_duration_since(occurred_at).to_std().unwrap_or_default();
         self.duration.is_some_and(|retention| age >= retention)
     }
 

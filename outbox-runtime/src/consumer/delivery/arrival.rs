@@ -84,7 +84,7 @@ pub(crate) enum Joining {
     AtStart,
     /// The log decides, because a broker may lose or reorder the first events after the start.
     AtStartInLog,
-    /// The first arrival decides, because an earlier release has omitted the aggregate's events.
+    /// The first arrival decides, because an earlier release or a rebuild has omitted the aggregate's events.
     AfterOmission,
 }
 

@@ -115,7 +115,7 @@ pub(crate) fn scrub_periodically<'a>(instance: &'a Instance, stop: &'a Cancellat
     }))
 }
 
-async fn scrub(instance: &Instance, marker: Uuid) -> Result<(), StoreError> {
+pub(crate) async fn scrub(instance: &Instance, marker: Uuid) -> Result<(), StoreError> {
     let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
     if let Err(error) = Box::pin(lock_and_scrub(instance, &tx, marker)).await {
         tx.abort().await;

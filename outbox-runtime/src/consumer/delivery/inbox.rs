@@ -76,7 +76,7 @@ impl ReadyEvent {
         arrival::continuity(
             self.position,
             self.event.context.aggregate_sequence,
-            instance.turn_for(self.event.context.ordering_key().name).joining,
+            instance.turn_for(self.event.context.ordering_key()).joining,
         )
     }
 }
@@ -131,7 +131,7 @@ impl<'a> InboxTx<'a> {
         item: &'a WorkItem,
         prior: &'a PriorAttempt,
     ) -> BoxFuture<'a, Result<Plan, AttemptError>> {
-        self.turn = self.instance.turn_for(item.sequence_name());
+        self.turn = self.instance.turn_for(item.ordering_key());
         Box::pin(async move {
             self.check_generation(matches!(item, WorkItem::Parked(_))).await?;
             let plan = match item {
@@ -450,7 +450,7 @@ impl<'a> InboxTx<'a> {
         let Self { instance, store, tx, .. } = self;
         let Some(first) = events.first() else { return Ok(Vec::new()) };
         let key = key_of(first);
-        self.turn = instance.turn_for(first.context.ordering_key().name);
+        self.turn = instance.turn_for(first.context.ordering_key());
         self.check_generation(false).await?;
         self.check_server().await?;
 

@@ -71,6 +71,8 @@ enum Rollback {
     },
     /// The first owed number of the event's sequence must be read from the log, outside any transaction.
     ReadLog(Arc<Envelope>),
+    /// The event's type must be added to [`Record::unlogged_types`] first, outside any transaction.
+    UnloggedType(Arc<Envelope>),
     Error(AttemptError),
 }
 
@@ -193,6 +195,12 @@ impl Processor {
                         Err(error) => retry.on_attempt_error(error, false, prior, None).await?,
                     }
                 }
+                Rollback::UnloggedType(event) => {
+                    drop(connection);
+                    if let Err(error) = self.instance.store_unlogged_type(&event).boxed().await {
+                        retry.on_attempt_error(error.into(), false, prior, None).await?;
+                    }
+                }
                 Rollback::EffectsPending { info, delivery } => {
                     drop(connection);
                     match self.run_effects(info, &delivery).await {
@@ -237,6 +245,8 @@ impl Processor {
         let (instance, event) = (Arc::clone(&self.instance), Arc::clone(delivery.event()));
         let span = span::effects(&event.context, &event.event_type, info.attempt, &self.instance.name);
         let context = Arc::new(EffectContext::new(instance, event));
+        #[cfg(feature = "testing")]
+        let _shift = self.instance.probe.shift_clock();
         // Releasing the connection may have woken a task that only this thread can run, and the closure may block it.
         tokio::task::yield_now().await;
         // Boxing keeps the future of every delivery small and its type shallow.
@@ -263,6 +273,11 @@ impl Processor {
     }
 
     async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
+        if let WorkItem::Delivery(event) | WorkItem::Postponed(event) = item
+            && self.instance.lacks_unlogged_type(event)
+        {
+            return Err(Aborted { reason: Rollback::UnloggedType(Arc::clone(event)), is_transient: false });
+        }
         let db = &self.instance.db;
         let tx = match Tx::open(db, default_options(db)).await {
             Ok(tx) => tx,
@@ -279,6 +294,12 @@ impl Processor {
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
             Err(error) => Err(error.into()),
         };
+        #[cfg(feature = "testing")]
+        let result =
+            match result.as_ref().ok().and_then(|outcome| self.instance.probe.veto(std::slice::from_ref(outcome))) {
+                Some(error) => Err(Rollback::Error(error)),
+                None => result,
+            };
         let mut is_transient = tx.saw_transient_failure();
         let reason = match result {
             Ok(outcome) => {
@@ -329,6 +350,10 @@ impl Processor {
     }
 
     async fn apply(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+        // An operator may have parked or replaced the event.
+        if self.instance.lacks_unlogged_type(&ready.event) {
+            return Err(Rollback::UnloggedType(Arc::clone(&ready.event)));
+        }
         let span = span::deliver(&ready.event.context, &ready.event.event_type, ready.attempt, &self.instance.name);
         let result = self.record_and_handle(tx, ready, prior).instrument(span.clone()).await;
         if let Err(Rollback::Error(AttemptError::Failed(failed))) = &result {
@@ -433,7 +458,7 @@ impl Processor {
             || event.is_erased()
             || event.context.is_foreign()
             || instance.is_for_another(event)
-            || instance.turn_for(event.context.ordering_key().name).precedes_start(event)
+            || instance.turn_for(event.context.ordering_key()).precedes_start(event)
         {
             cases.push(SpecialCase::Irregular);
         }
@@ -503,12 +528,22 @@ impl Processor {
     /// Parks the leading events of one aggregate behind its parked event, in one transaction. Returns their outcomes.
     /// The caller must process all remaining events individually, which also reveals any error.
     pub(crate) async fn park_blocked(&self, events: &[Arc<Envelope>]) -> Vec<Outcome> {
+        let Ok(()) = self.store_unlogged_types(events).await else { return Vec::new() };
         let Some((_connection, tx)) = self.begin_bulk().await else { return Vec::new() };
         let Ok(outcomes) = Box::pin(InboxTx::new(&self.instance, &tx).park_blocked(events)).await else {
             tx.abort().await;
             return Vec::new();
         };
         tx.finish().await.map(|()| outcomes).unwrap_or_default()
+    }
+
+    async fn store_unlogged_types(&self, events: &[Arc<Envelope>]) -> Result<(), StoreError> {
+        for event in events {
+            if self.instance.lacks_unlogged_type(event) {
+                self.instance.store_unlogged_type(event).boxed().await?;
+            }
+        }
+        Ok(())
     }
 
     /// Begins a transaction for several events. Returns `None` on an error or shutdown.
@@ -572,8 +607,15 @@ impl Processor {
     ///
     /// Each group holds the events of one aggregate, or all events of a serial projection.
     pub(crate) async fn process_batch(&self, groups: Vec<Vec<Arc<Envelope>>>) -> Vec<Vec<Outcome>> {
+        for events in &groups {
+            let Ok(()) = self.store_unlogged_types(events).await else { return Vec::new() };
+        }
         let Some((_connection, tx)) = self.begin_bulk().await else { return Vec::new() };
         let error = match self.apply_batch(&tx, &groups).await {
+            #[cfg(feature = "testing")]
+            Ok(outcomes) if outcomes.iter().any(|group| self.instance.probe.veto(group).is_some()) => {
+                BatchError::Failed
+            }
             Ok(outcomes) => return tx.finish().await.map(|()| outcomes).unwrap_or_default(),
             Err(error) => error,
         };

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use chrono::{SubsecRound as _, TimeDelta, Utc};
+use chrono::TimeDelta;
 use futures_util::future::BoxFuture;
 use sea_orm::{DatabaseConnection, DbErr};
 use tokio::time::{Instant, timeout};
@@ -25,6 +25,7 @@ use uuid::Uuid;
 
 use super::types::{Failure, Handling};
 use crate::{
+    clock,
     consumer::api::{
         config::Config,
         error::{ConsumerError, permanent, safe},
@@ -75,6 +76,8 @@ pub(crate) struct SagaRunner {
 
 /// Why an event caused no transition. The value is the label of a metric.
 type Ignored = &'static str;
+
+pub(crate) type SortKeys<'a> = dyn Fn(&mut [String]) + Sync + 'a;
 
 impl SagaRunner {
     pub(crate) fn new(
@@ -208,7 +211,7 @@ impl SagaRunner {
     async fn outlasts_retention(&self, tx: &Tx, event: &Envelope) -> Result<bool, DbErr> {
         // Another instance, or an earlier release, may have a shorter retention than this one.
         let retention = self.store.registration(tx, false).await?.retention;
-        let (retention, now) = (retention.and_then(|period| TimeDelta::from_std(period).ok()), Utc::now());
+        let (retention, now) = (retention.and_then(|period| TimeDelta::from_std(period).ok()), clock::now());
         Ok(retention.is_some_and(|limit| now - event.context.occurred_at > limit))
     }
 
@@ -356,7 +359,7 @@ impl SagaRunner {
 
     /// Runs application closures, and converts errors and panics.
     fn compute<T>(&self, step: impl FnOnce(Machine<'_>) -> Result<T, TransitionError>) -> Result<T, Failure> {
-        let machine = Machine::new(&self.saga, Utc::now());
+        let machine = Machine::new(&self.saga, clock::now());
         match catch_unwind(AssertUnwindSafe(|| step(machine))) {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(TransitionError::Event(error))) => Err(Failure::Decode(error)),
@@ -417,7 +420,7 @@ impl SagaRunner {
             schema_version: version,
             payload,
             headers,
-            occurred_at: Utc::now().trunc_subsecs(6),
+            occurred_at: clock::now(),
         }
     }
 
@@ -438,7 +441,7 @@ impl SagaRunner {
             if !catch_up.is_complete(&current, Instant::now()) {
                 continue;
             }
-            match self.poll(db, quota, stop).await {
+            match self.poll(db, quota, stop, &|_| {}).await {
                 Ok(handled) if handled >= u64::from(BATCH) => delay = Duration::ZERO,
                 Ok(_) => {}
                 Err(error) => {
@@ -453,15 +456,18 @@ impl SagaRunner {
     }
 
     /// Processes one batch of deadlines and deletions, and returns the number of changed instances.
-    async fn poll(
+    ///
+    /// `sort` orders the due keys. A test needs the same order in every run, although its deadlines are equal.
+    pub(crate) async fn poll(
         &self,
         db: &DatabaseConnection,
         quota: &PoolShare,
         stop: &CancellationToken,
+        sort: &SortKeys<'_>,
     ) -> Result<u64, StoreError> {
-        let mut handled = self.poll_deadlines(db, quota, stop, Timer::Instance).await?;
+        let mut handled = self.poll_deadlines(db, quota, stop, sort, Timer::Instance).await?;
         if self.saga.has_waits() {
-            handled += self.poll_deadlines(db, quota, stop, Timer::Buffer).await?;
+            handled += self.poll_deadlines(db, quota, stop, sort, Timer::Buffer).await?;
         }
         // This comes last, so that a missing privilege cannot stop the deadlines.
         if let Some(retention) = self.saga.retention()
@@ -477,15 +483,17 @@ impl SagaRunner {
         db: &DatabaseConnection,
         quota: &PoolShare,
         stop: &CancellationToken,
+        sort: &SortKeys<'_>,
         timer: Timer,
     ) -> Result<u64, StoreError> {
         let Some(connection) = stop.run_until_cancelled(quota.acquire()).await else { return Ok(0) };
-        let keys = match timer {
+        let mut keys = match timer {
             Timer::Instance => quiet(self.store.due(db, BATCH)).await?,
             Timer::Buffer => quiet(self.buffer.due(db, BATCH)).await?,
         };
         let mut handled = 0;
         drop(connection);
+        sort(&mut keys);
         for key in keys {
             let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await else { break };
             let reason = match self.handle_deadline(db, &key, timer).await {
@@ -532,7 +540,7 @@ impl SagaRunner {
             return Ok(Deadline::NotDue);
         };
         if progress.requested_repair().is_none() {
-            let awaited = Machine::new(&self.saga, Utc::now()).awaited_types(&progress);
+            let awaited = Machine::new(&self.saga, clock::now()).awaited_types(&progress);
             if let Some(event_id) = self.store.parked_reply(tx, &awaited, progress.commands()).await? {
                 return Ok(Deadline::parked(event_id));
             }

@@ -11,7 +11,7 @@ use crate::{
         effects::outcome::EffectOutcomes,
     },
     db::StoreError,
-    event::{BoxError, DecodeError, Envelope},
+    event::{BoxError, DecodeError, Envelope, OrderingKey},
     store::{
         inbox::{ParkReason, ParkedEntry},
         quarantine::handler_error,
@@ -19,7 +19,7 @@ use crate::{
     telemetry::chain,
 };
 
-/// The displayed form of an [`OrderingKey`](crate::event::OrderingKey).
+/// The displayed form of an [`OrderingKey`].
 pub(crate) type AggregateKey = String;
 
 pub(crate) fn key_of(event: &Envelope) -> AggregateKey {
@@ -37,10 +37,10 @@ pub(crate) enum WorkItem {
 }
 
 impl WorkItem {
-    pub(crate) fn sequence_name(&self) -> &str {
+    pub(crate) fn ordering_key(&self) -> OrderingKey<'_> {
         match self {
-            Self::Delivery(event) | Self::Postponed(event) => event.context.ordering_key().name,
-            Self::Parked(key) => key.split('/').nth(1).unwrap_or_default(),
+            Self::Delivery(event) | Self::Postponed(event) => event.context.ordering_key(),
+            Self::Parked(key) => OrderingKey::parse(key).unwrap_or(OrderingKey { producer_id: "", name: "", id: key }),
         }
     }
 

@@ -56,6 +56,8 @@ pub(super) struct Claim {
     pub(super) deadline: Instant,
     /// Whether an earlier call may have taken effect.
     pub(super) is_in_doubt: bool,
+    #[cfg(feature = "testing")]
+    takeover: Takeover,
 }
 
 /// Counts a step until it is dropped. A running step pauses the handler timeout.
@@ -164,6 +166,15 @@ impl EffectContext {
     async fn claim(&self, step: &str, call: NewCall, takeover: Takeover) -> Result<StepStart, EffectError> {
         let (db, journal) = (&self.instance.db, &self.journal);
         let NewCall { id: call_id, timeout, .. } = call;
+        let claimed = |deadline, is_in_doubt| {
+            StepStart::Claimed(Claim {
+                call_id,
+                deadline,
+                is_in_doubt,
+                #[cfg(feature = "testing")]
+                takeover,
+            })
+        };
         let mut waiting = None;
         // Each write computes a new deadline, because an outage may outlast the timeout. It does so before the database
         // reads its clock, so that the call is cancelled before other instances see the claim expire.
@@ -173,7 +184,7 @@ impl EffectContext {
                 Ok(journal.start(db, step, call, &self.event.context).await?.then_some(deadline))
             };
             if let Some(deadline) = self.with_retry(step, insert).await? {
-                return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: false }));
+                return Ok(claimed(deadline, false));
             }
             let queried_at = Instant::now();
             let Some(row) = self.with_retry(step, || journal.get(db, step)).await? else { continue };
@@ -183,7 +194,7 @@ impl EffectContext {
             if row.call_id == call_id && !row.busy_for.is_zero() {
                 // An earlier write committed although it returned an error, so part of the timeout has elapsed.
                 let deadline = queried_at + row.busy_for;
-                return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: row.attempts > 1 }));
+                return Ok(claimed(deadline, row.attempts > 1));
             }
             if row.state == EffectState::Started
                 && !row.busy_for.is_zero()
@@ -205,7 +216,7 @@ impl EffectContext {
             };
             if let Some(deadline) = self.with_retry(step, restart).await? {
                 let is_in_doubt = row.state != EffectState::Failed;
-                return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt }));
+                return Ok(claimed(deadline, is_in_doubt));
             }
         }
     }
@@ -261,6 +272,33 @@ impl EffectContext {
         self.with_retry(step, || journal.record_failure(db, step, claim.call_id, state, &message)).await?;
         self.instance.status.record_effect(state);
         Ok(())
+    }
+
+    /// Reports a call to the test that runs the consumer, if any. The test may lose the response of a repeatable call.
+    #[cfg(feature = "testing")]
+    pub(super) fn observe<T>(&self, step: &str, claim: &Claim, result: Result<T, CallError>) -> Result<T, CallError> {
+        // `at_least_once` accepts a repeated effect, which a test could not tell from a mistake.
+        let is_repeatable = claim.takeover != Takeover::AfterLease;
+        if result.is_ok() && is_repeatable && self.instance.probe.lose_response(&self.event, step) {
+            return Err("the test has lost the response".into());
+        }
+        let error = result.as_ref().err().map(CallError::describe);
+        self.instance.probe.record_call(&self.event, step, self.key(step), error);
+        result
+    }
+
+    /// Delays a failed step of a test until the concurrent steps have ended or failed too. Otherwise `try_join!` would
+    /// cancel them at a point that depends on timing.
+    #[cfg(feature = "testing")]
+    pub(super) async fn await_other_steps(&self) {
+        // The closure may have stopped polling another step.
+        const LIMIT: Duration = Duration::from_secs(5);
+        if self.instance.probe.is_active() {
+            let mut steps = self.running_steps.subscribe();
+            let _waiting = StepGuard::new(&self.waiting_steps);
+            let others_ended = steps.wait_for(|running| *running <= *self.waiting_steps.borrow());
+            drop(time::timeout(LIMIT, others_ended).await);
+        }
     }
 
     /// Returns whether the event can be applied although a closure has returned `error`: the closure needs a response

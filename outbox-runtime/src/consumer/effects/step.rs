@@ -182,17 +182,22 @@ impl Effects {
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, EffectError> {
         let span = span::effect(step);
-        let error = match Box::pin(timeout_at(claim.deadline, call).instrument(span.clone())).await {
-            Ok(Ok(response)) => {
+        let finished = Box::pin(timeout_at(claim.deadline, call).instrument(span.clone())).await;
+        let result = finished.unwrap_or_else(|_| Err(format!("call timed out after {:?}", self.timeout).into()));
+        #[cfg(feature = "testing")]
+        let result = self.context.observe(step, claim, result);
+        let error = match result {
+            Ok(response) => {
                 let stored = self.context.record_success(step, encode_response(&response)).await?;
                 // Decode the stored form, so that this attempt and later ones return the same result.
                 return decode_response(step, &stored);
             }
-            Ok(Err(error)) => error,
-            Err(_) => format!("call timed out after {:?}", self.timeout).into(),
+            Err(error) => error,
         };
         span::fail(&span, if error.is_rejection() { "rejected" } else { "unknown" });
         self.context.record_failure(step, claim, &error).await?;
+        #[cfg(feature = "testing")]
+        Box::pin(self.context.await_other_steps()).await;
         let (step, is_rejection, source) = (step.to_owned(), error.is_rejection(), error.into_source());
         Err(if is_rejection { EffectError::Rejected { step, source } } else { EffectError::Unknown { step, source } })
     }

@@ -72,6 +72,16 @@ pub(crate) fn start<'a>(
     (LogSource { pages, page: Vec::new().into_iter() }, Box::pin(feed))
 }
 
+/// Returns the remaining events without saving a checkpoint, for a test that delivers them itself.
+#[cfg(feature = "testing")]
+pub(crate) async fn peek(instance: &Instance, logs: &Logs, record: &Record) -> Result<Vec<Incoming>, StoreError> {
+    const UNLIMITED: usize = tokio::sync::Semaphore::MAX_PERMITS;
+    let (sender, mut pages) = mpsc::channel(UNLIMITED);
+    let (opened, _open_pages) = mpsc::channel(UNLIMITED);
+    Box::pin(read(instance, logs, record.clone(), &sender, opened)).await?;
+    Ok(std::iter::from_fn(|| pages.try_recv().ok()).flatten().collect())
+}
+
 async fn read(
     instance: &Instance,
     logs: &Logs,

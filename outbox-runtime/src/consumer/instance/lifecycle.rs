@@ -75,7 +75,7 @@ pub(crate) enum TurnError {
 }
 
 /// The task of an instance in one turn.
-enum Role {
+pub(crate) enum Role {
     /// It waits for the record to change, or at most this long.
     Wait(Duration),
     /// It attempts the event at which the projection has stopped.
@@ -133,7 +133,7 @@ async fn run_until_shutdown<S: Source>(
     };
     reader.follow_server(entry.record.server);
     // Subscribing publishes the pending events, so the search for older ones must come first.
-    let must_search = lifecycle.feed.is_some() && entry.record.is_undecided();
+    let must_search = lifecycle.findings.feed.is_some() && entry.record.is_undecided();
     if !config.is_serial() && config.logs.is_empty() && !must_search {
         reader.prepare(lifecycle.describe(&entry.record), entry.record.is_undecided()).await;
     }
@@ -169,17 +169,23 @@ async fn run_until_shutdown<S: Source>(
 
 /// The state that one turn leaves for the next.
 #[derive(Default)]
-struct TurnState {
+pub(crate) struct TurnState {
     owns_tables: bool,
     /// The result of the first search. A second one would find the events that the subscription has published.
     has_older_events: Option<bool>,
-    upkeep: Upkeep,
+    pub(crate) upkeep: Upkeep,
 }
 
 pub(crate) struct Lifecycle<'a> {
     processor: &'a Arc<Processor>,
     instance: &'a Instance,
-    inbox_id: String,
+    findings: Findings,
+}
+
+/// The facts that an instance establishes at startup.
+#[derive(Clone, Default)]
+pub(crate) struct Findings {
+    pub(crate) inbox_id: String,
     /// The database of the source, if that is the database transport.
     feed: Option<DatabaseConnection>,
     /// Found before the relays of the consumer's service have started.
@@ -188,19 +194,22 @@ pub(crate) struct Lifecycle<'a> {
 
 impl<'a> Lifecycle<'a> {
     pub(crate) fn new(processor: &'a Arc<Processor>) -> Self {
-        Self {
-            processor,
-            instance: processor.instance(),
-            inbox_id: String::new(),
-            feed: None,
-            older_events: OlderEvents::None,
-        }
+        Self::resume(processor, Findings::default())
     }
 
-    fn start(&mut self, feed: Option<DatabaseConnection>) -> BoxFuture<'_, Result<Entry, Halt>> {
+    pub(crate) fn resume(processor: &'a Arc<Processor>, findings: Findings) -> Self {
+        Self { processor, instance: processor.instance(), findings }
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn into_findings(self) -> Findings {
+        self.findings
+    }
+
+    pub(crate) fn start(&mut self, feed: Option<DatabaseConnection>) -> BoxFuture<'_, Result<Entry, Halt>> {
         Box::pin(async move {
             let (instance, has_effects) = (self.instance, self.processor.has_effects());
-            self.inbox_id = startup::check(instance).await?;
+            self.findings.inbox_id = startup::check(instance).await?;
             if feed.is_none()
                 && let Err(error) = copy::check_transport(true)
             {
@@ -208,10 +217,10 @@ impl<'a> Lifecycle<'a> {
             }
             startup::check_order(instance, feed.as_ref()).await?;
             with_retry(instance, || autocommit::check_flush(&instance.db)).await?;
-            self.feed = feed;
+            self.findings.feed = feed;
             let entry = startup::register(instance).await?;
-            if instance.config.is_in_service && self.feed.is_none() && entry.record.is_undecided() {
-                self.older_events =
+            if instance.config.is_in_service && self.findings.feed.is_none() && entry.record.is_undecided() {
+                self.findings.older_events =
                     with_retry(instance, || Box::pin(startup::search_service(instance, &entry.record))).await?;
             }
             isolation::detect(instance).await?;
@@ -290,7 +299,11 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Subscribes, and decides what this instance does next.
-    async fn prepare<S: Source>(&self, reader: &mut Reader<S>, kept: &mut TurnState) -> Result<Role, TurnError> {
+    pub(crate) async fn prepare<S: Source>(
+        &self,
+        reader: &mut Reader<S>,
+        kept: &mut TurnState,
+    ) -> Result<Role, TurnError> {
         let Instance { db, config, store, status, .. } = self.instance;
         let mut entry = store.registry.load(db).await?;
         status.set_paused(entry.is_paused);
@@ -373,7 +386,7 @@ impl<'a> Lifecycle<'a> {
     async fn stand_by<S: Source>(&self, reader: &mut Reader<S>, entry: &Entry) {
         let record = &entry.record;
         // A service takes standing by as proof of a subscription, and begins its cleanup.
-        if self.feed.is_none() || record.subscription.is_some() {
+        if self.findings.feed.is_none() || record.subscription.is_some() {
             self.instance.status.set_state(ConsumerState::Standby, entry);
         }
         let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
@@ -385,7 +398,7 @@ impl<'a> Lifecycle<'a> {
             let search = async {
                 progress::find_missed(
                     self.instance,
-                    &Logs::open(&self.instance.config.logs, self.feed.as_ref()).await?,
+                    &Logs::open(&self.instance.config.logs, self.findings.feed.as_ref()).await?,
                     record,
                 )
                 .await
@@ -398,7 +411,7 @@ impl<'a> Lifecycle<'a> {
     async fn prepare_retry(&self, mut entry: Entry, stop: Stop, upkeep: &mut Upkeep) -> Result<Role, StoreError> {
         let Instance { db, store, status, .. } = self.instance;
         status.set_state(ConsumerState::Standby, &entry);
-        if let Some(log) = &self.feed
+        if let Some(log) = &self.findings.feed
             && let Err(error) = upkeep.run(self.instance, log, &stop).await
         {
             self.report(&error);
@@ -425,7 +438,7 @@ impl<'a> Lifecycle<'a> {
         let is_now = record.subscription.is_none() && record.start == Some(record.created_at);
         let overlap = (config.is_projection && !config.logs.is_empty()).then(|| record.created_at - OVERLAP);
         ConsumerInfo {
-            inbox_id: self.inbox_id.clone(),
+            inbox_id: self.findings.inbox_id.clone(),
             allows_reordering: config.order == OrderPolicy::Ordered
                 && !config.joins_mid_stream(record)
                 && record.added_aggregates.is_empty(),
@@ -449,9 +462,9 @@ impl<'a> Lifecycle<'a> {
     ) -> Result<Option<Entry>, TurnError> {
         let Instance { db, config, store, shutdown, .. } = self.instance;
         let is_undecided = entry.record.is_undecided();
-        let mut has_older = kept.has_older_events.unwrap_or(self.older_events == OlderEvents::Relevant);
+        let mut has_older = kept.has_older_events.unwrap_or(self.findings.older_events == OlderEvents::Relevant);
         if is_undecided && kept.has_older_events.is_none() {
-            for log in config.logs.iter().chain(&self.feed) {
+            for log in config.logs.iter().chain(&self.findings.feed) {
                 has_older = has_older || startup::has_older_events(config, &entry.record, log).await?;
             }
             kept.has_older_events = Some(has_older);
@@ -470,7 +483,7 @@ impl<'a> Lifecycle<'a> {
         }
         has_older |= reader.had_backlog();
         // A wrapper of the source has not forwarded `database`, so the log was unknown until now.
-        if let Some(log) = reader.log().filter(|_| is_undecided && self.feed.is_none()) {
+        if let Some(log) = reader.log().filter(|_| is_undecided && self.findings.feed.is_none()) {
             has_older = has_older || startup::has_older_events(config, &entry.record, &log).await?;
         }
         let logs = Logs::open(&config.logs, reader.log().as_ref()).await?;
@@ -486,7 +499,7 @@ impl<'a> Lifecycle<'a> {
                 record.waiting = Some(NEEDS_START.to_owned());
                 return;
             }
-            if is_first && (id.is_some() || self.older_events == OlderEvents::OfOtherAggregates) {
+            if is_first && (id.is_some() || self.findings.older_events == OlderEvents::OfOtherAggregates) {
                 record.aggregates.clone_from(&config.aggregates);
             }
             let start = *record.start.get_or_insert(BEGINNING);

@@ -22,11 +22,12 @@ use crate::{
         },
         scheduling::memory::MemoryBudget,
     },
-    db::{PoolShare, Schemas},
-    event::{Envelope, RECIPIENT_HEADER, REDELIVERY_HEADER},
+    db::{PoolShare, Schemas, StoreError},
+    event::{Envelope, OrderingKey, RECIPIENT_HEADER, REDELIVERY_HEADER},
     store::inbox::{
         Inbox,
         record::{BEGINNING, Record, Stage},
+        registry::Entry,
     },
 };
 
@@ -83,6 +84,8 @@ pub(crate) struct Instance {
     /// The stored version of the running events. Locked during a write, so that an older list cannot arrive last.
     pub(crate) tracked_version: tokio::sync::Mutex<u64>,
     pub(crate) presence: Presence,
+    #[cfg(feature = "testing")]
+    pub(crate) probe: crate::consumer::stepping::probe::Probe,
     pub(crate) sagas: Vec<SagaRunner>,
     pub(crate) status: StatusReporter,
     /// Interrupts the delays between attempts, but never a statement or a handler.
@@ -102,17 +105,16 @@ impl Instance {
         self.turn.lock().unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Returns the turn as it applies to the sequences with this name.
-    pub(crate) fn turn_for(&self, sequence_name: &str) -> Turn {
+    /// Returns the turn as it applies to this sequence.
+    pub(crate) fn turn_for(&self, key: OrderingKey<'_>) -> Turn {
         let (turn, record) = &*self.turn.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_omitted = !record.has_always_read(sequence_name);
+        let was_omitted = !record.has_always_read(key.name);
         // A second catch-up must not run a handler on the events from before it was added.
-        let added_at = record
-            .reads_since(sequence_name)
-            .filter(|_| was_omitted && turn.is_catch_up && record.catch_up.is_repeated);
+        let added_at =
+            record.reads_since(key.name).filter(|_| was_omitted && turn.is_catch_up && record.catch_up.is_repeated);
         Turn {
             start: turn.start.max(added_at),
-            joining: if was_omitted { Joining::AfterOmission } else { turn.joining },
+            joining: if was_omitted || record.is_unneeded(key) { Joining::AfterOmission } else { turn.joining },
             ..*turn
         }
     }
@@ -142,6 +144,20 @@ impl Instance {
     /// Returns whether the consumer's catch-up has covered the log of this producer.
     pub(crate) fn has_read_log(&self, producer_id: &str) -> bool {
         self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.catch_up.logs.contains_key(producer_id)
+    }
+
+    pub(crate) fn lacks_unlogged_type(&self, event: &Envelope) -> bool {
+        self.config.is_projection
+            && self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.lacks_unlogged_type(event)
+    }
+
+    /// Adds to [`Record::unlogged_types`]. The caller must have no transaction or connection permit.
+    pub(crate) async fn store_unlogged_type(&self, event: &Envelope) -> Result<(), StoreError> {
+        let _connection = self.quota.acquire().await;
+        let add = |entry: &mut Entry| entry.record.add_unlogged_type(event);
+        self.store.registry.update(&self.db, &add).await?;
+        self.turn.lock().unwrap_or_else(PoisonError::into_inner).1.add_unlogged_type(event);
+        Ok(())
     }
 
     /// Returns how many transactions can make progress at the same time.

@@ -278,8 +278,9 @@ pub(crate) async fn has_older_events(
 }
 
 /// The events from before a consumer's creation in the outbox of its service, which a broker's new queue cannot show.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum OlderEvents {
+    #[default]
     None,
     /// The consumer must omit these aggregates, because their next events would follow a gap.
     OfOtherAggregates,

@@ -2,7 +2,7 @@
 //!
 //! The caller of a rebuild takes the lease with the reset, since a running instance may have the faulty handler.
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::ControlFlow, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend};
@@ -24,7 +24,7 @@ use crate::{
         scheduling::jobs::retry_parked,
     },
     db::{PROBE, StoreError, Tx, is_outage, read_committed},
-    event::{BoxError, UNREADABLE_EVENT},
+    event::{ANY_EVENT_TYPE, BoxError, UNREADABLE_EVENT},
     fault::{Mutation, is_mutated},
     store::{
         inbox::{
@@ -115,8 +115,8 @@ where
     let instance = processor.instance();
     let (entry, logs) = open(instance).await?;
     let result = async {
-        check_history(instance, &logs, entry).await?;
-        reset_with(instance, &logs, reset).await?;
+        let unneeded = check_history(instance, &logs, entry).await?;
+        reset_with(instance, &logs, unneeded, reset).await?;
         let lifecycle = Lifecycle::new(&processor);
         let mut heartbeat = Heartbeat::of_rebuild(instance);
         let result = heartbeat.during(catch_up(&processor, &lifecycle, &logs)).await;
@@ -127,6 +127,18 @@ where
     // If this fails, an instance ends the protection later.
     let _ = unprotect_log(instance, &logs).await;
     result
+}
+
+/// Resets the projection and takes its lease, for a test that runs the catch-up itself.
+#[cfg(feature = "testing")]
+pub(crate) async fn reset(instance: &Instance) -> Result<(), RebuildError> {
+    if instance.config.has_unmanaged_tables {
+        return Err(RebuildError::NoReset);
+    }
+    let (entry, logs) = open(instance).await?;
+    let unneeded = check_history(instance, &logs, entry).await?;
+    let tables = instance.config.tables.clone();
+    Box::pin(reset_with(instance, &logs, unneeded, async move |tx: &Tx| clear_tables(tx, &tables).await)).await
 }
 
 /// The default reset.
@@ -140,7 +152,12 @@ pub(crate) fn clear_tables<'a>(tx: &'a Tx, declared: &'a [Table]) -> BoxFuture<'
     })
 }
 
-async fn reset_with<R>(instance: &Instance, logs: &Logs, reset: R) -> Result<(), RebuildError>
+async fn reset_with<R>(
+    instance: &Instance,
+    logs: &Logs,
+    unneeded: BTreeSet<String>,
+    reset: R,
+) -> Result<(), RebuildError>
 where
     R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError>,
 {
@@ -157,7 +174,7 @@ where
         tx.abort().await;
         return Err(RebuildError::Reset(error));
     }
-    Ok(commit_reset(instance, logs, tx).await?)
+    Ok(commit_reset(instance, logs, unneeded, tx).await?)
 }
 
 /// Fails unless the declared tables are empty and the projection's own.
@@ -208,10 +225,7 @@ fn open(instance: &Instance) -> BoxFuture<'_, Result<(Entry, Logs), RebuildError
         if logs.is_empty() {
             return Err(RebuildError::NoLog);
         }
-        // A default projection without a feed has only run in `deliver_pending`.
-        if (feed.is_some() || entry.record.orders_by_aggregate)
-            && let Err(Halt::Fatal(error)) = startup::check_order(instance, feed).await
-        {
+        if let Err(Halt::Fatal(error)) = startup::check_order(instance, feed).await {
             return Err(error.into());
         }
         Ok((entry, logs))
@@ -239,30 +253,64 @@ async fn find_feed<'a>(
     if record.keeps_feed_order() { Err(RebuildError::NotFound(instance.name.to_string())) } else { Ok(None) }
 }
 
-/// Fails unless the logs have the events that the projection needs.
+/// Fails unless the logs have the events that the projection needs. Returns the new [`Record::unneeded`].
 fn check_history<'a>(
     instance: &'a Instance,
     logs: &'a Logs,
     mut entry: Entry,
-) -> BoxFuture<'a, Result<(), RebuildError>> {
+) -> BoxFuture<'a, Result<BTreeSet<String>, RebuildError>> {
     Box::pin(async move {
         if let Some(log) = logs.feed() {
             subscriptions::protect_log(log, &instance.name, true).await?;
         }
+        entry.record.unneeded = find_unneeded(instance, logs, &entry).await?;
         restart(instance, logs, &mut entry);
         logs.check(&mut entry.record).await?;
         if let Some(problem) = entry.record.waiting {
             return Err(RebuildError::IncompleteHistory(problem));
         }
         if !instance.config.accept_partial_history {
-            check_positions(instance, logs, !entry.record.joins_mid_stream).await?;
+            check_positions(instance, logs, &entry.record).await?;
         }
-        Ok(())
+        Ok(entry.record.unneeded)
     })
 }
 
-/// Fails unless each sequence has reached its position in a log. With `counts`, its events must be there too.
-async fn check_positions(instance: &Instance, logs: &Logs, counts: bool) -> Result<(), RebuildError> {
+/// Returns the aggregates that have no log, and have delivered no type that this release handles.
+async fn find_unneeded(instance: &Instance, logs: &Logs, entry: &Entry) -> Result<BTreeSet<String>, RebuildError> {
+    let config = &instance.config;
+    let record = &entry.record;
+    let needs_all =
+        config.has_unlisted_types || config.parks_unknown_types || config.event_types.contains(ANY_EVENT_TYPE);
+    let mut unneeded = BTreeSet::new();
+    for (prefix, types) in &record.unlogged_types {
+        let Some((producer_id, _)) = prefix.split_once('/') else { continue };
+        if logs.has_producer(producer_id, entry.now).await? {
+            continue;
+        }
+        // The types are incomplete if the projection has had the producer's log, or has left its broker.
+        let is_complete = record.subscription == Some(0) && !record.catch_up.logs.contains_key(producer_id);
+        if is_complete && !needs_all && !types.iter().any(|name| config.event_types.contains(name.as_str())) {
+            unneeded.insert(prefix.clone());
+        } else if record.unneeded.contains(prefix) && !config.accept_partial_history {
+            // An earlier rebuild has deleted the positions that would show this.
+            return Err(missing_log(prefix));
+        }
+    }
+    Ok(unneeded)
+}
+
+fn missing_log(key: &str) -> RebuildError {
+    RebuildError::IncompleteHistory(format!(
+        "the projection has received events of `{key}` that are in none of its logs; add their log, or set \
+         `accept_partial_history` to continue without them"
+    ))
+}
+
+/// Fails unless each needed sequence has reached its position in a log. Its events must be there too, unless the
+/// projection joins mid-stream.
+async fn check_positions(instance: &Instance, logs: &Logs, record: &Record) -> Result<(), RebuildError> {
+    let counts = !record.joins_mid_stream;
     let mut after = String::new();
     loop {
         let page = instance.store.positions.list(&instance.db, &after).await?;
@@ -273,6 +321,9 @@ async fn check_positions(instance: &Instance, logs: &Logs, counts: bool) -> Resu
             let Some(id) = text.strip_prefix(&prefix) else { break };
             events.push((id.to_owned(), *position));
             after.clone_from(text);
+        }
+        if record.is_unneeded(key) {
+            continue;
         }
         let mut found = vec![0; events.len()];
         for db in logs.by_id().values() {
@@ -287,10 +338,7 @@ async fn check_positions(instance: &Instance, logs: &Logs, counts: bool) -> Resu
         if key.name != UNREADABLE_EVENT
             && let Some(((id, _), _)) = events.iter().zip(found).find(|((_, position), found)| found < position)
         {
-            return Err(RebuildError::IncompleteHistory(format!(
-                "the projection has received events of `{prefix}{id}` that are in none of its logs; add their log, or \
-                 set `accept_partial_history` to continue without them"
-            )));
+            return Err(missing_log(&format!("{prefix}{id}")));
         }
     }
 }
@@ -340,10 +388,16 @@ fn begin_reset(instance: &Instance) -> BoxFuture<'_, Result<Tx, StoreError>> {
     })
 }
 
-fn commit_reset<'a>(instance: &'a Instance, logs: &'a Logs, tx: Tx) -> BoxFuture<'a, Result<(), StoreError>> {
+fn commit_reset<'a>(
+    instance: &'a Instance,
+    logs: &'a Logs,
+    unneeded: BTreeSet<String>,
+    tx: Tx,
+) -> BoxFuture<'a, Result<(), StoreError>> {
     Box::pin(async move {
         let mut entry = instance.store.registry.lock(&tx).await?;
         restart(instance, logs, &mut entry);
+        entry.record.unneeded = unneeded;
         instance.store.registry.clear_applied_until(&tx).await?;
         // A running instance may still have the faulty handler that the rebuild is meant to correct.
         instance.store.registry.take_over(&tx, &mut entry, ConsumerState::Rebuilding, instance.config.lease).await?;

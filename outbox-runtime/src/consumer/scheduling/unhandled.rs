@@ -21,6 +21,12 @@ pub(crate) const OMIT_DELAY: Duration = Duration::from_secs(1);
 const MAX_BATCHED: usize = 256;
 const MAX_OMITTED: usize = 4_096;
 
+/// Returns whether the event belongs to an aggregate that the consumer does not read.
+pub(crate) fn is_omitted(record: &Record, event: &Envelope) -> bool {
+    let context = &event.context;
+    !record.reads(context.ordering_key().name) && !context.is_foreign() && event.event_type != UNREADABLE_EVENT
+}
+
 pub(crate) struct Unhandled {
     record: Record,
     /// Whether deliveries may wait. A broker could withhold later ones meanwhile.
@@ -75,18 +81,13 @@ impl Unhandled {
         batch_at.into_iter().chain(check_at).min()
     }
 
-    fn is_omitted(&self, event: &Envelope) -> bool {
-        let context = &event.context;
-        !self.record.reads(context.ordering_key().name) && !context.is_foreign() && event.event_type != UNREADABLE_EVENT
-    }
-
     /// Keeps a delivery, or passes it to the scheduler after the earlier ones of its aggregate.
     pub(crate) fn push(&mut self, mut delivery: UnackedDelivery, scheduler: &mut Scheduler, now: Instant) {
         let event = delivery.event();
         if self.record.handles(&event.event_type) {
             delivery.interest = Interest::Handled;
         }
-        if self.is_omitted(&event) {
+        if is_omitted(&self.record, &event) {
             if self.omitted.is_empty() {
                 self.check_at = now + OMIT_DELAY;
             }
@@ -132,7 +133,7 @@ impl Unhandled {
         self.has_handled = false;
         let mut confirmed = Vec::new();
         for (index, delivery) in mem::take(&mut self.omitted).into_iter().enumerate() {
-            if index < count && self.is_omitted(&delivery.event()) {
+            if index < count && is_omitted(&self.record, &delivery.event()) {
                 confirmed.push(delivery);
             } else {
                 self.push(delivery, scheduler, now);

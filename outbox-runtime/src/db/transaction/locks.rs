@@ -15,6 +15,7 @@ use std::{
 use sea_orm::{DatabaseConnection, DbBackend};
 use tokio::task::futures::TaskLocalFuture;
 
+use super::child_keys::ChildKeys;
 use crate::db::{error::TxError, pool::PoolInfo};
 
 /// The name and ID of a sequence.
@@ -107,12 +108,23 @@ pub(crate) struct Locks {
     /// How often roots have written each row. A rollback to a savepoint keeps the counts, so that none repeats.
     writes: Mutex<HashMap<RowId, u64>>,
     has_blocked: AtomicBool,
+    child_keys: Mutex<ChildKeys>,
 }
 
 impl Locks {
     pub(crate) fn new(db: &DatabaseConnection) -> Self {
         let pool = PoolInfo::of(db);
-        Self { pool, keys: Mutex::default(), writes: Mutex::default(), has_blocked: AtomicBool::new(false) }
+        Self {
+            pool,
+            keys: Mutex::default(),
+            writes: Mutex::default(),
+            has_blocked: AtomicBool::new(false),
+            child_keys: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn child_keys(&self) -> MutexGuard<'_, ChildKeys> {
+        self.child_keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn write_count(&self, row: &RowId) -> u64 {

@@ -1,6 +1,7 @@
 //! Transactions that stay consistent after failures and cancellation.
 
 pub(super) mod atomic;
+pub(super) mod child_keys;
 pub(super) mod connection;
 pub(super) mod guard;
 pub(super) mod liveness;

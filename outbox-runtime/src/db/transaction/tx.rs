@@ -28,6 +28,8 @@ use super::{
     locks::{Locks, check_not_nested},
     unsaved::Unsaved,
 };
+#[cfg(feature = "testing")]
+use crate::db::reads;
 use crate::db::{
     classify::{is_outage, is_transient},
     error::TxError,
@@ -463,6 +465,8 @@ impl Tx {
             // SeaORM panics if the savepoint is dropped while the stream occupies the connection.
             return Err(self.reject("cannot stream while a savepoint is open; use the savepoint, or end it first"));
         }
+        #[cfg(feature = "testing")]
+        reads::record(&statement.sql);
         self.state.streaming.store(true, Ordering::Release);
         let mut guard = Some(StreamGuard(&self.state));
         let (sender, mut receiver) = mpsc::channel(1);
@@ -567,15 +571,23 @@ impl ConnectionTrait for Tx {
         self.inner.get_database_backend()
     }
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
+        #[cfg(feature = "testing")]
+        reads::record(&statement.sql);
         self.track(self.raw().await?.execute_raw(statement)).await
     }
     async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
+        #[cfg(feature = "testing")]
+        reads::record(sql);
         self.track(self.raw().await?.execute_unprepared(sql)).await
     }
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
+        #[cfg(feature = "testing")]
+        reads::record(&statement.sql);
         self.track(self.raw().await?.query_one_raw(statement)).await
     }
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
+        #[cfg(feature = "testing")]
+        reads::record(&statement.sql);
         self.track(self.raw().await?.query_all_raw(statement)).await
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, path::Path};
 
-/// An error returned when a schema lock check fails.
+/// An error returned when a schema lock or contract check fails.
 ///
 /// The `Display` output lists every problem and how to fix it.
 ///

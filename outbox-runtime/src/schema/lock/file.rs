@@ -11,9 +11,12 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
 use super::error::file_problem;
-use crate::schema::{
-    descriptions::Descriptions,
-    normalize::{normalize, sort_keys},
+use crate::{
+    event::{EventDescriptor, emitted_structs},
+    schema::{
+        descriptions::Descriptions,
+        normalize::{normalize, sort_keys},
+    },
 };
 
 /// Keeps temporary file names unique within the process.
@@ -52,6 +55,40 @@ pub(super) struct LockEntry {
     /// Whether the user has accepted that this version cannot be erased.
     #[serde(rename = "x-unerasable", skip_serializing_if = "is_default")]
     pub(super) is_unerasable: bool,
+    /// Only the file's last version is kept up to date.
+    #[serde(rename = "x-origin", skip_serializing_if = "is_default")]
+    pub(super) origin: Origin,
+}
+
+/// The facts about an event's declaration that the contract checks of other programs need.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Origin {
+    /// The crate that declares the struct.
+    #[serde(rename = "crate")]
+    pub(super) crate_name: String,
+    /// Whether an aggregate in the program that wrote the file emits the struct.
+    #[serde(rename = "emitted", skip_serializing_if = "is_default")]
+    pub(super) is_emitted: bool,
+    /// The oldest version whose readers can read the latest one, if they differ.
+    #[serde(rename = "compatible-with", skip_serializing_if = "is_default")]
+    pub(super) compatible: Option<u16>,
+    /// The current event type, in the file of a former one.
+    #[serde(rename = "renamed-to", skip_serializing_if = "is_default")]
+    pub(super) renamed_to: Option<String>,
+}
+
+impl Origin {
+    /// Describes `event` for the file of `event_type`, which is its current or a former name.
+    pub(super) fn of(event: &EventDescriptor, event_type: &str) -> Self {
+        let type_name = event.type_names.last().map(|name| name());
+        Self {
+            crate_name: event.rust_path.split("::").next().unwrap_or_default().to_owned(),
+            is_emitted: emitted_structs().any(|(_, emitted)| Some(emitted) == type_name),
+            compatible: (event.compatible_version < event.latest_version).then_some(event.compatible_version),
+            renamed_to: (event.event_type != event_type).then(|| event.event_type.to_owned()),
+        }
+    }
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -1,4 +1,4 @@
-//! Stores descriptions and redaction rules in the lock files, for programs that do not link the event types.
+//! Stores origins, descriptions and redaction rules in the lock files, for programs that do not link the event types.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use super::{
     declared::DeclaredVersion,
     decode::upcast,
-    file::{LockEntry, LockFile, RedactionRule},
+    file::{LockEntry, LockFile, Origin, RedactionRule},
 };
 use crate::{
     event::{EventDescriptor, Redaction},
@@ -53,6 +53,9 @@ pub(super) fn refresh_metadata(
         if let Some(declared) = handwritten.get(&version) {
             entry.descriptions = extract_descriptions(declared.as_value(), &entry.schema);
         }
+    }
+    if let Some((entry, latest)) = file.versions.values_mut().next_back().zip(descriptors.last()) {
+        entry.origin = Origin::of(latest, event_type);
     }
     problems.extend(unerasable.filter(|_| !is_accepted));
     problems

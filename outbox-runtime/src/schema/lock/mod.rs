@@ -1,6 +1,8 @@
 //! Lock files and the checks that compare them with the code.
 
 mod aggregates;
+#[cfg(all(feature = "_database", feature = "testing"))]
+pub(super) mod contracts;
 mod declared;
 mod decode;
 mod error;

@@ -94,7 +94,7 @@ fn has_variant(schema: &Value, path: &[&str], name: &Value) -> bool {
     is_found || COMBINATORS.iter().flat_map(|keyword| list(schema, keyword)).any(|one| has_variant(one, path, name))
 }
 
-fn list<'a>(schema: &'a Value, keyword: &str) -> &'a [Value] {
+pub(super) fn list<'a>(schema: &'a Value, keyword: &str) -> &'a [Value] {
     schema.get(keyword).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 

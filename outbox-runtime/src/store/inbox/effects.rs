@@ -78,6 +78,7 @@ impl EffectJournal {
         let row = self.scope.event_row("consumer_effects", self.event_id);
         let insert = row
             .value("step", step)
+            .default_now("started_at")
             .expr("state", &self.scope.dialect().durably("'started'"))
             .value("instance_id", self.scope.dialect().uuid(self.instance_id))
             .value("call_id", self.scope.dialect().uuid(call.id))

@@ -203,6 +203,8 @@ impl ParkedEvents {
         // No saga reads a type that the column cannot store.
         let is_storable = event.event_type.len() <= MAX_EVENT_TYPE && !event.event_type.contains('\0');
         Ok(row
+            .default_now("since")
+            .default_now("changed_at")
             .value("aggregate_type", &context.aggregate_type)
             .value("aggregate_id", &context.aggregate_id)
             .value("aggregate_sequence", context.aggregate_sequence)

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::{
-    event::ANY_EVENT_TYPE,
+    event::{ANY_EVENT_TYPE, Envelope, OrderingKey, UNREADABLE_EVENT},
     store::{outbox::segments::Segment, quarantined::Reason},
 };
 
@@ -195,6 +195,11 @@ pub(crate) struct Record {
     pub(crate) aggregates: Option<BTreeSet<String>>,
     /// The names that it has omitted until the given time, and whose sequences it therefore joins mid-stream.
     pub(crate) added_aggregates: BTreeMap<String, DateTime<Utc>>,
+    /// By `<producer ID>/<name>`, the types that a projection's broker has delivered from producers whose log it had
+    /// not read. Instances cache this, so it never shrinks.
+    pub(crate) unlogged_types: BTreeMap<String, BTreeSet<String>>,
+    /// The keys of `unlogged_types` that the last rebuild did not need. Their sequences are joined mid-stream.
+    pub(crate) unneeded: BTreeSet<String>,
     /// The tables that a projection has declared since its last reset, and whether each needs a rebuild.
     pub(crate) tables: BTreeMap<String, bool>,
     pub(crate) accepts_partial_history: bool,
@@ -256,7 +261,8 @@ impl Record {
 
     /// Returns the time after which repairs apply. Repairs from before its creation belong to a removed projection.
     pub(crate) fn repairs_since(&self) -> DateTime<Utc> {
-        self.repairs_forgotten_at.unwrap_or(self.created_at)
+        // A test's clock stands still, so a repair can have the time of the creation.
+        self.repairs_forgotten_at.unwrap_or(self.created_at - Duration::from_micros(1))
     }
 
     /// Returns the sequence names that it reads, or `None` for all.
@@ -305,6 +311,26 @@ impl Record {
     pub(crate) fn merge_aggregates(&mut self) {
         self.aggregates = self.sequence_names();
         self.added_aggregates.clear();
+    }
+
+    /// Returns whether the event's type must be added to [`unlogged_types`](Self::unlogged_types).
+    pub(crate) fn lacks_unlogged_type(&self, event: &Envelope) -> bool {
+        let key = event.context.ordering_key();
+        self.is_projection
+            && self.subscription == Some(0)
+            && !self.catch_up.logs.contains_key(key.producer_id)
+            && !event.context.is_foreign()
+            && event.event_type != UNREADABLE_EVENT
+            && self.unlogged_types.get(&prefix_of(key)).is_none_or(|types| !types.contains(&event.event_type))
+    }
+
+    pub(crate) fn add_unlogged_type(&mut self, event: &Envelope) {
+        let types = self.unlogged_types.entry(prefix_of(event.context.ordering_key())).or_default();
+        types.insert(event.event_type.clone());
+    }
+
+    pub(crate) fn is_unneeded(&self, key: OrderingKey<'_>) -> bool {
+        !self.unneeded.is_empty() && self.unneeded.contains(&prefix_of(key))
     }
 
     pub(crate) fn add_event_type(&mut self, event_type: &str, now: DateTime<Utc>) {
@@ -404,6 +430,10 @@ impl Record {
             ConsumerProgress::Live { lag }
         }
     }
+}
+
+fn prefix_of(key: OrderingKey<'_>) -> String {
+    format!("{}/{}", key.producer_id, key.name)
 }
 
 #[cfg(test)]

@@ -113,6 +113,7 @@ pub(crate) fn audit_statement(
 pub(super) fn audit_entry(dialect: Dialect, owner: &str, event_id: Uuid, repair_id: Uuid, fields: [&str; 3]) -> Insert {
     let [kind, actor, reason] = fields;
     Insert::new(dialect, "consumer_repairs")
+        .default_now("repaired_at")
         .value("consumer_name", owner)
         .value("event_id", dialect.uuid(event_id))
         .value("repair_id", dialect.uuid(repair_id))

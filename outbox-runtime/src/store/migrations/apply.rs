@@ -44,8 +44,9 @@ pub enum MigrateError {
     /// The library's meta table exists without its row, for example after restoring a schema-only dump. Nothing was
     /// changed.
     #[error(
-        "cannot migrate: `{table}` is empty, as after restoring a schema-only dump; restore the data too, or drop \
-         the empty tables of outbox-runtime and try again"
+        "cannot migrate: `{table}` is empty, as after a `TRUNCATE` or restoring a schema-only dump; in a test, call \
+         `outbox_runtime::testing::reset`; otherwise restore the data too, or drop the empty tables of \
+         outbox-runtime and try again"
     )]
     #[non_exhaustive]
     MissingVersion {

@@ -6,6 +6,8 @@
 //! SeaORM's migrator takes no lock, and sharing its ledger would change what the application's rollbacks revert.
 
 pub(crate) mod apply;
+#[cfg(feature = "testing")]
+pub(crate) mod clear;
 pub(crate) mod script;
 
 use std::sync::Arc;
@@ -206,6 +208,11 @@ impl Schema {
 pub(crate) async fn check_outbox(db: &DatabaseConnection) -> Result<u16, StoreError> {
     let lanes: i32 = Schema::Outbox.read_meta_at_startup(db).await?.get("lanes")?;
     u16::try_from(lanes).map_err(|_| StoreError::Corrupt { table: "outbox_meta", found: format!("lanes = {lanes}") })
+}
+
+#[cfg(feature = "testing")]
+pub(crate) fn is_library_table(name: &str) -> bool {
+    OUTBOX_TABLES.contains(&name) || INBOX_TABLES.contains(&name)
 }
 
 /// Checks that a consumer may start on the inbox, and returns the inbox ID.

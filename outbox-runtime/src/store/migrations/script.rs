@@ -15,14 +15,8 @@ pub(crate) fn create(schema: Schema, dialect: Dialect, lanes: u16) -> String {
         (Schema::Inbox, Dialect::MySql) => include_str!("inbox_mysql.sql"),
         (Schema::Inbox, Dialect::Sqlite) => include_str!("inbox_sqlite.sql"),
     };
-    let rows = match schema {
-        Schema::Outbox => outbox_rows(dialect, lanes),
-        Schema::Inbox => {
-            let inbox_id = random_id(dialect);
-            format!("INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES ({inbox_id}, 1, 1);\n")
-        }
-    };
-    format!("{}\n{rows}", tables.replace('\r', ""))
+    let rows = if schema == Schema::Outbox { format!("{};\n", lane_rows(lanes)) } else { String::new() };
+    format!("{}\n{rows}{};\n", tables.replace('\r', ""), meta_row(schema, dialect, lanes))
 }
 
 /// The database generates the ID, because one printed script may create many schemas.
@@ -34,14 +28,21 @@ fn random_id(dialect: Dialect) -> &'static str {
     }
 }
 
-fn outbox_rows(dialect: Dialect, lanes: u16) -> String {
-    let producer_id = random_id(dialect);
+pub(super) fn lane_rows(lanes: u16) -> String {
     let values = (0..lanes).map(|lane| format!("({lane})")).collect::<Vec<_>>().join(", ");
-    format!(
-        "INSERT INTO outbox_lanes (lane) VALUES {values};\n\
-         INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) \
-         VALUES ({lanes}, {producer_id}, 1, 1);\n"
-    )
+    format!("INSERT INTO outbox_lanes (lane) VALUES {values}")
+}
+
+pub(super) fn meta_row(schema: Schema, dialect: Dialect, lanes: u16) -> String {
+    let id = random_id(dialect);
+    match schema {
+        Schema::Outbox => format!(
+            "INSERT INTO outbox_meta (lanes, producer_id, revision, compatible_revision) VALUES ({lanes}, {id}, 1, 1)"
+        ),
+        Schema::Inbox => {
+            format!("INSERT INTO consumer_meta (inbox_id, revision, compatible_revision) VALUES ({id}, 1, 1)")
+        }
+    }
 }
 
 /// Splits a script at each semicolon that ends a line, even in a comment, unless it is quoted with `$$`.

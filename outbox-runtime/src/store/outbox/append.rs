@@ -406,7 +406,9 @@ async fn insert_pending(tx: &impl ConnectionTrait, dialect: Dialect, events: &[N
     let rows = json_list(events.iter().map(|event| json!([event.event_id, event.lane_hash()])));
     let inserted = tx.execute_raw(dialect.statement(sql, [rows])).await?.rows_affected();
     if dialect == Dialect::MySql && inserted != events.len() as u64 {
-        return Err(DbErr::Custom("table `outbox_meta` is empty; call `outbox_runtime::migrate`".into()));
+        return Err(DbErr::Custom(
+            "table `outbox_meta` is empty; restore it or, in a test, call `testing::reset`".into(),
+        ));
     }
     Ok(())
 }

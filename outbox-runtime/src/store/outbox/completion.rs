@@ -95,13 +95,6 @@ pub(crate) async fn complete(
     Ok(owned)
 }
 
-/// Deletes the pending row of an event that was delivered without a relay.
-#[cfg(feature = "testing")]
-pub(crate) async fn complete_without_lease(db: &DatabaseConnection, event_id: Uuid) -> Result<(), StoreError> {
-    let statement = delete_by_id(Dialect::of(db)?, "outbox_pending", &[event_id], "true");
-    autocommit::execute(db, &statement).await.map(drop)
-}
-
 fn postgres_statement(relay: &str, leases: &[Lease], events: &[LeasedEvent], retention_ms: Option<i64>) -> Statement {
     let dialect = Dialect::Postgres;
     // `IS TRUE` keeps the lane check a hash lookup; as a join it is a third slower. The subquery hides the array's

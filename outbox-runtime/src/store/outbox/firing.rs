@@ -5,18 +5,21 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use chrono::{DateTime, SubsecRound as _, Utc};
+use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult};
 use serde_json::json;
 use uuid::Uuid;
 
 use super::append::{NewEvent, append, intern};
-use crate::db::{
-    Decode as _, Dialect, FromRow, StoreError, TransactionGuard, TxError,
-    autocommit::{self, POSTGRES_SETTINGS, Plan},
-    begin,
-    dialect::{json_list, millis, mysql::BINARY},
-    is_transient, mysql_number, read_committed,
+use crate::{
+    clock,
+    db::{
+        Decode as _, Dialect, FromRow, StoreError, TransactionGuard, TxError,
+        autocommit::{self, POSTGRES_SETTINGS, Plan},
+        begin,
+        dialect::{json_list, millis, mysql::BINARY},
+        is_transient, mysql_number, read_committed,
+    },
 };
 
 const PAGE_ROWS: usize = 256;
@@ -195,7 +198,7 @@ fn new_event(row: TimerRow) -> Result<NewEvent, DbErr> {
         payload: row.payload,
         headers: serde_json::from_value(row.headers)
             .map_err(|_| DbErr::Json("the timer's headers are not a map of strings".into()))?,
-        occurred_at: Utc::now().trunc_subsecs(6),
+        occurred_at: clock::now(),
     })
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sea_orm::{ConnectionTrait, DatabaseConnection};
 
 use crate::db::{
-    Decode as _, Dialect, StoreError, autocommit,
+    Decode as _, Dialect, Insert, StoreError, autocommit,
     dialect::{json_list, millis, mysql::BINARY},
 };
 
@@ -32,8 +32,11 @@ pub(crate) async fn claim(
     }
     // Without a lock, an existing row could be deleted before it is read below.
     let lock = dialect.lock_existing("idempotency_key", "fingerprint");
-    let sql = format!("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint) VALUES ($1, $2) {lock}");
-    let inserted = tx.execute_raw(dialect.statement(sql, [key.into(), fingerprint.into()])).await?.rows_affected();
+    let row = Insert::new(dialect, "outbox_idempotency_keys")
+        .value("idempotency_key", key)
+        .value("fingerprint", fingerprint)
+        .default_now("recorded_at");
+    let inserted = tx.execute_raw(row.build(&lock)).await?.rows_affected();
     // MySQL also counts an existing row. See `Dialect::count_new`.
     if dialect != Dialect::MySql && inserted == 1 {
         return Ok(None);

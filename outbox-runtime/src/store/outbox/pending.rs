@@ -264,29 +264,6 @@ pub(crate) async fn prefetch(db: &DatabaseConnection, query: &PrefetchQuery) -> 
     payloads::load(db, rows, query.max_bytes).await
 }
 
-/// Returns the oldest pending event that is not held and has no pending predecessor. Scans the whole queue.
-#[cfg(feature = "testing")]
-pub(crate) async fn first_ready(db: &DatabaseConnection) -> Result<Option<Envelope>, StoreError> {
-    const MAX_BYTES: usize = 1 << 20;
-    let dialect = Dialect::of(db)?;
-    let sql = format!(
-        "SELECT {} FROM outbox_pending p
-         LEFT JOIN outbox_events e ON e.event_id = p.event_id
-         LEFT JOIN outbox_repairs r ON r.event_id = p.event_id
-         LEFT JOIN outbox_holds h ON {SAME_SEQUENCE} AND {BLOCKS}
-         WHERE h.event_id IS NULL AND NOT EXISTS (
-           SELECT 1 FROM outbox_events b JOIN outbox_pending q ON q.event_id = b.event_id
-           WHERE b.sequence_name = e.sequence_name AND b.sequence_id = e.sequence_id
-             AND b.aggregate_sequence = e.aggregate_sequence - 1)
-         ORDER BY p.position LIMIT 1",
-        columns(dialect, "r", "h.event_id IS NOT NULL", 1, MAX_BYTES)
-    );
-    let rows = autocommit::query_map(db, || dialect.statement(&sql, []), pending_row).await?;
-    let first = payloads::load(db, rows, MAX_BYTES).await?.rows.pop();
-    let corrupt = |event: CorruptEvent| StoreError::Corrupt { table: "outbox_events", found: event.problem };
-    first.map(|row| row.event.map_err(corrupt)).transpose()
-}
-
 /// Returns why a pending event cannot be decoded. Returns `None` if it can, or is missing from the log.
 pub(super) async fn corruption(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<String>, StoreError> {
     const MAX_BYTES: usize = 1 << 20;

@@ -113,6 +113,7 @@ pub(crate) struct Repair<'a> {
 /// Starts an entry of the audit log with the columns that every entry has.
 pub(super) fn audit_entry(dialect: Dialect, event_id: Uuid, [kind, actor, reason]: [&str; 3]) -> Insert {
     Insert::new(dialect, "outbox_audit")
+        .default_now("repaired_at")
         .value("audit_id", dialect.uuid(Uuid::now_v7()))
         .value("event_id", dialect.uuid(event_id))
         .value("kind", kind)

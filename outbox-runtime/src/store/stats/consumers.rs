@@ -101,7 +101,6 @@ struct InstanceRow {
 /// Reports the health of the consumers in this database, ordered by name.
 ///
 /// A consumer appears when it first starts with a source, and stays until it is removed.
-/// `testing::deliver_pending` does not add one.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the inbox tables are missing or a query fails.

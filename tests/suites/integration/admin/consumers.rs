@@ -93,7 +93,7 @@ async fn reset_keeps_expired_and_moved_events_and_other_producers(db: TestDb) {
     let (ids, mut events) = shop(&db, 3, 3).await;
     events.push(event("other", 1));
     run_and_stop(billing(&db), &events).await;
-    outbox_runtime::testing::advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+    outbox_runtime::__private::test_hooks::advance_clock(&db.conn, 2 * HOUR).await.unwrap();
     expire_inbox(&db, HOUR).await;
     lose_events_after(&db, 2).await;
     db.run(&format!("DELETE FROM outbox_events WHERE sequence_id = '{}'", ids[1])).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use chrono::Utc;
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Envelope,
     admin::{
         self, AdminError, Cleanup, CleanupError, Schema, debezium,
@@ -15,7 +16,6 @@ use outbox_runtime::{
     },
     event::SKIPPED_EVENT,
     relay::lane_of,
-    testing::advance_clock,
     transport::PublishError,
 };
 use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};

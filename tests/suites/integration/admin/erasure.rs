@@ -229,7 +229,7 @@ impl Clinic {
 
     /// Lets five minutes pass, and runs another instance until the secret is gone.
     async fn assert_scrubbed(&self) {
-        outbox_runtime::testing::advance_clock(&self.db.conn, Duration::from_mins(5)).await.unwrap();
+        outbox_runtime::__private::test_hooks::advance_clock(&self.db.conn, Duration::from_mins(5)).await.unwrap();
         let (broker, source) = Broker::new();
         let running = tokio::spawn(self.stuck().run(source));
         within(async {

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     admin::{
         erasure::{self, EraseOptions},
         repair::Audit,
@@ -12,7 +13,6 @@ use outbox_runtime::{
     event::Erased,
     prelude::*,
     saga::{Repair, Saga},
-    testing::advance_clock,
 };
 use sea_orm::ConnectionTrait as _;
 use serde_json::{Value, json};

@@ -10,6 +10,7 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, Delivery, HandlerError, Projection, RetryPolicy, Tx,
     admin::{
         self, AdminError,
@@ -17,7 +18,6 @@ use outbox_runtime::{
         verify::{Action, Verdict, Verify},
     },
     consumer::{ConsumerBuilder, effects::Effects},
-    testing::advance_clock,
 };
 
 use super::verify::{AUDIT, assert_report, resolve, run_and_stop, run_parked, verification, verify};

@@ -11,6 +11,7 @@ use std::{
 
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, Delivery, Envelope, Service, Tx,
     admin::{
         self, AdminError, Cleanup, ConsumerProgress,
@@ -20,7 +21,6 @@ use outbox_runtime::{
     consumer::{ConsumerBuilder, OrderPolicy, effects::Effects},
     replay::Selection,
     retention::CleanupConfig,
-    testing::advance_clock,
     transport::{DatabaseBus, StartFrom},
 };
 

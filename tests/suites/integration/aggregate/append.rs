@@ -30,11 +30,17 @@ pub struct LoginFailed {
 #[aggregate(name = "login", key = String, events(LoginFailed))]
 pub struct Login;
 
-#[aggregate(entity = tally, name = "score", formerly = "points", events(Paid))]
-pub struct Score;
+#[aggregate(name = "score", formerly = "points", events(Paid))]
+#[derive(Clone, Debug)]
+pub struct Score {
+    row: tally::Model,
+}
 
-#[aggregate(entity = tally, name = "rating", formerly = "stars", events(Paid))]
-pub struct Rating;
+#[aggregate(name = "rating", formerly = "stars", events(Paid))]
+#[derive(Clone, Debug)]
+pub struct Rating {
+    row: tally::Model,
+}
 
 #[aggregate(name = "rating", key = i64, events(Paid))]
 pub struct RatingWithoutFormerly;

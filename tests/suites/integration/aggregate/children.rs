@@ -16,7 +16,7 @@ use crate::{
         bill::{self, Bill},
         cart::{self, Cart, CartId},
         quote::{self, Quote, remark},
-        route::{self, Route, parcel, stop},
+        route::{self, Route, Stop, parcel, stop},
     },
     support::{Failed, TestDb},
 };
@@ -24,7 +24,7 @@ use crate::{
 /// Stores a quote with the items `pen` and `ink`, and returns its ID.
 async fn prepare(db: &TestDb) -> i32 {
     quote::create_tables(db).await;
-    Quote::draft(&["pen", "ink"]).save(&db.conn).await.unwrap().id
+    Quote::open(&["pen", "ink"]).save(&db.conn).await.unwrap().id
 }
 
 /// Returns a root that only its version protects. A save of a root from `read` would compare its rows first.
@@ -47,21 +47,25 @@ async fn take_hook_calls(db: &TestDb) -> Vec<String> {
 #[databases(sqlite)]
 async fn event_cannot_contain_a_key_that_is_not_generated_yet(db: TestDb) {
     let id = prepare(&db).await;
-    for key in [i32::GENERATED, 0] {
+    for key in [i32::generated(), 0] {
         let mut quote = Quote::read(&db.conn, id).await.unwrap();
         quote.items.push(quote::new_item("paper"));
         quote.items[2].id = key;
         let item_ids = quote.items.iter().map(|item| item.id).collect();
         let result = quote.emit(quote::QuoteRevised { revision: 2, item_ids }).save(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::Children { table: "quote_items", .. })), "{result:?}");
+        match key {
+            0 => assert!(matches!(result, Err(SaveError::Children { table: "quote_items", .. })), "{result:?}"),
+            _ => assert!(matches!(result, Err(SaveError::Placeholder { aggregate: "quote", .. })), "{result:?}"),
+        }
     }
     assert_eq!((skus(&db).await.len(), db.log().await.len()), (2, 1));
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn draft_events_and_saved_root_contain_generated_child_ids(db: TestDb) {
+async fn deferred_events_and_saved_root_contain_generated_child_ids(db: TestDb) {
     quote::create_tables(&db).await;
-    let mut quote = Quote::draft(&["pen", "ink"]).save(&db.conn).await.unwrap().into_inner();
+    let mut quote = Quote::open(&["pen", "ink"]);
+    quote.save(&db.conn).await.unwrap();
     assert_eq!(quote.stored_item_ids(), [1, 2]);
     quote.add("paper");
     quote.save(&db.conn).await.unwrap();
@@ -73,15 +77,15 @@ async fn draft_events_and_saved_root_contain_generated_child_ids(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn load_reads_own_children_and_grandchildren(db: TestDb) {
     let id = prepare(&db).await;
-    let empty = Quote::draft(&[]).save(&db.conn).await.unwrap().id;
+    let empty = Quote::open(&[]).save(&db.conn).await.unwrap().id;
     let mut quote = Quote::read(&db.conn, id).await.unwrap();
-    quote.items[1].children.push(remark::Model { id: i32::GENERATED, item_id: 0, body: "blue".into() });
+    quote.items[1].remarks.push(remark::Model { id: i32::generated(), item_id: 0, body: "blue".into() });
     assert_eq!(quote.save(&db.conn).await.unwrap().revision, 2);
 
     let quote = Quote::read(&db.conn, id).await.unwrap();
     assert_eq!(quote.items.len(), 2);
-    assert!(quote.items[0].children.is_empty());
-    assert_eq!(quote.items[1].children[0].body, "blue");
+    assert!(quote.items[0].remarks.is_empty());
+    assert_eq!(quote.items[1].remarks[0].body, "blue");
     assert!(Quote::read(&db.conn, empty).await.unwrap().items.is_empty());
     assert!(matches!(Quote::read(&db.conn, 99).await, Err(LoadError::NotFound { .. })));
 }
@@ -153,7 +157,8 @@ async fn removed_child_is_deleted_with_its_children(db: TestDb) {
 async fn hooks_run_once_per_written_row(db: TestDb) {
     const SAVE: [&str; 4] = ["item after_save", "item before_save", "quote after_save", "quote before_save"];
     quote::create_tables(&db).await;
-    let mut quote = Quote::draft(&["pen"]).save(&db.conn).await.unwrap().into_inner();
+    let mut quote = Quote::open(&["pen"]);
+    quote.save(&db.conn).await.unwrap();
     assert_eq!(take_hook_calls(&db).await, SAVE);
     quote.add("ink");
     quote.save(&db.conn).await.unwrap();
@@ -171,12 +176,13 @@ async fn root_can_be_saved_again_after_a_child_fails(db: TestDb) {
     let mut quote = Quote::read(&db.conn, id).await.unwrap();
     quote.items.push(quote::new_item("paper"));
     quote.add("pen");
+    let placeholder = quote.items[2].id;
     let event_id = quote.pending()[0].event_id();
     let outcome = quote.save(&db.conn).await;
     assert!(matches!(outcome, Err(SaveError::Db { .. })), "the SKU is unique: {outcome:?}");
     assert_eq!(skus(&db).await, ["pen", "ink"]);
     assert_eq!(db.count("SELECT count(*) FROM quotes WHERE revision = 1").await, 1);
-    assert_eq!(quote.items[2].id, i32::GENERATED, "the root must not keep an ID that was rolled back");
+    assert_eq!(quote.items[2].id, placeholder, "the root must not keep an ID that was rolled back");
 
     quote.items[3].sku = "glue".into();
     let saved = quote.save(&db.conn).await.unwrap();
@@ -281,15 +287,15 @@ async fn delete_keeps_rows_of_unlisted_relations(db: TestDb) {
     assert_eq!((db.rows("bills").await, db.rows("bill_lines").await), (0, 0));
 }
 
-fn new_stop(id: u128, town: &str, slots: &[i32]) -> WithChildren<stop::Model, Vec<parcel::Model>> {
-    WithChildren {
-        model: stop::Model { id: Uuid::from_u128(id), route_id: 0, town: town.into() },
-        children: slots.iter().map(|&slot| parcel::Model { stop_id: Uuid::nil(), slot }).collect(),
+pub(super) fn new_stop(id: u128, town: &str, slots: &[i32]) -> Stop {
+    Stop {
+        row: stop::Model { id: Uuid::from_u128(id), route_id: 0, town: town.into() },
+        parcels: slots.iter().map(|&slot| parcel::Model { stop_id: Uuid::nil(), slot }).collect(),
     }
 }
 
 /// Stores a route with one stop.
-async fn prepare_route(db: &TestDb) -> Route {
+pub(super) async fn prepare_route(db: &TestDb) -> Route {
     route::create_tables(db).await;
     let mut route = Route::new(route::Model { id: 1, revision: 1 });
     route.stops.push(new_stop(1, "Ayr", &[]));
@@ -302,7 +308,7 @@ async fn children_with_assigned_keys_can_be_added_to_a_stored_root(db: TestDb) {
     let mut route = prepare_route(&db).await;
     route.stops = vec![new_stop(2, "Cork", &[2]), new_stop(1, "Bath", &[1])];
     let saved = route.save(&db.conn).await.unwrap();
-    let stops: Vec<_> = route.stops.iter().map(|stop| (stop.town.as_str(), stop.children[0].slot)).collect();
+    let stops: Vec<_> = route.stops.iter().map(|stop| (stop.town.as_str(), stop.parcels[0].slot)).collect();
     assert_eq!((saved.revision, stops), (2, vec![("Bath", 1), ("Cork", 2)]));
     assert_eq!(db.rows("route_parcels").await, 2);
 
@@ -348,11 +354,11 @@ async fn deletes_and_updates_release_unique_values_before_inserts(db: TestDb) {
     let mut quote = Quote::read(&db.conn, id).await.unwrap();
     let ink = quote.items.pop().unwrap();
     quote.items[0].sku = "ink".into();
-    quote.items[0].children = ink.children;
+    quote.items[0].remarks = ink.remarks;
     quote.items.insert(0, quote::new_item("pen"));
     quote.save(&db.conn).await.unwrap();
     assert_eq!(skus(&db).await, ["ink", "pen"]);
-    assert_eq!(quote.items[0].children, [remark::Model { id: 1, item_id: 1, body: "red".into() }]);
+    assert_eq!(quote.items[0].remarks, [remark::Model { id: 1, item_id: 1, body: "red".into() }]);
 }
 
 #[databases(sqlite, postgres, mariadb)]
@@ -381,7 +387,7 @@ async fn grandchildren_are_loaded_for_more_parents_than_fit_one_query(db: TestDb
     db.run("INSERT INTO quote_remarks (item_id, body) SELECT id, sku FROM quote_items ORDER BY id DESC").await;
     let quote = Quote::read(&db.conn, id).await.unwrap();
     assert_eq!(quote.items.len(), 1_002);
-    assert!(quote.items.iter().all(|item| item.children.len() == 1 && item.children[0].body == item.sku));
+    assert!(quote.items.iter().all(|item| item.remarks.len() == 1 && item.remarks[0].body == item.sku));
 }
 
 #[databases(postgres, mariadb)]
@@ -410,9 +416,16 @@ pub mod album {
 
     use crate::fixtures::guarded::Touched;
 
-    #[aggregate(root = Album, name = "album", events(Touched), version = revision, children(
-        genres: Vec<super::album_genre::Model>, cover: Option<super::cover::Model>
-    ))]
+    #[aggregate(name = "album", events(Touched), version = revision)]
+    #[derive(Clone, Debug)]
+    pub struct Album {
+        row: Model,
+        #[children]
+        pub genres: Vec<super::album_genre::Model>,
+        #[children]
+        pub cover: Option<super::cover::Model>,
+    }
+
     #[sea_orm::model]
     #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
     #[sea_orm(table_name = "albums")]
@@ -491,7 +504,7 @@ async fn prepare_albums(db: &TestDb) -> Vec<album::Album> {
     for number in [1, 2] {
         let mut album = album::Album::new(album::Model { artist: 7, number, revision: 1 });
         album.genres.extend([1, 2].map(|genre_id| album_genre::Model { artist: 0, album_number: 0, genre_id }));
-        album.cover = Some(cover::Model { id: i32::GENERATED, artist: 0, album_number: 0 });
+        album.cover = Some(cover::Model { id: i32::generated(), artist: 0, album_number: 0 });
         album.save(&db.conn).await.unwrap();
     }
     album::Album::read_all(&db.conn, album::Entity::find()).await.unwrap()
@@ -509,7 +522,7 @@ async fn many_to_many_removes_only_the_link(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn optional_child_holds_at_most_one_row(db: TestDb) {
     let mut album = prepare_albums(&db).await.remove(0);
-    album.cover = Some(cover::Model { id: i32::GENERATED, artist: 0, album_number: 0 });
+    album.cover = Some(cover::Model { id: i32::generated(), artist: 0, album_number: 0 });
     album.save(&db.conn).await.unwrap();
     assert_eq!(album.cover.take(), Some(cover::Model { id: 3, artist: 7, album_number: 1 }));
     album.save(&db.conn).await.unwrap();
@@ -523,7 +536,7 @@ async fn optional_child_holds_at_most_one_row(db: TestDb) {
 /// Relations that cannot hold children. Each parent type stands for one mistake.
 mod unsupported {
     use outbox_runtime::__private::Children;
-    use sea_orm::{Condition, DatabaseConnection, EntityTrait as _, ModelTrait, Related, RelationDef};
+    use sea_orm::{Condition, EntityTrait as _, Related, RelationDef};
 
     use super::{album, album_genre, bill, genre, route};
 
@@ -561,21 +574,20 @@ mod unsupported {
         }
     }
 
-    async fn assert_refused<P: ModelTrait + Sync>(problem: &str)
+    fn assert_refused<P>(problem: &str)
     where
         Vec<genre::Model>: Children<P>,
     {
-        let db = DatabaseConnection::default();
-        let error = <Vec<genre::Model> as Children<P>>::load(&[], &db, false).await.unwrap_err();
+        let error = <Vec<genre::Model> as Children<P>>::table(None, &[]).unwrap_err();
         assert!(format!("{error:?}").contains(problem), "{error:?}");
     }
 
-    #[tokio::test]
-    async fn relations_other_than_a_plain_foreign_key_are_refused() {
-        assert_refused::<album::Model>("list the junction entity").await;
-        assert_refused::<album_genre::Model>("foreign key is in the parent").await;
-        assert_refused::<bill::Model>("on_condition").await;
-        assert_refused::<genre::Model>("to itself").await;
-        assert_refused::<route::Model>("primary key").await;
+    #[test]
+    fn relations_other_than_a_plain_foreign_key_are_refused() {
+        assert_refused::<album::Model>("list the junction entity");
+        assert_refused::<album_genre::Model>("foreign key is in the parent");
+        assert_refused::<bill::Model>("on_condition");
+        assert_refused::<genre::Model>("to itself");
+        assert_refused::<route::Model>("primary key");
     }
 }

@@ -100,7 +100,7 @@ async fn concurrent_saves_get_distinct_sequence_numbers(db: TestDb) {
     let emitters = (0..WRITERS).map(|_| {
         let (conn, row) = (db.conn.clone(), row.clone());
         tokio::spawn(async move {
-            let mut tally = loaded(Tally::new(row));
+            let mut tally = loaded(Tally::new(row)).unwrap();
             tally.close();
             tally.close();
             tally.save(&conn).await.unwrap().events.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>()

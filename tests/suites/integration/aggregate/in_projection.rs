@@ -1,17 +1,15 @@
 //! A projection can write rows, but cannot emit events, change timers or erase aggregates.
 
 use chrono::Utc;
-use outbox_runtime::{
-    aggregate::SaveError,
-    prelude::*,
-    testing::{TestError, check_rebuild_with, deliver_pending},
-};
+use outbox_runtime::{aggregate::SaveError, prelude::*, testing::ProblemKind};
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
 use uuid::Uuid;
 
 use crate::{
     fixtures::order::{self, Order, OrderPlaced, OrderRaised},
+    projection::fixture::{caught_up, start, until_read, within},
     support::TestDb,
+    testing::fixture::{assert_problem, settle},
 };
 
 const PLACED: Uuid = Uuid::from_u128(1);
@@ -61,7 +59,12 @@ async fn handler_and_reset_cannot_emit_schedule_or_erase(db: TestDb) {
     }
     place(&db).await;
     let projection = || Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(handle);
-    Box::pin(check_rebuild_with(&db.conn, projection, try_everything, &["orders"])).await.unwrap();
+    let instance = start(&db, projection()).await;
+    caught_up(&instance).await;
+    until_read(&db).await;
+    within(instance.stop()).await.unwrap();
+    within(Box::pin(projection().rebuild_with(try_everything))).await.unwrap();
+    assert_eq!(db.count("SELECT total_cents FROM orders").await, 100);
     for (table, rows) in [("consumer_processed", 1), ("orders", 1), ("outbox_events", 1), ("outbox_timers", 0)] {
         assert_eq!(db.rows(table).await, rows, "{table}");
     }
@@ -76,8 +79,7 @@ async fn ignoring_a_refused_append_does_not_commit_its_row(db: TestDb) {
     }
     place(&db).await;
     let projection = Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(handle);
-    let result = deliver_pending(&db.conn, [projection]).await;
-    assert!(matches!(result, Err(TestError::Event { .. })), "{result:?}");
+    assert_problem(settle(&db, [projection]).await, "totals", ProblemKind::Stopped, "order.placed");
     assert_eq!((db.rows("orders").await, db.rows("outbox_events").await), (1, 1));
 }
 
@@ -90,6 +92,6 @@ async fn roots_without_events_can_be_saved_and_deleted(db: TestDb) {
     }
     place(&db).await;
     let projection = Projection::builder(db.conn.clone(), "totals").unmanaged_tables().on(handle);
-    deliver_pending(&db.conn, [projection]).await.unwrap();
+    settle(&db, [projection]).await.unwrap();
     assert_eq!((db.rows("orders").await, db.count("SELECT total_cents FROM orders").await), (1, 7));
 }

@@ -56,7 +56,7 @@ async fn text_keys_allow_up_to_255_characters(db: TestDb) {
     for id in ["", " ", "a/b", "~", "a~1b", "日本", "e\u{301}", "é", "'; --", "%_", "\"", "null", longest.as_str()] {
         let saved = parcel(id).save(&db.conn).await.unwrap_or_else(|error| panic!("{id:?}: {error:?}"));
         assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));
-        let mut reloaded = loaded(Parcel::new(saved.model));
+        let mut reloaded = loaded(Parcel::new(saved.model)).unwrap();
         reloaded.emit(Empty {});
         assert_eq!(reloaded.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 2, "{id:?}");
         reloaded.emit(Empty {});
@@ -71,7 +71,7 @@ async fn text_keys_allow_up_to_255_characters(db: TestDb) {
             "{result:?}"
         ),
     }
-    let result = loaded(parcel(&too_long)).delete(&db.conn).await;
+    let result = loaded(parcel(&too_long)).unwrap().delete(&db.conn).await;
     assert!(matches!(result, Err(SaveError::Key { .. })));
     let result = parcel("a\0b").save(&db.conn).await;
     match db.kind {
@@ -144,8 +144,11 @@ mod reading {
     impl ActiveModelBehavior for ActiveModel {}
 }
 
-#[aggregate(entity = reading, events(Empty))]
-struct Reading;
+#[aggregate(name = "reading", events(Empty))]
+#[derive(Clone, Debug)]
+struct Reading {
+    row: reading::Model,
+}
 
 #[databases(sqlite, postgres, mariadb)]
 async fn binary_and_timestamp_keys_convert_to_aggregate_id(db: TestDb) {
@@ -167,7 +170,7 @@ async fn zero_auto_increment_key_is_refused(db: TestDb) {
     let mut customer = Customer::new(customer::Model { id: 0, name: "Ana".into(), tier: Tier::Basic });
     customer.promote();
     let error = customer.save(&db.conn).await.unwrap_err();
-    assert!(matches!(&error, SaveError::Key { problem, .. } if problem.contains("new_draft")), "{error}");
+    assert!(matches!(&error, SaveError::Key { problem, .. } if problem.contains("generated()")), "{error}");
     assert_eq!(db.stored("customers").await, [0; 4]);
 }
 

@@ -77,13 +77,13 @@ async fn read_all_takes_one_query_per_table(db: TestDb) {
     quote::create_tables(&db).await;
     let skus = ["tea", "jam", "milk", "rice"];
     for sku in skus {
-        Quote::draft(&[sku]).save(&db.conn).await.unwrap();
+        Quote::open(&[sku]).save(&db.conn).await.unwrap();
     }
     db.run("INSERT INTO quote_remarks (item_id, body) SELECT id, sku FROM quote_items").await;
     let (pool, statements) = db.connect_recording().await;
     let task = tokio::spawn(async move { Quote::read_all(&pool, quote::Entity::find()).await });
     let quotes = task.await.unwrap().unwrap();
-    assert_eq!(quotes.iter().map(|quote| quote.items[0].children[0].body.as_str()).collect::<Vec<_>>(), skus);
+    assert_eq!(quotes.iter().map(|quote| quote.items[0].remarks[0].body.as_str()).collect::<Vec<_>>(), skus);
     assert_eq!(statements.try_iter().filter(|statement| statement.sql.contains("quote")).count(), 3);
 }
 

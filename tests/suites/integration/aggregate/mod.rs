@@ -2,9 +2,11 @@
 
 mod append;
 mod application_errors;
+mod batches;
 mod cancellation;
 mod children;
 mod concurrency;
+mod generated;
 mod history;
 mod hooks;
 mod idempotency;
@@ -17,10 +19,12 @@ mod loading;
 mod locking;
 mod model;
 mod modify;
+mod moves;
 mod outside_transaction;
 mod partial_save;
 mod pending_events;
 mod plain_values;
+mod positions;
 mod random_edits;
 mod reading;
 mod retry;
@@ -31,6 +35,7 @@ mod savepoint;
 mod scale;
 mod sqlite_recovery;
 mod streams;
+mod structs;
 mod transact;
 mod unsaved;
 

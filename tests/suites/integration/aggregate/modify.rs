@@ -214,7 +214,8 @@ async fn rejection_and_conflict_leave_the_transaction_usable(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn unchanged_root_is_checked_but_not_written(db: TestDb) {
     quote::create_tables(&db).await;
-    let mut quote = Quote::draft(&["pen"]).save(&db.conn).await.unwrap().into_inner();
+    let mut quote = Quote::open(&["pen"]);
+    quote.save(&db.conn).await.unwrap();
     db.run("DELETE FROM hook_calls").await;
     let (pool, statements) = db.connect_recording().await;
     let rename = |version: i32, sku: &'static str| {

@@ -108,7 +108,7 @@ async fn saving_a_locked_aggregate_on_the_pool_fails(db: TestDb) {
     let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
     for mistake in ["save", "delete", "save a copy", "save after append", "nested load", "nested append"] {
         let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
-            let mut tally = loaded(Tally::new(model.clone()));
+            let mut tally = loaded(Tally::new(model.clone())).unwrap();
             match mistake {
                 "save after append" => drop(Tally::append(tx, 1, Raised { by: 0, total: 0 }).await?),
                 "save a copy" => drop(Tally::load(tx, 1).await?),

@@ -12,7 +12,7 @@ use crate::{
     fixtures,
     fixtures::{
         customer::Customer,
-        payload::{self, Everything, Parcel},
+        payload::{Everything, Parcel},
         tally::Tally,
     },
     support::{Failed, TestDb, drop_after},
@@ -29,7 +29,7 @@ async fn fail_after_row_write<T: OutboxTransaction>(mode: &str, tx: &T, stored: 
             error
         }
         "emit_with" => {
-            let mut parcel = Parcel::new_draft(payload::ActiveModel { id: sea_orm::Set("bad".into()) });
+            let mut parcel = Parcel::with_id("bad");
             parcel.emit_with(|_| Everything { double: f64::NAN, ..Default::default() });
             let error = parcel.save(tx).await.unwrap_err();
             assert!(matches!(error, SaveError::Payload { source: PayloadError::NotFinite { .. }, .. }));

@@ -72,14 +72,14 @@ async fn sequence_continues_after_delete_and_reinsert(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn draft_is_spent_and_its_root_continues(db: TestDb) {
-    let mut draft = Customer::register("Ana");
-    assert!(matches!(draft.save(&db.conn).await, Err(SaveError::Db { .. })), "the table does not exist yet");
-    assert!(draft.pending()[0].payload().is_none());
+async fn root_with_a_generated_key_is_inserted_once_and_continues(db: TestDb) {
+    let mut customer = Customer::register("Ana");
+    assert!(matches!(customer.save(&db.conn).await, Err(SaveError::Db { .. })), "the table does not exist yet");
+    assert!(customer.pending()[0].payload().is_none());
     fixtures::create_tables(&db).await;
-    let mut customer = draft.save(&db.conn).await.unwrap().into_inner();
+    customer.save(&db.conn).await.unwrap();
     assert_eq!(db.log().await[0].payload, serde_json::json!({ "id": customer.id, "name": "Ana" }));
-    assert!(matches!(draft.save(&db.conn).await, Err(SaveError::Spent { .. })));
+    assert!(customer.save(&db.conn).await.unwrap().events.is_empty());
     assert_eq!(db.stored("customers").await, [1, 1, 1, 1]);
     customer.promote();
     customer.delete(&db.conn).await.unwrap();

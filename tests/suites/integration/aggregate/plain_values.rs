@@ -9,8 +9,7 @@ use outbox_runtime::{
     testing::{loaded, preview},
 };
 use sea_orm::{
-    ColumnTrait as _, EntityTrait as _, IntoActiveModel as _, QueryFilter as _, Set, SqlErr, TransactionSession as _,
-    TransactionTrait as _,
+    ColumnTrait as _, EntityTrait as _, QueryFilter as _, SqlErr, TransactionSession as _, TransactionTrait as _,
 };
 
 use self::sample::Status;
@@ -19,7 +18,7 @@ use crate::{
         self,
         account::{Account, Credited},
         cart::{self, Cart},
-        customer::{self, Customer, CustomerRegistered, Tier},
+        customer::{Customer, CustomerRegistered},
         tally::{Closed, Opened, Paid, Tally},
     },
     support::{Failed, TestDb},
@@ -41,7 +40,6 @@ pub mod sample {
     pub struct Model {
         #[sea_orm(primary_key, auto_increment = false)]
         pub id: i64,
-        #[sea_orm(default_value = 0)]
         pub status: Status,
         pub note: Option<String>,
         pub weight: Option<f64>,
@@ -76,8 +74,11 @@ pub mod sample {
     }
 }
 
-#[aggregate(entity = sample, name = "lab_sample", events(Opened, Paid), reads(Closed), event_derives(Clone, PartialEq))]
-pub struct Sample;
+#[aggregate(name = "lab_sample", events(Opened, Paid), reads(Closed), event_derives(Clone, PartialEq))]
+#[derive(Clone, Debug)]
+pub struct Sample {
+    row: sample::Model,
+}
 
 impl Sample {
     fn pay(&mut self) -> bool {
@@ -116,14 +117,6 @@ async fn guard_fires_on_a_loaded_root(db: TestDb) {
 }
 
 #[databases(sqlite, postgres, mariadb)]
-async fn columns_omitted_from_a_draft_can_be_read_from_its_root(db: TestDb) {
-    db.create_table(sample::Entity).await;
-    let mut draft = Sample::new_draft(sample::ActiveModel { id: Set(1), ..Default::default() });
-    let sample = draft.save(&db.conn).await.unwrap().into_inner();
-    assert_eq!((sample.status, sample.note.as_deref()), (Status::New, None));
-}
-
-#[databases(sqlite, postgres, mariadb)]
 async fn root_found_by_condition_has_its_children_and_deletes_a_removed_one(db: TestDb) {
     fixtures::create_tables(&db).await;
     let mut cart = Cart::open("c", "ana");
@@ -146,12 +139,8 @@ async fn root_found_by_condition_has_its_children_and_deletes_a_removed_one(db: 
 #[databases(sqlite, postgres, mariadb)]
 async fn creating_an_existing_key_is_a_unique_violation(db: TestDb) {
     stored_sample(&db).await.discard();
-    let (mut root, mut draft) = (Sample::new(row(1)), Sample::new_draft(row(1).into_active_model()));
-    let from_root = root.emit(Opened { total: 0 }).save(&db.conn).await.unwrap_err();
-    let from_draft = draft.emit(Opened { total: 0 }).save(&db.conn).await.unwrap_err();
-    for error in [from_root, from_draft].map(sea_orm::DbErr::from) {
-        assert!(matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))), "{error}");
-    }
+    let error = sea_orm::DbErr::from(Sample::new(row(1)).emit(Opened { total: 0 }).save(&db.conn).await.unwrap_err());
+    assert!(matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))), "{error}");
     assert_eq!(db.stored("samples").await, [1, 0, 0, 0]);
 }
 
@@ -169,7 +158,7 @@ async fn changed_model_is_stored_with_its_event_or_not_at_all(db: TestDb) {
     let mut sample = stored_sample(&db).await;
     let changed = sample::Model { status: Status::Paid, ..(*sample).clone() };
     let paid = "SELECT count(*) FROM samples WHERE status = 1";
-    for mut root in [Sample::new(changed.clone()), loaded(Sample::new(changed.clone()))] {
+    for mut root in [Sample::new(changed.clone()), loaded(Sample::new(changed.clone())).unwrap()] {
         root.emit(Paid { total: 1 }).save(&db.conn).await.unwrap_err();
     }
     assert_eq!((db.count(paid).await, db.rows("outbox_events").await), (0, 0));
@@ -180,18 +169,19 @@ async fn changed_model_is_stored_with_its_event_or_not_at_all(db: TestDb) {
 
 #[test]
 fn deferred_payload_describes_the_created_row_despite_later_changes() {
-    let row = customer::Model { id: 7, name: "Ana".into(), tier: Tier::Basic };
-    let mut customer = preview(Customer::register("Ana"), row);
+    let mut customer = Customer::register("Ana");
     customer.name = "Bo".into();
-    assert_emitted!(customer, [CustomerRegistered { id: 7, name: "Ana".into() }]);
+    let customer = preview(customer).unwrap();
+    assert!(customer.id > 0);
+    assert_emitted!(customer, [CustomerRegistered { id: customer.id, name: "Ana".into() }]);
     customer.discard();
 }
 
 #[test]
 #[should_panic(expected = "preview")]
 fn assertion_on_a_deferred_payload_fails() {
-    let draft = Customer::register("Ana");
-    assert_emitted!(draft, [CustomerRegistered { id: 7, name: "Ana".into() }]);
+    let customer = Customer::register("Ana");
+    assert_emitted!(customer, [CustomerRegistered { id: 7, name: "Ana".into() }]);
 }
 
 #[databases(sqlite, postgres, mariadb)]

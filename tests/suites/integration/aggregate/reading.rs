@@ -135,7 +135,7 @@ async fn save_fails_if_the_row_or_a_child_has_changed(db: TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn unchanged_version_does_not_hide_a_changed_child(db: TestDb) {
     quote::create_tables(&db).await;
-    let id = Quote::draft(&["pen"]).save(&db.conn).await.unwrap().id;
+    let id = Quote::open(&["pen"]).save(&db.conn).await.unwrap().id;
     let mut quote = Quote::read(&db.conn, id).await.unwrap();
     db.run("UPDATE quote_items SET sku = 'ink'").await;
     quote.add("glue");

@@ -139,7 +139,7 @@ async fn cancelled_save_can_be_retried(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn missing_row_returns_not_found_and_writes_nothing(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let mut missing = loaded(Order::place(1));
+    let mut missing = loaded(Order::place(1)).unwrap();
     missing.raise(5);
     assert!(matches!(missing.save(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
     assert!(matches!(missing.delete(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
@@ -161,7 +161,7 @@ async fn missing_row_returns_not_found_and_writes_nothing(db: TestDb) {
     assert_eq!(db.stored("orders").await, [2; 4]);
     // The missing row is also detected when no column changed.
     missing.retract(pending_ids(&missing)[0]);
-    let mut unchanged = loaded(Order::place(1));
+    let mut unchanged = loaded(Order::place(1)).unwrap();
     unchanged.emit(OrderRaised { by_cents: 0 });
     let outcome = unchanged.save(&db.conn).await;
     assert!(matches!(outcome, Err(SaveError::NotFound { .. })), "{outcome:?}");

@@ -129,10 +129,11 @@ async fn root_is_spent_after_transact_rolls_back(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn root_of_rolled_back_draft_is_spent(db: TestDb) {
+async fn root_with_a_rolled_back_generated_key_is_spent(db: TestDb) {
     fixtures::create_tables(&db).await;
     let tx = db.begin().await;
-    let mut customer = Customer::register("Ana").save(&NotCancelSafe(&tx)).await.unwrap().into_inner();
+    let mut customer = Customer::register("Ana");
+    customer.save(&NotCancelSafe(&tx)).await.unwrap();
     tx.rollback().await.unwrap();
     assert!(matches!(customer.save(&db.conn).await, Err(SaveError::Spent { .. })));
 }

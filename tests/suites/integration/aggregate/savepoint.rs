@@ -150,7 +150,7 @@ async fn rejected_save_sends_no_statement() {
     let (tap, pool) = Wiretap::on(&db).await;
     transact(&pool, TxPolicy::default(), async move |tx: &Tx| -> Result<(), Failed> {
         let savepoint = tx.begin().await?;
-        let (mut tally, mut stored) = (Tally::open(1, 0), loaded(Tally::open(2, 0)));
+        let (mut tally, mut stored) = (Tally::open(1, 0), loaded(Tally::open(2, 0)).unwrap());
         tap.take();
         assert!(is_savepoint_open_error(tally.save(tx).await));
         assert!(is_savepoint_open_error(stored.delete(tx).await));

@@ -1,9 +1,13 @@
 //! Decimal values that the database would round.
 
-use outbox_runtime::aggregate::SaveError;
+use outbox_runtime::{aggregate::SaveError, prelude::*};
+use sea_orm::prelude::Decimal;
 
 use self::levy::Levy;
-use crate::{fixtures::payload::Empty, support::TestDb};
+use crate::{
+    fixtures::{board, payload::Empty},
+    support::TestDb,
+};
 
 mod levy {
     use outbox_runtime::prelude::*;
@@ -11,7 +15,14 @@ mod levy {
 
     use super::{Empty, share};
 
-    #[aggregate(root = Levy, name = "levy", events(Empty), children(shares: Vec<share::Model>))]
+    #[aggregate(name = "levy", events(Empty))]
+    #[derive(Clone, Debug)]
+    pub struct Levy {
+        row: Model,
+        #[children]
+        pub shares: Vec<share::Model>,
+    }
+
     #[sea_orm::model]
     #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
     #[sea_orm(table_name = "levies")]
@@ -63,4 +74,68 @@ async fn value_that_the_database_would_round_is_refused(db: TestDb) {
         levy.shares[0].amount = 10.01;
         levy.save(&db.conn).await.unwrap();
     }
+}
+
+/// An entity that declares no scale.
+pub mod cost {
+    use outbox_runtime::prelude::*;
+    use sea_orm::entity::prelude::*;
+
+    use super::{Empty, board};
+
+    #[aggregate(root = Cost, name = "board_cost", events(Empty))]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "costs")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub id: i32,
+        pub board_id: i64,
+        pub amount: Decimal,
+    }
+
+    board::child_of!(board, BoardId);
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+#[aggregate(name = "board_budget", events(Empty), generated(created_at))]
+pub struct Budget {
+    row: board::Model,
+    #[children]
+    costs: Vec<cost::Model>,
+}
+
+#[databases(postgres, mariadb)]
+async fn value_that_the_database_has_rounded_is_refused(db: TestDb) {
+    board::create_tables(&db).await;
+    db.run("CREATE TABLE costs (id integer PRIMARY KEY, board_id bigint, amount decimal(10, 2))").await;
+    let row = |id| cost::Model { id, board_id: 0, amount: Decimal::ONE };
+    let mut root = cost::Cost::new(row(9));
+    let mut budget = Budget::new(board::new_row());
+    budget.costs.extend([1, 2, 3].map(row));
+    // The first round inserts the rows, and the second updates them.
+    for stored in [0, 2] {
+        root.emit(Empty {});
+        budget.emit(Empty {});
+        for amount in [Decimal::new(10_005, 3), Decimal::new(-10_004, 3), Decimal::new(1, 3)] {
+            root.amount = amount;
+            budget.costs[2].amount = amount;
+            for error in [root.save(&db.conn).await.unwrap_err(), budget.save(&db.conn).await.unwrap_err()] {
+                assert!(matches!(error, SaveError::Scale { column: "amount", .. }), "{amount}: {error:?}");
+            }
+        }
+        assert_eq!((db.rows("outbox_events").await, db.rows("costs").await), (stored, 2 * stored));
+        // Trailing zeros are not lost digits.
+        root.amount = Decimal::new(10_010 + 10 * stored, 3);
+        budget.costs[2].amount = root.amount;
+        root.save(&db.conn).await.unwrap();
+        budget.save(&db.conn).await.unwrap();
+    }
+}
+
+#[databases(sqlite)]
+async fn value_that_the_database_keeps_is_accepted(db: TestDb) {
+    db.run("CREATE TABLE costs (id integer PRIMARY KEY, board_id bigint, amount real)").await;
+    let row = cost::Model { id: 1, board_id: 0, amount: Decimal::new(10_005, 3) };
+    assert_eq!(cost::Cost::new(row.clone()).save(&db.conn).await.unwrap().model, row);
 }

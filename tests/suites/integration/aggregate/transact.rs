@@ -65,7 +65,8 @@ async fn conflict_is_retried_up_to_max_attempts(db: TestDb) {
             transact(&db.conn, fast_retries().max_attempts(attempts), async |tx: &Tx| -> Result<(), Failed> {
                 // Each attempt expects another version, as it does if it reloads a contended row.
                 let revision = 100 + i32::try_from(runs.fetch_add(1, Ordering::SeqCst)).unwrap();
-                let mut account = loaded(Account::new(fixtures::account::Model { id: 1, balance_cents: 0, revision }));
+                let mut account =
+                    loaded(Account::new(fixtures::account::Model { id: 1, balance_cents: 0, revision })).unwrap();
                 account.credit(1);
                 account.save(tx).await?;
                 Ok(())

@@ -79,7 +79,7 @@ async fn open_saves_delay_nothing_and_arrive_only_if_they_commit(db: TestDb) {
     }
     rolled_back.rollback().await.unwrap();
     committed.commit().await.unwrap();
-    raise(&db, &mut outbox_runtime::testing::loaded(Tally::open(1, 0))).await;
+    raise(&db, &mut outbox_runtime::testing::loaded(Tally::open(1, 0)).unwrap()).await;
     assert_eq!(receive(&mut source, 2).await, [1, 2]);
     until_read(&db).await;
 }

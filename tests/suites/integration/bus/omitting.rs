@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, Delivery, HandlerError, Projection, Tx,
     admin::{
         self, ConsumerProgress, Consumption,
         verify::{Action, EventState, Verdict},
     },
     consumer::ConsumerBuilder,
-    testing::advance_clock,
     transport::StartFrom,
 };
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     admin::{
         self, Consumption,
         repair::{self, Change, Target},
@@ -11,7 +12,6 @@ use outbox_runtime::{
     event::SKIPPED_EVENT,
     prelude::*,
     retention::CleanupConfig,
-    testing::advance_clock,
 };
 use sea_orm::TransactionTrait as _;
 

@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Consumer, Delivery, RetryPolicy, consumer::effects::Effects, testing::advance_clock};
+use outbox_runtime::{
+    __private::test_hooks::advance_clock, Consumer, Delivery, RetryPolicy, consumer::effects::Effects,
+};
 
 use super::{fixture::*, mailer::HOUR, shop::Gate};
 use crate::support::{Kind, TestDb};

@@ -180,7 +180,7 @@ async fn batch_injects_no_outside_transaction_error_that_a_handler_can_ignore() 
                 if delivery.aggregate_sequence() == 1 {
                     drop(Tally::load(tx, 1).await?);
                 } else {
-                    let mut tally = outbox_runtime::testing::loaded(Tally::new(model.clone()));
+                    let mut tally = outbox_runtime::testing::loaded(Tally::new(model.clone())).unwrap();
                     tally.raise(1);
                     let _ = outbox_runtime::outside_transaction(tally.save(&pool)).await;
                 }

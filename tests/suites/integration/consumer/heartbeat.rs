@@ -9,7 +9,6 @@ use outbox_runtime::{
         repair::Audit,
         unstable::{InboxPolicy, Severity},
     },
-    testing::deliver_pending,
     transport::{Incoming, Lag, LagFuture, Source, SourceError, StartFrom},
 };
 use tokio::sync::mpsc;
@@ -163,13 +162,4 @@ async fn consumer_that_fails_after_every_restart_is_reported() {
     let (_broker, fixed) = start(&db).await;
     within(fixed.stop()).await.unwrap();
     assert!(findings(&db, Severity::Problem).await.is_empty());
-}
-
-#[tokio::test]
-async fn test_deliveries_write_no_heartbeat() {
-    let db = TestDb::new(Kind::Sqlite).await;
-    let billing = || Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
-    within(deliver_pending(&db.conn, [billing()])).await.unwrap();
-    assert!(admin::unstable::consumers(&db.conn).await.unwrap().contains("billing"));
-    assert!(admin::consumer_health(&db.conn).await.unwrap().is_empty());
 }

@@ -3,10 +3,10 @@
 use checkout::events::StockReserved;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, ServiceBuilder,
     admin::{self, AdminError, ConsumerState, Sampler},
     metrics,
-    testing::advance_clock,
 };
 
 use super::{

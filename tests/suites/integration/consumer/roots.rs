@@ -5,12 +5,13 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use outbox_runtime::{consumer::permanent, prelude::*, testing::check_rebuild_with};
+use outbox_runtime::{consumer::permanent, prelude::*};
 use sea_orm::DatabaseConnection;
 
 use super::fixture::{Added, Broker, event, fast_retries, last_errors, parked, until};
 use crate::{
     fixtures::account::{self, Account, Credited},
+    projection::fixture::catch_up,
     support::{ConsumerBuilderExt as _, TestDb},
 };
 
@@ -181,7 +182,8 @@ async fn either_mistake_fails_a_reset(db: TestDb) {
                 .on(async |_: Credited, _: Delivery, _: &Tx| Ok(()))
         };
         let reset = async |tx: &Tx| mistake.make(&db.conn, tx).await;
-        let error = Box::pin(check_rebuild_with(&db.conn, projection, reset, &["accounts"])).await.unwrap_err();
+        catch_up(&db, projection()).await;
+        let error = Box::pin(projection().rebuild_with(reset)).await.unwrap_err();
         mistake.assert_reported(&format!("{:#}", anyhow::Error::from(error)));
     }
     assert_eq!(balance_and_events(&db).await, (110, 1));

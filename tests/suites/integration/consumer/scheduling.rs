@@ -10,10 +10,10 @@ use std::{
 };
 
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, Delivery, Tx,
     admin::unstable::Severity,
     consumer::{effects::Effects, unavailable, unavailable_for},
-    testing::advance_clock,
 };
 
 use super::{

@@ -9,13 +9,13 @@ use std::{
 };
 
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, Delivery, Tx,
     admin::{self, repair::Reason},
     consumer::{
         effects::{CallError, Effects},
         unavailable, unavailable_for,
     },
-    testing::advance_clock,
 };
 
 use super::fixture::*;

@@ -9,9 +9,9 @@ use std::{
 };
 
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, Delivery, HandlerError, Tx, admin,
     consumer::{ConsumerBuilder, safe},
-    testing::advance_clock,
 };
 use serde_json::json;
 

@@ -104,3 +104,17 @@ async fn unhandled_event_and_last_verification_are_shown() {
     site.get("reader", PAGE).await.assert(200, ">lost<");
     site.get("reader", "overview").await.assert(200, "has lost 1 event");
 }
+
+#[tokio::test]
+async fn catalogue_lists_the_handlers_of_each_event() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
+    billing.poison("1").await;
+    until_health(&db, |health| health.ready_instances() == 1).await;
+    let page = site.get("reader", "catalogue").await;
+    let handled: Vec<_> = page.body.split("<article").filter(|card| card.contains(PAGE)).collect();
+    assert!(matches!(handled[..], [card] if card.contains("card.charged")), "{handled:?}");
+    page.assert(200, "No consumer in this database handles it.");
+    billing.stop().await;
+}

@@ -44,7 +44,7 @@ fn rejecting_while(
 /// Inserts the aggregate row for the events created by [`fill`].
 async fn insert_tally(db: &TestDb) -> Tally {
     db.run("INSERT INTO tallies (id, total, paid) VALUES (1, 0, false)").await;
-    outbox_runtime::testing::loaded(Tally::open(1, 0))
+    outbox_runtime::testing::loaded(Tally::open(1, 0)).unwrap()
 }
 
 #[databases(drills(sqlite, postgres, mariadb))]

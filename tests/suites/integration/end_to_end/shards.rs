@@ -371,8 +371,11 @@ async fn tenant_changes_only_its_own_timers(db: TestDb) {
     }
 }
 
-#[outbox_runtime::aggregate(entity = tally, name = "tenant_tally", events(Raised), tenant)]
-pub struct TenantTally;
+#[outbox_runtime::aggregate(name = "tenant_tally", events(Raised), tenant)]
+#[derive(Clone, Debug)]
+pub struct TenantTally {
+    row: tally::Model,
+}
 
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn root_that_requires_a_tenant_keeps_its_events_until_it_has_one(kind: Kind) {

@@ -6,6 +6,7 @@ use std::sync::{
 };
 
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     admin::{
         self,
         repair::{self, Audit, Change, RepairFilter, Target},
@@ -17,7 +18,7 @@ use outbox_runtime::{
     aggregate::NotCancelSafe,
     prelude::*,
     replay::{Replay, ReplayError, Selection},
-    testing::{LocalBus, MockOutbox, advance_clock},
+    testing::{LocalBus, MockOutbox},
 };
 use rand::Rng as _;
 use sea_orm::{DbBackend, DbErr, MockDatabase, MockExecResult};

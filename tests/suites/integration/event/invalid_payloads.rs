@@ -136,7 +136,7 @@ async fn nesting_beyond_limit_is_rejected(db: TestDb) {
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn emit_with_payload_is_validated(db: TestDb) {
     fixtures::create_tables(&db).await;
-    let mut parcel = Parcel::new_draft(fixtures::payload::ActiveModel { id: sea_orm::Set("p".into()) });
+    let mut parcel = Parcel::with_id("p");
     parcel.emit_with(|row| Everything { text: format!("{}\0", row.id), ..Default::default() });
     let bad = parcel.pending()[0].event_id();
     let result = parcel.save(&db.conn).await;

@@ -10,7 +10,6 @@ use outbox_runtime::{
     },
     consumer::{ConsumerError, permanent, unavailable},
     prelude::*,
-    testing::{TestError, deliver_pending},
 };
 
 use super::{fixture::*, journal::*};
@@ -175,9 +174,6 @@ async fn child_before_its_parent_stops_a_projection_unless_it_orders_by_aggregat
     let child = event_of(&db, 1).await;
     join(&db, 1..=1).await;
     let projection = || totals_then(&db, require_user).retries(fast_retries().max_attempts(10_000));
-    let result = Box::pin(deliver_pending(&db.conn, [projection()])).await;
-    assert!(matches!(result, Err(TestError::Event { event_id, .. }) if event_id == child), "{result:?}");
-
     let instance = start(&db, projection()).await;
     until(&mut instance.status(), |status| status.failures >= 3 && status.stopped_at == Some(child)).await;
     within(instance.stop()).await.unwrap();

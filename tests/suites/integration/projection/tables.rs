@@ -4,7 +4,6 @@ use outbox_runtime::{
     admin::unstable::{InboxPolicy, remove_consumer},
     consumer::{ConsumerError, RebuildError, RebuildReport},
     prelude::*,
-    testing::{TestError, check_rebuild, deliver_pending},
 };
 
 use super::fixture::*;
@@ -25,8 +24,6 @@ async fn create_child(db: &TestDb, name: &str, parent: &str, on_delete: &str) {
 
 #[databases(sqlite, postgres, mariadb)]
 async fn projection_must_declare_tables_that_exist(db: TestDb) {
-    let result = Box::pin(deliver_pending(&db.conn, [undeclared(&db, "totals")])).await;
-    assert!(matches!(result, Err(TestError::Consumer(ConsumerError::InvalidConfig(_)))), "{result:?}");
     let result = within(undeclared(&db, "totals").rebuild()).await;
     assert!(matches!(result, Err(RebuildError::Consumer(ConsumerError::InvalidConfig(_)))), "{result:?}");
     create_model(&db).await;
@@ -45,8 +42,6 @@ async fn first_start_waits_until_its_table_is_empty(db: TestDb) {
     assert_waits_for(&db, "totals`").await;
     until(&mut instance.status(), |status| status.waiting && status.health().ready).await;
     order(&db, 1..=1).await;
-    let error = messages(Box::pin(deliver_pending(&db.conn, [totals(&db.conn)])).await.unwrap_err());
-    assert!(error.contains("rows"), "{error}");
     assert_eq!(model(&db).await, (1, 7));
 
     db.run("DELETE FROM totals").await;
@@ -152,17 +147,6 @@ async fn unmanaged_tables_may_have_rows_and_need_a_reset_that_clears_the_declare
     db.run("DELETE FROM notes").await;
     within(projection().rebuild_with(reset)).await.unwrap();
     assert_eq!(model(&db).await, (2, 2));
-}
-
-#[databases(sqlite, extended(postgres, mariadb))]
-async fn check_rebuild_resets_and_compares_the_declared_tables(db: TestDb) {
-    create_model(&db).await;
-    join(&db, 1..=2).await;
-    Box::pin(deliver_pending(&db.conn, [totals(&db.conn)])).await.unwrap();
-    Box::pin(check_rebuild(&db.conn, || totals(&db.conn))).await.unwrap();
-    db.run("UPDATE totals SET orders = 7").await;
-    let result = Box::pin(check_rebuild(&db.conn, || totals(&db.conn))).await;
-    assert!(matches!(&result, Err(TestError::Mismatch { table, .. }) if table == "totals"), "{result:?}");
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outbox_runtime::testing::advance_clock;
+use outbox_runtime::__private::test_hooks::advance_clock;
 
 use super::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Envelope, testing::advance_clock, transport::PublishError};
+use outbox_runtime::{__private::test_hooks::advance_clock, Envelope, transport::PublishError};
 
 use super::{hold_for_an_hour, long_lease_relay, pending, save_orders};
 use crate::{

@@ -104,7 +104,11 @@ fn included_anchors_exist() {
     let includes: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("{{#include ")).collect();
     assert!(!includes.is_empty());
     for include in includes {
-        let (file, anchor) = include.trim_end_matches('}').split_once(':').unwrap();
+        let target = include.trim_end_matches('}');
+        let Some((file, anchor)) = target.split_once(':') else {
+            assert!(book_dir().join(target).is_file(), "{target} does not exist");
+            continue;
+        };
         let source = fs::read_to_string(book_dir().join(file)).unwrap();
         for marker in ["ANCHOR", "ANCHOR_END"] {
             let comment = format!("{marker}: {anchor}");

@@ -9,7 +9,8 @@ use std::{
 use regex::Regex;
 
 /// A top-level module may import modules of earlier layers only.
-const LAYERS: [&[&str]; 13] = [
+const LAYERS: [&[&str]; 14] = [
+    &["clock"],
     &["event", "fault", "settings"],
     &["telemetry", "saga", "backoff", "rate_limiter"],
     &["db"],
@@ -164,8 +165,9 @@ fn inherent_methods_are_in_the_file_of_their_type() {
 #[test]
 fn errors_are_not_classified_by_message() {
     let patterns = [".message()", "to_string().contains(", "to_string().starts_with(", "to_string().find("];
-    // Constraint names and the messages of serde and PgBouncer are the same in every locale.
+    // Constraint and column names and the messages of serde and PgBouncer are the same in every locale.
     let exceptions = [
+        "\"producer_id\"",
         "\"outbox_events_sequence'\"",
         "\"outbox_sequences_moved\"",
         "\"unsupported startup parameter\"",

@@ -2,6 +2,7 @@
 
 use checkout::{events::*, shop::Checkout};
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, Envelope, Payload as _,
     admin::{
         self, AdminError,
@@ -12,7 +13,6 @@ use outbox_runtime::{
     },
     event::{CAUSATION_HEADER, TENANT_HEADER},
     saga::Repair,
-    testing::advance_clock,
 };
 use serde_json::{Value, json};
 

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use checkout::events::*;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Payload as _,
     admin::{self, AdminError, Sampler, repair::Audit, sagas, unstable::Severity},
     saga::Repair,
-    testing::advance_clock,
 };
 use serde_json::json;
 

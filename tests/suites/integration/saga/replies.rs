@@ -3,6 +3,7 @@
 use checkout::events::*;
 use chrono::Utc;
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Payload as _,
     admin::{
         repair::{self, Audit, Change, Target},
@@ -10,7 +11,6 @@ use outbox_runtime::{
     },
     event::CAUSATION_HEADER,
     saga::Repair,
-    testing::advance_clock,
 };
 use serde_json::json;
 use uuid::Uuid;

@@ -10,6 +10,7 @@ use checkout::{
 };
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, MigrateOptions, ServiceBuilder,
     admin::{
         repair::{self, Reason, Target},
@@ -21,7 +22,7 @@ use outbox_runtime::{
     prelude::*,
     replay::{Replay, Selection},
     saga::{Repair, Saga},
-    testing::{LocalBus, advance_clock, deliver_pending},
+    testing::LocalBus,
     transport::StartFrom,
 };
 
@@ -31,6 +32,7 @@ use crate::{
     consumer::fixture::{Broker, until, within},
     relay::fast_relay,
     support::{ConsumerBuilderExt as _, Kind, TestDb},
+    testing::fixture::deploy,
 };
 
 const INSTANCES: &str = "SELECT count(*) FROM consumer_sagas WHERE saga_key <> ''";
@@ -418,16 +420,14 @@ async fn participant_replies_through_a_chain_of_events_or_from_another_transacti
         Ok(())
     }
     let db = TestDb::new(Kind::Sqlite).await;
-    let consumers = || {
-        let participant = Consumer::builder(db.conn.clone(), "participant").on(reserve).on(confirm);
-        let participant = participant.on(async |_: Charge, delivery: Delivery, _: &Tx| {
-            CHARGE.set(delivery.saga_command().unwrap()).unwrap();
-            Ok(())
-        });
-        [Consumer::builder(db.conn.clone(), "shop").saga(saga()), participant]
-    };
+    let participant = Consumer::builder(db.conn.clone(), "participant").on(reserve).on(confirm);
+    let participant = participant.on(async |_: Charge, delivery: Delivery, _: &Tx| {
+        CHARGE.set(delivery.saga_command().unwrap()).unwrap();
+        Ok(())
+    });
+    let app = deploy(&db, [Consumer::builder(db.conn.clone(), "shop").saga(saga()), participant]).await.unwrap();
     shop::place(&db.conn, 1, 1, 100).await.unwrap();
-    deliver_pending(&db.conn, consumers()).await.unwrap();
+    app.settle().await.unwrap();
     assert_eq!(find(&db.conn, 1).await.progress.step(), "charge");
 
     let webhook = transact(&db.conn, TxPolicy::default(), async move |tx: &Tx| {
@@ -435,7 +435,7 @@ async fn participant_replies_through_a_chain_of_events_or_from_another_transacti
         Ok::<_, sea_orm::DbErr>(())
     });
     Box::pin(in_reply_to(*CHARGE.get().unwrap(), Box::pin(webhook))).await.unwrap();
-    deliver_pending(&db.conn, consumers()).await.unwrap();
+    app.settle().await.unwrap();
     assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
 }
 

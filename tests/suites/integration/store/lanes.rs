@@ -128,7 +128,7 @@ async fn renamed_aggregate_keeps_lane_and_sequence(db: TestDb) {
     bill.emit(BillSent {});
     bill.emit(BillSent {});
     bill.save(&db.conn).await.unwrap();
-    let mut invoice = outbox_runtime::testing::loaded(Invoice::new(after::Model { id: 42 }));
+    let mut invoice = outbox_runtime::testing::loaded(Invoice::new(after::Model { id: 42 })).unwrap();
     invoice.emit(InvoiceSent {});
     assert_eq!(invoice.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
     let log = db.log().await;
@@ -148,7 +148,7 @@ async fn renamed_aggregate_is_found_under_either_name(db: TestDb) {
         bill.emit(BillSent {});
         bill.save(&db.conn).await.unwrap();
     }
-    let mut invoice = outbox_runtime::testing::loaded(Invoice::new(after::Model { id: 1 }));
+    let mut invoice = outbox_runtime::testing::loaded(Invoice::new(after::Model { id: 1 })).unwrap();
     invoice.emit(InvoiceSent {});
     invoice.emit(InvoiceSent {});
     invoice.save(&db.conn).await.unwrap();

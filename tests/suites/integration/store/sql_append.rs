@@ -19,8 +19,11 @@ use crate::{
     support::{Kind, TestDb, publisher::Recorder},
 };
 
-#[aggregate(entity = tally, name = "meter", formerly = "dial", events(Paid))]
-pub struct Meter;
+#[aggregate(name = "meter", formerly = "dial", events(Paid))]
+#[derive(Clone, Debug)]
+pub struct Meter {
+    row: tally::Model,
+}
 
 async fn append_from_rust(db: &TestDb, id: i64) {
     transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {

@@ -1,7 +1,16 @@
 use outbox_runtime::aggregate;
-use outbox_ui_tests::children::{self as cart, line};
+use outbox_ui_tests::nested_children::{card, list};
 
-#[aggregate(entity = cart, children(lines: Vec<line::Model>, first: Option<line::Model>))]
-struct Cart;
+#[aggregate(name = "list")]
+pub struct List {
+    row: list::Model,
+    #[children]
+    cards: Vec<card::Model>,
+    #[children]
+    first: Option<card::Model>,
+}
 
-fn main() {}
+fn main() {
+    // Must not cause another error: the methods are still generated.
+    List::new(list::Model::default()).discard();
+}

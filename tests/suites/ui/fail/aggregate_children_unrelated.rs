@@ -1,7 +1,14 @@
 use outbox_runtime::aggregate;
-use outbox_ui_tests::children as cart;
+use outbox_ui_tests::nested_children::list;
 
-#[aggregate(entity = cart, children(accounts: Vec<outbox_ui_tests::version::Model>))]
-struct Cart;
+#[aggregate(name = "list")]
+pub struct List {
+    row: list::Model,
+    #[children]
+    accounts: Vec<outbox_ui_tests::version::Model>,
+}
 
-fn main() {}
+fn main() {
+    // Must not cause another error: the methods are still generated.
+    List::new(list::Model::default()).discard();
+}

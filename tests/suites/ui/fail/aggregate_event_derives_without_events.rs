@@ -1,7 +1,9 @@
 use outbox_runtime::aggregate;
 use outbox_ui_tests::children as cart;
 
-#[aggregate(entity = cart, event_derives(Clone))]
-struct Cart;
+#[aggregate(name = "cart", event_derives(Clone))]
+struct Cart {
+    row: cart::Model,
+}
 
 fn main() {}

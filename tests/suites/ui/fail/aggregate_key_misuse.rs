@@ -6,7 +6,12 @@ pub struct Unnamed;
 #[aggregate(name = "login", key = String, version = revision)]
 pub struct Versioned;
 
-#[aggregate(entity = outbox_ui_tests::new_format_above, key = String)]
-pub struct WithEntity;
+#[aggregate(name = "visit", key = String, generated(created_at))]
+pub struct Generated;
+
+#[aggregate(name = "order", key = String)]
+pub struct WithEntity {
+    row: outbox_ui_tests::new_format_above::Model,
+}
 
 fn main() {}

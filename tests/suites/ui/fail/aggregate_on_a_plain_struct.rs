@@ -1,6 +1,6 @@
 use outbox_runtime::aggregate;
 
-#[aggregate(root = Order, name = "order")]
+#[aggregate(name = "order")]
 pub struct Customer {
     pub id: i64,
 }

@@ -1,6 +1,6 @@
 use outbox_runtime::aggregate;
 
-#[aggregate(entity = outbox_ui_tests::version)]
+#[aggregate(name = "account", key = i64)]
 #[derive(Debug)]
 pub struct Account;
 

@@ -1,6 +1,6 @@
 use outbox_runtime::aggregate;
 
-#[aggregate(entity = outbox_ui_tests::version, root = Other)]
+#[aggregate(name = "account", key = i64, root = Other)]
 pub struct Account;
 
 fn main() {}

@@ -11,7 +11,14 @@ pub struct LineAdded {
     pub sku: String,
 }
 
-#[aggregate(root = Cart, name = "cart", events(LineAdded), version = revision, children(lines: Vec<line::Model>))]
+#[aggregate(name = "cart", events(LineAdded), version = revision)]
+#[derive(Clone, Debug)]
+pub struct Cart {
+    row: Model,
+    #[children]
+    lines: Vec<line::Model>,
+}
+
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
 #[sea_orm(table_name = "carts")]
@@ -36,14 +43,22 @@ impl Cart {
         self.owner = owner.into();
     }
 
+    /// The row can change while the children are borrowed.
+    pub fn label(&mut self) {
+        for line in &self.lines {
+            self.row.owner.push_str(&line.sku);
+        }
+    }
+
     pub fn add(&mut self, sku: &str) {
-        self.lines.push(line::Model { id: i32::GENERATED, cart_id: Uuid::nil(), sku: sku.into() });
+        self.lines.push(line::Model { id: i32::generated(), cart_id: Uuid::nil(), sku: sku.into() });
         self.emit(LineAdded { sku: sku.into() });
     }
 }
 
-pub async fn fill(db: &DatabaseConnection, row: ActiveModel) -> Result<(), outbox_runtime::aggregate::SaveError> {
-    let mut cart = Cart::new_draft(row, Vec::new()).save(db).await?.into_inner();
+pub async fn fill(db: &DatabaseConnection, row: Model) -> Result<(), outbox_runtime::aggregate::SaveError> {
+    let mut cart = Cart::new(row);
+    cart.save(db).await?;
     cart.expect_version(1).add("4711");
     cart.save(db).await?;
     cart.delete(db).await?;

@@ -17,7 +17,7 @@ pub struct JobQueued {}
 #[event(type = "job.dropped", version = 1, retired, crate = company::outbox)]
 pub struct JobDropped {}
 
-#[aggregate(root = Job, name = "job", events(JobQueued), reads(JobDropped), crate = company::outbox)]
+#[aggregate(root = Job, name = "job", events(JobQueued), reads(JobDropped), generated(number), crate = company::outbox)]
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
 #[sea_orm(table_name = "jobs")]
@@ -37,4 +37,12 @@ pub enum Queued {
 
 fn forget(_: JobDropped, _: &EventContext) -> Result<Vec<Queued>, BoxError> {
     Ok(Vec::new())
+}
+
+#[derive(Debug, company::outbox::aggregate::Child)]
+#[child(crate = company::outbox)]
+pub struct Stage {
+    row: crate::nested_children::list::Model,
+    #[children(position = rank)]
+    cards: Vec<crate::nested_children::card::Model>,
 }

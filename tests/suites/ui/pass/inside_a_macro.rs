@@ -5,6 +5,8 @@ use schemars::JsonSchema;
 use sea_orm::entity::prelude::*;
 use serde::{Deserialize, Serialize};
 
+use crate::nested_children::{board, card, list};
+
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "door.opened", version = 1)]
 pub struct DoorOpened {}
@@ -69,3 +71,23 @@ macro_rules! set {
     };
 }
 set!(Doors { Opened(DoorOpened), Slammed(DoorSlammed) }, DoorSlammed, forget);
+
+macro_rules! parent {
+    (#[$kind:meta] $name:ident { $row:ident: $model:ty, #[$marker:meta] $field:ident: $children:ty }) => {
+        #[$kind]
+        #[derive(Debug)]
+        pub struct $name {
+            $row: $model,
+            #[$marker]
+            $field: $children,
+        }
+    };
+}
+parent! {
+    #[aggregate(name = "wall", generated(views))]
+    Wall { wall: board::Model, #[children(position = rank)] panels: Vec<Panel> }
+}
+parent! {
+    #[derive(aggregate::Child)]
+    Panel { panel: list::Model, #[children(generated(rank))] card: Option<card::Model> }
+}

@@ -1,7 +1,7 @@
 //! The new entity format, `#[aggregate]` below `#[sea_orm::model]`; an auto-increment key, an enum column, a
 //! relation, and the user's own hooks.
 
-use outbox_runtime::{DomainEvent, aggregate, aggregate::Draft};
+use outbox_runtime::{DomainEvent, aggregate, aggregate::GeneratedKey as _};
 use schemars::JsonSchema;
 use sea_orm::{ConnectionTrait, Set, entity::prelude::*};
 use serde::{Deserialize, Serialize};
@@ -46,9 +46,8 @@ impl ActiveModelBehavior for ActiveModel {
 }
 
 impl Customer {
-    pub fn register(name: &str) -> Draft<Self> {
-        let mut customer =
-            Customer::new_draft(ActiveModel { name: Set(name.into()), tier: Set(Tier::Basic), ..Default::default() });
+    pub fn register(name: &str) -> Self {
+        let mut customer = Customer::new(Model { id: i32::generated(), name: name.into(), tier: Tier::Basic });
         customer.emit_with(|model| CustomerRegistered { id: model.id, name: model.name.clone() });
         customer
     }

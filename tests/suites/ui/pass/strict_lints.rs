@@ -10,6 +10,8 @@ use schemars::JsonSchema;
 use sea_orm::entity::prelude::*;
 use serde::{Deserialize, Serialize};
 
+use crate::nested_children::{board, card, list};
+
 /// The door was opened.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "strict.opened", version = 1)]
@@ -127,4 +129,28 @@ pub enum StrictSet {
 #[allow(clippy::unnecessary_wraps, reason = "required split signature")]
 fn toggled(_: StrictToggled, _: &EventContext) -> Result<Vec<StrictSet>, BoxError> {
     Ok(vec![StrictOpened {}.into(), StrictClosed {}.into()])
+}
+
+/// A root with every kind of field.
+#[aggregate(name = "strict_board", generated(views))]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StrictBoard {
+    /// The row.
+    row: board::Model,
+    /// The children.
+    #[children(position = rank)]
+    lists: Vec<StrictList>,
+    /// A value that is not stored.
+    #[transient]
+    pub note: String,
+}
+
+/// A child with children.
+#[derive(Clone, Debug, PartialEq, Eq, aggregate::Child)]
+pub struct StrictList {
+    /// The row.
+    row: list::Model,
+    /// The only child.
+    #[children(generated(rank))]
+    card: Option<card::Model>,
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use checkout::events::OutOfStock;
 use outbox_runtime::{
+    __private::test_hooks::advance_clock,
     Consumer, Delivery, Envelope, HandlerError, Projection, Tx,
     admin::Sampler,
     consumer::{
@@ -11,7 +12,6 @@ use outbox_runtime::{
         effects::{CallError, Effects},
     },
     retention::CleanupConfig,
-    testing::advance_clock,
 };
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};

@@ -1,0 +1,120 @@
+//! Generates the code that roots and children share. Except for `Deref`, it belongs in an impl that has `Self::Model`.
+
+use proc_macro2::{Ident, Span, TokenStream};
+use quote::{quote, quote_spanned};
+use syn::{Type, ext::IdentExt as _};
+
+use super::super::{
+    fields::{Field, Fields},
+    parse::ChildrenArgs,
+};
+
+pub(super) fn deref_impls(owner: &Ident, Field { name, ty, .. }: &Field) -> TokenStream {
+    quote! {
+        #[automatically_derived]
+        impl ::core::ops::Deref for #owner {
+            type Target = #ty;
+            fn deref(&self) -> &Self::Target {
+                &self.#name
+            }
+        }
+
+        #[automatically_derived]
+        impl ::core::ops::DerefMut for #owner {
+            fn deref_mut(&mut self) -> &mut Self::Target {
+                &mut self.#name
+            }
+        }
+    }
+}
+
+/// Generates the entries of a struct literal for all fields except the row.
+pub(super) fn initializers(fields: &Fields, krate: &TokenStream) -> TokenStream {
+    let children = fields.children.iter().map(|(field, _)| {
+        let children = as_children(&field.ty, krate);
+        (field, quote!(#children::from_nodes(::core::option::Option::None)))
+    });
+    let transient = fields.transient.iter().map(|field| {
+        let ty = &field.ty;
+        (field, quote!(<#ty as ::core::default::Default>::default()))
+    });
+    // This expression fits any type. It never runs, because the field has already caused a compile error.
+    let invalid = fields.invalid.iter().map(|field| (field, quote!(::core::option::Option::None.unwrap())));
+    let all = children.chain(transient).chain(invalid);
+    all.map(|(Field { name, conditions, .. }, value)| quote!(#(#conditions)* #name: #value,)).collect()
+}
+
+/// Generates the contents of a block that evaluates to the descriptions of the `#[children]` fields.
+pub(super) fn tables(fields: &Fields, krate: &TokenStream) -> TokenStream {
+    let mut checks = Vec::new();
+    let mut tables = Vec::new();
+    for (Field { ty, conditions, .. }, ChildrenArgs { position, generated }) in &fields.children {
+        let children = as_children(ty, krate);
+        let check = column_check(&quote!(#children::Model), position.as_ref(), generated, krate);
+        checks.extend(check.map(|check| quote!(#(#conditions)* #check)));
+        let position = position
+            .as_ref()
+            .map(column_name)
+            .map_or_else(|| quote!(::core::option::Option::None), |name| quote!(::core::option::Option::Some(#name)));
+        let generated = generated.iter().map(column_name);
+        tables.push(quote!(#(#conditions)* #children::table(#position, &[#(#generated),*])));
+    }
+    quote!(#(#checks)* ::std::vec::Vec::from([#(#tables),*]))
+}
+
+/// Generates `__children` and `__set_children`, unless their defaults apply.
+pub(super) fn child_accessors(fields: &Fields, krate: &TokenStream) -> Option<TokenStream> {
+    if fields.children.is_empty() {
+        return None;
+    }
+    let mut reads = Vec::new();
+    let mut writes = Vec::new();
+    for (Field { name, ty, conditions }, _) in &fields.children {
+        let children = as_children(ty, krate);
+        reads.push(quote!(#(#conditions)* #children::to_nodes(&self.#name)));
+        // A field's index is unknown here, because `#[cfg]` may remove earlier fields.
+        writes.push(quote! {
+            #(#conditions)*
+            { self.#name = #children::from_nodes(::core::iter::Iterator::next(&mut __fields)); }
+        });
+    }
+    Some(quote! {
+        fn __children(&self) -> ::std::vec::Vec<::std::vec::Vec<#krate::__private::Node>> {
+            ::std::vec::Vec::from([#(#reads),*])
+        }
+        fn __set_children(&mut self, __fields: &[::std::vec::Vec<#krate::__private::Node>]) {
+            let mut __fields = __fields.iter();
+            #(#writes)*
+        }
+    })
+}
+
+/// Generates an unused closure that accesses each column, so that the compiler checks it and an editor completes it.
+pub(super) fn column_check(
+    model: &TokenStream,
+    position: Option<&Ident>,
+    generated: &[Ident],
+    krate: &TokenStream,
+) -> Option<TokenStream> {
+    let position = position.map(|column| {
+        let value = quote_spanned!(Span::call_site().located_at(column.span())=> &__model.#column);
+        quote!(#krate::__private::check_position(#value);)
+    });
+    (position.is_some() || !generated.is_empty()).then(|| {
+        quote! {
+            let _ = |__model: &#model| {
+                #position
+                #(let _ = &__model.#generated;)*
+            };
+        }
+    })
+}
+
+pub(super) fn column_name(column: &Ident) -> String {
+    column.unraw().to_string()
+}
+
+/// Qualifies every use in the same way. A wrong type then causes identical errors, which the compiler prints once.
+fn as_children(ty: &Type, krate: &TokenStream) -> TokenStream {
+    quote!(<#ty as #krate::__private::Children<Self::Model>>)
+}

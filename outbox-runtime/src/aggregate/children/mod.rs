@@ -1,0 +1,16 @@
+//! Loads the `#[children]` fields, and writes their differences from the loaded copy.
+//!
+//! The root's row guards its children. An update or delete locks that row and checks its version before it writes any
+//! child. A load reads it before the children, so a concurrent change causes a conflict. Children are written by key,
+//! because SeaORM's nested save also deletes rows that were never loaded.
+
+pub(super) mod fields;
+mod insert;
+pub(super) mod moves;
+pub(super) mod plan;
+mod position;
+#[cfg(feature = "testing")]
+pub(super) mod preview;
+pub(super) mod relation;
+mod statements;
+pub(super) mod write;

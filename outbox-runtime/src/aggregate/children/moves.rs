@@ -1,0 +1,29 @@
+//! Finds children that would change their parent by being deleted and inserted.
+//!
+//! The delete would cascade to the rows that refer to the child. When one root is saved, it is unknown whether another
+//! will take the child, so the second save fails and the transaction cannot commit.
+
+use super::plan::{Plan, is_unset};
+use crate::{aggregate::record::Record, db::ChildKeys};
+
+/// Adds the children that `plans` delete, and those that they insert with a key of their own.
+pub(in crate::aggregate) fn collect(plans: &[Plan], parents: &[&Record], keys: &mut ChildKeys) {
+    for plan in plans {
+        for old in plan.removed.iter().chain(&plan.emptied) {
+            keys.deleted.insert(old.row.id(), old.parent.id());
+        }
+        for child in plan.current.iter().filter(|child| child.old.is_none()) {
+            let is_generated = child.omitted.iter().any(|column| plan.relation.columns.key.contains(column));
+            let Some(parent) = parents.get(child.parent).filter(|_| !is_generated) else { continue };
+            keys.inserted.push((child.row.id(), parent.id()));
+            let had_other_parent = plan.relation.foreign_key.iter().any(|&(column, _)| {
+                let value = child.given.get(column);
+                !is_unset(&value) && value != child.row.get(column)
+            });
+            if had_other_parent {
+                keys.taken.insert(child.given.id());
+            }
+        }
+        collect(&plan.nested, &plan.current.iter().map(|child| &child.row).collect::<Vec<_>>(), keys);
+    }
+}

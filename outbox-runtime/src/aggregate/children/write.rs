@@ -1,0 +1,171 @@
+//! Executes the plans of a root.
+//!
+//! Deletes come first and inserts last, so that each can reuse the unique values that earlier statements have released.
+//! The rows of a later field may reference those of an earlier one, so deletes take the fields in reverse order. The
+//! foreign key serves as the version check: a child that something else has deleted or moved is a conflict.
+
+use std::{collections::HashSet, slice};
+
+use super::{
+    plan::{Current, Old, Plan, set_position},
+    position::{Step, order_updates},
+    relation::Relation,
+    statements::RowFuture,
+};
+use crate::{
+    aggregate::{record::Record, row::WriteError, stored::WrittenRow},
+    db::ConnectionRef,
+};
+
+/// Writes the children of `root`, and leaves the stored rows in `plans`.
+pub(in crate::aggregate) fn write<'a>(plans: &'a mut [Plan], root: Record, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+    Box::pin(async move {
+        delete_removed(plans, &[], &HashSet::new(), tx).await?;
+        store(plans, vec![root], tx).await?;
+        delete_emptied(plans, tx).await
+    })
+}
+
+pub(in crate::aggregate) fn written_rows(plans: &[Plan]) -> Vec<WrittenRow> {
+    let row = |child: &Current| WrittenRow { given: child.given.clone(), stored: child.row.clone() };
+    plans.iter().flat_map(|plan| plan.current.iter().map(row).chain(written_rows(&plan.nested))).collect()
+}
+
+/// `parents` are the current rows of the relation above, and `removed_parents` the indices of those that it deletes next.
+fn delete_removed<'a>(
+    plans: &'a mut [Plan],
+    parents: &'a [Current],
+    removed_parents: &'a HashSet<usize>,
+    tx: ConnectionRef<'a>,
+) -> RowFuture<'a> {
+    Box::pin(async move {
+        for plan in plans.iter_mut().rev() {
+            let removed = plan.removed.iter().map(|old| old.index).collect();
+            delete_removed(&mut plan.nested, &plan.current, &removed, tx).await?;
+            delete(plan.relation, &plan.removed, tx).await?;
+            evacuate(plan, parents, removed_parents, tx).await?;
+        }
+        Ok(())
+    })
+}
+
+fn delete_emptied<'a>(plans: &'a [Plan], tx: ConnectionRef<'a>) -> RowFuture<'a> {
+    Box::pin(async move {
+        for plan in plans.iter().rev() {
+            delete_emptied(&plan.nested, tx).await?;
+            delete(plan.relation, &plan.emptied, tx).await?;
+        }
+        Ok(())
+    })
+}
+
+async fn delete(relation: &Relation, rows: &[Old], tx: ConnectionRef<'_>) -> Result<(), WriteError> {
+    for old in rows {
+        relation.statements.delete(&old.row, relation.references(slice::from_ref(&old.parent)), tx).await?;
+    }
+    Ok(())
+}
+
+/// Moves rows out of removed parents, to spare positions. Their updates follow later, and show the move to hooks.
+async fn evacuate(
+    plan: &mut Plan,
+    parents: &[Current],
+    removed_parents: &HashSet<usize>,
+    tx: ConnectionRef<'_>,
+) -> Result<(), WriteError> {
+    let relation = plan.relation;
+    let mut spare = highest_position(plan).unwrap_or(0);
+    for child in &mut plan.current {
+        let (Some(old), Some(parent)) = (&mut child.old, parents.get(child.parent)) else { continue };
+        if removed_parents.contains(&old.parent_index) {
+            let loaded = old.row.clone();
+            spare += 1;
+            set_position(relation, &mut old.row, spare)?;
+            let mut moved = old.row.clone();
+            relation.attach(&mut moved, &parent.row)?;
+            let condition = relation.references(slice::from_ref(&old.parent));
+            relation.statements.update_without_hooks(&moved, &loaded, condition, tx).await?;
+            old.parent = parent.row.clone();
+        }
+    }
+    Ok(())
+}
+
+fn store<'a>(plans: &'a mut [Plan], parents: Vec<Record>, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+    Box::pin(async move {
+        for plan in plans {
+            attach(plan, &parents)?;
+            update(plan, tx).await?;
+            insert(plan, tx).await?;
+            let rows = plan.current.iter().map(|child| child.row.clone()).collect();
+            store(&mut plan.nested, rows, tx).await?;
+        }
+        Ok(())
+    })
+}
+
+/// Sets the foreign keys again, now that new parents have their keys.
+pub(super) fn attach(plan: &mut Plan, parents: &[Record]) -> Result<(), WriteError> {
+    for child in &mut plan.current {
+        if let (None, Some(parent)) = (child.loaded_parent, parents.get(child.parent)) {
+            plan.relation.attach(&mut child.row, parent)?;
+        }
+    }
+    Ok(())
+}
+
+async fn update(plan: &mut Plan, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
+    let relation = plan.relation;
+    let mut spare = highest_position(plan).unwrap_or(0) + 1;
+    if relation.position.is_some() {
+        for old in &mut plan.emptied {
+            vacate(relation, old, spare, tx).await?;
+            spare += 1;
+        }
+    }
+    let mut changed: Vec<_> =
+        plan.current.iter_mut().filter(|child| child.old.is_some() && child.is_changed()).collect();
+    for step in steps(relation, &changed) {
+        let (Step::Vacate(index) | Step::Update(index)) = step;
+        let Some(Current { row, old: Some(old), .. }) = changed.get_mut(index) else { continue };
+        if let Step::Vacate(_) = step {
+            vacate(relation, old, spare, tx).await?;
+        } else {
+            let condition = relation.references(slice::from_ref(&old.parent));
+            *row = relation.statements.update(row, &old.row, condition, tx).await?;
+        }
+    }
+    Ok(())
+}
+
+fn highest_position(plan: &Plan) -> Option<i128> {
+    let rows = plan.remaining().map(|old| &old.row).chain(plan.current.iter().map(|child| &child.row));
+    rows.filter_map(|row| plan.relation.position_of(row)).max()
+}
+
+fn steps(relation: &Relation, changed: &[&mut Current]) -> Vec<Step> {
+    let slots = changed.iter().map(|child| {
+        let old = child.old.as_ref().and_then(|old| Some((old.parent_index, relation.position_of(&old.row)?)));
+        (old, child.loaded_parent.zip(relation.position_of(&child.row)))
+    });
+    order_updates(&slots.collect::<Vec<_>>())
+}
+
+/// Releases the position of a row until its update or delete.
+async fn vacate(relation: &Relation, old: &mut Old, spare: i128, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
+    let loaded = old.row.clone();
+    set_position(relation, &mut old.row, spare)?;
+    let condition = relation.references(slice::from_ref(&old.parent));
+    relation.statements.update_without_hooks(&old.row, &loaded, condition, tx).await
+}
+
+async fn insert(plan: &mut Plan, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
+    let new: Vec<_> = plan.current.iter_mut().filter(|child| child.old.is_none()).collect();
+    let rows = new.iter().map(|child| (child.row.clone(), child.omitted.as_slice())).collect();
+    let foreign_key = plan.relation.foreign_key.iter().map(|&(from, _)| from).collect();
+    let stored = plan.relation.statements.insert(rows, foreign_key, tx).await?;
+    for (child, row) in new.into_iter().zip(stored) {
+        child.row = row;
+    }
+    Ok(())
+}

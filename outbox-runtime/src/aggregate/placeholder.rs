@@ -1,0 +1,226 @@
+//! Values that stand in for those that the database generates, and the search for their copies.
+//!
+//! Each integer type has a range of placeholders, far from ordinary keys and from limits such as `MIN`. Data can still
+//! fall into that range, so a value only counts if this process has issued it.
+
+use std::{
+    collections::HashSet,
+    sync::atomic::{AtomicU64, Ordering},
+};
+
+use chrono::Datelike;
+use sea_orm::Value;
+use serde_json::Value as Json;
+use uuid::Uuid;
+
+use super::record::integer;
+
+/// A type of key that the database can generate.
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// use outbox_runtime::prelude::*;
+///
+/// async fn place(db: &sea_orm::DatabaseConnection) -> anyhow::Result<i64> {
+///     let mut order = Order::new(order::Model { id: i64::generated(), total_cents: 0 });
+///     order.raise(4_200);
+///     order.save(db).await?;
+///     Ok(order.id)
+/// }
+/// # fn main() {}
+/// ```
+#[doc(alias("auto increment", "serial", "NotSet", "placeholder"))]
+pub trait GeneratedKey {
+    /// Returns a placeholder for the key of a new root or child. `save` leaves that column to the database.
+    ///
+    /// Consecutive calls return different values, so a method can find a new child by its key. A save fails with
+    /// [`SaveError::Placeholder`](super::SaveError::Placeholder) if the placeholder was copied into an event, a timer
+    /// or another column. It cannot detect a value that was computed from it.
+    fn generated() -> Self;
+}
+
+/// The placeholders of one type, which are issued in a cycle.
+struct Series {
+    first: i128,
+    len: u64,
+    /// How many of the latest values are recognized outside their root. Few, if data could have them by chance.
+    remembered: u64,
+    issued: AtomicU64,
+}
+
+impl Series {
+    const fn new(first: i128, len: u64, remembered: u64) -> Self {
+        Self { first, len, remembered, issued: AtomicU64::new(0) }
+    }
+
+    fn issue(&self) -> i128 {
+        self.first + i128::from(self.issued.fetch_add(1, Ordering::Relaxed) % self.len)
+    }
+
+    /// Returns how many values were issued after `number`, or `None` if it was never issued.
+    fn age(&self, number: i128) -> Option<u64> {
+        let index = u64::try_from(number.checked_sub(self.first)?).ok().filter(|index| *index < self.len)?;
+        Some(self.issued.load(Ordering::Relaxed).checked_sub(index + 1)? % self.len)
+    }
+}
+
+const LONG: u64 = 1 << 32;
+
+static I16: Series = Series::new(-32_749, 1 << 14, 0);
+static I32: Series = Series::new(-2_139_062_143, 1 << 20, 256);
+static U32: Series = Series::new(4_278_124_286, 1 << 20, 256);
+static I64: Series = Series::new(-9_187_201_950_435_737_471, LONG, LONG);
+static U64: Series = Series::new(18_374_403_900_871_474_942, LONG, LONG);
+static UUID: Series = Series::new(0x0000_0000_fefe_8efe_befe_fefe_0000_0000, LONG, LONG);
+
+/// The text that all placeholders of [`UUID`] contain, with and without hyphens.
+const UUID_PREFIXES: [&str; 2] = ["00000000-fefe-8efe-befe-fefe", "00000000fefe8efebefefefe"];
+
+macro_rules! generated_key {
+    ($($ty:ty => $series:ident),*) => {$(
+        impl GeneratedKey for $ty {
+            fn generated() -> Self {
+                Self::try_from($series.issue()).unwrap_or_default()
+            }
+        }
+    )*};
+}
+
+generated_key!(i16 => I16, i32 => I32, u32 => U32, i64 => I64, u64 => U64);
+
+impl GeneratedKey for Uuid {
+    fn generated() -> Self {
+        Self::from_u128(UUID.issue().unsigned_abs())
+    }
+}
+
+fn as_number(value: &Value) -> Option<i128> {
+    if let Value::Uuid(Some(id)) = value { i128::try_from(id.as_u128()).ok() } else { integer(value) }
+}
+
+/// Returns whether `value` comes from [`GeneratedKey::generated`].
+pub(super) fn is_generated_key(value: &Value) -> bool {
+    let series = match value {
+        Value::SmallInt(_) => &I16,
+        Value::Int(_) => &I32,
+        Value::Unsigned(_) => &U32,
+        Value::BigInt(_) => &I64,
+        Value::BigUnsigned(_) => &U64,
+        Value::Uuid(_) => &UUID,
+        _ => return false,
+    };
+    as_number(value).and_then(|number| series.age(number)).is_some()
+}
+
+/// Returns whether `value` is the default of a date or timestamp. The literal also covers optional crates' types.
+pub(super) fn is_epoch(value: &Value) -> bool {
+    let literal = value.to_string();
+    literal == "'1970-01-01'" || literal.starts_with("'1970-01-01 00:00:00")
+}
+
+/// The placeholders that one save replaces. A search also finds recent keys of other roots and of earlier saves.
+#[derive(Debug, Default)]
+pub(super) struct Placeholders {
+    keys: HashSet<i128>,
+    has_epoch: bool,
+    /// Separate from `has_epoch`, because that date is also an ordinary birthday.
+    has_epoch_date: bool,
+    has_nil_key: bool,
+}
+
+impl Placeholders {
+    pub(super) fn insert(&mut self, value: &Value) {
+        if is_generated_key(value) {
+            self.keys.extend(as_number(value));
+        } else {
+            self.has_epoch = self.has_epoch || is_epoch(value);
+            self.has_epoch_date |= value.to_string() == "'1970-01-01'";
+            self.has_nil_key |= *value == Value::from(Uuid::nil());
+        }
+    }
+
+    pub(super) fn is_in_column(&self, value: &Value) -> bool {
+        match value {
+            Value::String(Some(text)) => self.is_in_text(text),
+            Value::Json(Some(json)) => self.is_in_json(json),
+            Value::ChronoDateTime(Some(time)) => self.is_in_time(time),
+            Value::ChronoDateTimeUtc(Some(time)) => self.is_in_time(time),
+            Value::ChronoDateTimeWithTimeZone(Some(time)) => self.is_in_time(time),
+            value => as_number(value).is_some_and(|number| self.contains(number)),
+        }
+    }
+
+    pub(super) fn is_in_json(&self, json: &Json) -> bool {
+        match json {
+            Json::Null | Json::Bool(_) => false,
+            Json::Number(number) => number.as_i128().is_some_and(|number| self.contains(number)),
+            Json::String(text) => self.is_in_text(text),
+            Json::Array(items) => items.iter().any(|item| self.is_in_json(item)),
+            Json::Object(fields) => fields.iter().any(|(name, value)| self.is_in_text(name) || self.is_in_json(value)),
+        }
+    }
+
+    pub(super) fn is_in_text(&self, text: &str) -> bool {
+        let is_used = |series: &Series| series.issued.load(Ordering::Relaxed) > 0;
+        (self.has_epoch && (text.starts_with("1970-01-01T00:00:00") || text.starts_with("1970-01-01 00:00:00")))
+            || (self.has_epoch_date && text == "1970-01-01")
+            || (self.has_nil_key && Uuid::try_parse(text).is_ok_and(|id| id.is_nil()))
+            || (is_used(&UUID) && UUID_PREFIXES.iter().any(|prefix| text.contains(prefix)))
+            || ([&I32, &U32, &I64, &U64].into_iter().any(is_used) && self.is_number_in(text))
+    }
+
+    fn is_number_in(&self, text: &str) -> bool {
+        // A hyphen can be a sign or a separator.
+        let runs = text.split(|c: char| !c.is_ascii_digit() && c != '-').flat_map(|run| run.split('-').enumerate());
+        // Text can contain a 16-bit placeholder by chance.
+        runs.filter(|(_, digits)| digits.len() > 5).any(|(index, digits)| {
+            digits.parse::<i128>().is_ok_and(|number| self.contains(number) || (index > 0 && self.contains(-number)))
+        })
+    }
+
+    /// Returns whether `time` was probably computed from the placeholder of a timestamp.
+    pub(super) fn is_in_time(&self, time: &impl Datelike) -> bool {
+        self.has_epoch && (1970..=1980).contains(&time.year())
+    }
+
+    fn contains(&self, number: i128) -> bool {
+        let is_recent = |series: &Series| series.age(number).is_some_and(|age| age < series.remembered);
+        self.keys.contains(&number) || [&I32, &U32, &I64, &U64, &UUID].into_iter().any(is_recent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn copies_are_found_but_limits_are_data() {
+        let search = Placeholders::default();
+        for key in [json!(i32::generated()), json!(u32::generated()), json!(i64::generated()), json!(Uuid::generated())]
+        {
+            assert!(search.is_in_json(&json!({ "lines": [key] })), "{key}");
+            assert!(search.is_in_text(&format!("2027-{key}/1")), "{key}");
+        }
+        assert!(!search.is_in_json(&json!([
+            i32::MIN,
+            i64::MIN,
+            u32::MAX,
+            u64::MAX,
+            0,
+            Uuid::nil(),
+            "-",
+            "2139062143"
+        ])));
+    }
+
+    #[test]
+    fn only_issued_values_have_an_age() {
+        let series = Series::new(10, 3, 0);
+        assert_eq!([series.issue(), series.issue()], [10, 11]);
+        assert_eq!([9, 10, 11, 12].map(|number| series.age(number)), [None, Some(1), Some(0), None]);
+        assert_eq!([series.issue(), series.issue()], [12, 10]);
+        assert_eq!([10, 11, 12, 13].map(|number| series.age(number)), [Some(0), Some(2), Some(1), None]);
+    }
+}

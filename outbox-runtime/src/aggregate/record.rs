@@ -1,0 +1,115 @@
+//! Rows without their Rust type, so that the code that compares and orders them is compiled once.
+
+use std::{any::Any, fmt::Debug, sync::Arc};
+
+use sea_orm::{DbErr, EntityName as _, EntityTrait, Iterable as _, ModelTrait, Value, sea_query::ValueTuple};
+
+/// A model of any entity. Columns are identified by their index in the entity's `Column`. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(super) struct Record(Arc<dyn AnyModel>);
+
+impl Record {
+    pub(super) fn new<M: ModelTrait + Sync + 'static>(model: M) -> Self {
+        Self(Arc::new(model))
+    }
+
+    pub(super) fn get(&self, column: usize) -> Value {
+        self.0.value(column).unwrap_or(Value::Bool(None))
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = Value> {
+        (0..).map_while(|column| self.0.value(column))
+    }
+
+    pub(super) fn set(&mut self, column: usize, value: Value) -> Result<(), DbErr> {
+        if self.get(column) != value {
+            *self = self.0.with_value(column, value)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the table and primary key.
+    pub(super) fn id(&self) -> RecordId {
+        self.0.id()
+    }
+
+    pub(super) fn model<M: 'static>(&self) -> Result<&M, DbErr> {
+        let model: &dyn Any = &*self.0;
+        model.downcast_ref().ok_or_else(|| DbErr::Type("the row belongs to another entity".into()))
+    }
+}
+
+/// Ignored fields do not count, and NaN equals NaN.
+impl PartialEq for Record {
+    fn eq(&self, other: &Self) -> bool {
+        self.values().eq(other.values())
+    }
+}
+
+pub(super) type RecordId = (&'static str, ValueTuple);
+
+trait AnyModel: Any + Debug + Send + Sync {
+    fn value(&self, column: usize) -> Option<Value>;
+    fn with_value(&self, column: usize, value: Value) -> Result<Record, DbErr>;
+    fn id(&self) -> RecordId;
+}
+
+impl<M: ModelTrait + Sync + 'static> AnyModel for M {
+    fn value(&self, column: usize) -> Option<Value> {
+        <M::Entity as EntityTrait>::Column::iter().nth(column).map(|column| self.get(column))
+    }
+
+    fn with_value(&self, column: usize, value: Value) -> Result<Record, DbErr> {
+        let mut model = self.clone();
+        if let Some(column) = <M::Entity as EntityTrait>::Column::iter().nth(column) {
+            model.try_set(column, value)?;
+        }
+        Ok(Record::new(model))
+    }
+
+    fn id(&self) -> RecordId {
+        (M::Entity::default().table_name(), self.get_primary_key_value())
+    }
+}
+
+/// A row with one list of children per field.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Node {
+    pub(super) row: Record,
+    pub(super) children: Vec<Vec<Node>>,
+}
+
+impl Node {
+    pub(super) fn field(&self, index: usize) -> &[Node] {
+        self.children.get(index).map_or(&[], Vec::as_slice)
+    }
+}
+
+pub(super) fn integer(value: &Value) -> Option<i128> {
+    match *value {
+        Value::TinyInt(number) => number.map(i128::from),
+        Value::SmallInt(number) => number.map(i128::from),
+        Value::Int(number) => number.map(i128::from),
+        Value::BigInt(number) => number.map(i128::from),
+        Value::TinyUnsigned(number) => number.map(i128::from),
+        Value::SmallUnsigned(number) => number.map(i128::from),
+        Value::Unsigned(number) => number.map(i128::from),
+        Value::BigUnsigned(number) => number.map(i128::from),
+        _ => None,
+    }
+}
+
+/// Converts `number` to the integer type of `example`, if it fits.
+pub(super) fn integer_like(example: &Value, number: i128) -> Option<Value> {
+    match example {
+        Value::TinyInt(_) => i8::try_from(number).ok().map(Value::from),
+        Value::SmallInt(_) => i16::try_from(number).ok().map(Value::from),
+        Value::Int(_) => i32::try_from(number).ok().map(Value::from),
+        Value::BigInt(_) => i64::try_from(number).ok().map(Value::from),
+        Value::TinyUnsigned(_) => u8::try_from(number).ok().map(Value::from),
+        Value::SmallUnsigned(_) => u16::try_from(number).ok().map(Value::from),
+        Value::Unsigned(_) => u32::try_from(number).ok().map(Value::from),
+        Value::BigUnsigned(_) => u64::try_from(number).ok().map(Value::from),
+        _ => None,
+    }
+}

@@ -1,0 +1,265 @@
+//! An instance without a loop, a heartbeat or a source. Its caller supplies the events and decides their order.
+
+use std::{future::ready, sync::Arc};
+
+use chrono::TimeDelta;
+use futures_util::future::join;
+use sea_orm::DatabaseConnection;
+
+use super::probe::{Faults, Intervention, Observations};
+use crate::{
+    consumer::{
+        api::{builder::ConsumerBuilder, error::ConsumerError},
+        delivery::{
+            erasure::scrub,
+            processor::Processor,
+            retry::{ProcessError, Retry},
+            types::{Halt, Interest, Outcome, PriorAttempt, WorkItem},
+        },
+        history::{catch_up, logs::Logs},
+        instance::{
+            lifecycle::{Findings, Lifecycle, Role, TurnState},
+            shared::Instance,
+        },
+        projection::{
+            progress::find_missed,
+            rebuild::{self, RebuildError},
+            stop::Upkeep,
+        },
+        scheduling::{omission, reader::Reader, unhandled::is_omitted},
+    },
+    db::StoreError,
+    event::{BoxError, Envelope},
+    store::{inbox::record::Record, stepping},
+    transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, Subscription},
+};
+
+/// The work that the current turn allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Waiting,
+    Paused,
+    /// Only retries, because the projection had stopped when the turn began.
+    Stopped,
+    CatchingUp,
+    Live,
+}
+
+/// A source that has already subscribed, and delivers nothing.
+#[derive(Default)]
+pub(crate) struct Subscribed {
+    /// `None` for a broker.
+    pub(crate) subscription: Option<Subscription>,
+    pub(crate) has_backlog: bool,
+}
+
+impl Source for Subscribed {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        if let Some(subscription) = &self.subscription {
+            let _ = consumer.subscription.set(subscription.clone());
+        }
+        Ok(())
+    }
+
+    fn lag(&self) -> Option<LagFuture> {
+        Some(Box::pin(ready(Ok(Lag::new(self.has_backlog.into(), false)))))
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        Ok(None)
+    }
+}
+
+pub(crate) struct Stepper {
+    processor: Arc<Processor>,
+    findings: Findings,
+    reader: Reader<Subscribed>,
+    kept: TurnState,
+    mode: Mode,
+    record: Record,
+    logs: Logs,
+}
+
+impl Stepper {
+    /// Runs the startup checks, and replaces any earlier instance.
+    pub(crate) async fn start(
+        builder: ConsumerBuilder,
+        feed: Option<DatabaseConnection>,
+    ) -> Result<Self, ConsumerError> {
+        let processor = Arc::new(builder.into_processor()?);
+        let mut lifecycle = Lifecycle::new(&processor);
+        let record = match lifecycle.start(feed).await {
+            Ok(entry) => entry.record,
+            Err(Halt::Fatal(error)) => return Err(error),
+            // Only a shutdown ends the startup otherwise.
+            Err(_) => return Err(ConsumerError::SourceClosed),
+        };
+        let findings = lifecycle.into_findings();
+        let Instance { name, db, store, status, .. } = processor.instance();
+        stepping::remove_other_instances(db, name, store.heartbeat.id()).await.map_err(ConsumerError::Tables)?;
+        let reader = Reader::new(Subscribed::default(), status.clone());
+        Ok(Self {
+            processor,
+            findings,
+            reader,
+            kept: TurnState::default(),
+            mode: Mode::Waiting,
+            record,
+            logs: Logs::default(),
+        })
+    }
+
+    pub(crate) fn instance(&self) -> &Instance {
+        self.processor.instance()
+    }
+
+    pub(crate) fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    pub(crate) fn record(&self) -> &Record {
+        &self.record
+    }
+
+    pub(crate) fn info(&self) -> ConsumerInfo {
+        ConsumerInfo { inbox_id: self.findings.inbox_id.clone(), ..ConsumerInfo::new(&*self.instance().name) }
+    }
+
+    /// Sets the source. Call this before the first turn.
+    pub(crate) fn connect(&mut self, source: Subscribed) {
+        self.reader = Reader::new(source, self.instance().status.clone());
+    }
+
+    /// Acts on the stored record, like a running instance. Returns the events of a catch-up, if one is unfinished.
+    pub(crate) async fn begin_turn(&mut self) -> Result<Vec<Arc<Envelope>>, BoxError> {
+        let instance @ Instance { db, config, store, status, .. } = self.processor.instance();
+        let lifecycle = Lifecycle::resume(&self.processor, self.findings.clone());
+        // The upkeep would otherwise wait for real time to pass.
+        self.kept.upkeep = Upkeep::default();
+        let role = Box::pin(lifecycle.prepare(&mut self.reader, &mut self.kept)).await?;
+        let feed = self.reader.log();
+        if self.logs.is_empty() && matches!(role, Role::CatchUp(..) | Role::Live(_)) {
+            self.logs = Box::pin(Logs::open(&config.logs, feed.as_ref())).await?;
+        }
+        let mut history = Vec::new();
+        self.mode = match role {
+            _ if status.is_paused() => Mode::Paused,
+            Role::CatchUp(record, logs) => {
+                history = catch_up::peek(instance, &logs, &record).await?;
+                Mode::CatchingUp
+            }
+            Role::Live(record) => {
+                if record.is_projection && !self.logs.is_empty() {
+                    Box::pin(find_missed(instance, &self.logs, &record)).await?;
+                }
+                Mode::Live
+            }
+            Role::Wait(_) if status.current().stopped_at.is_none() => Mode::Waiting,
+            Role::Wait(_) | Role::Retry(..) => Mode::Stopped,
+        };
+        self.record = store.registry.load(db).await?.record;
+        instance.begin_turn(&self.record, self.mode != Mode::Live || feed.is_some());
+        Ok(history.into_iter().map(|incoming| incoming.envelope).collect())
+    }
+
+    /// Acknowledges the events of the catch-up, which must all have been processed.
+    pub(crate) async fn finish_catch_up(&self) -> Result<(), StoreError> {
+        let (mut source, reading) = catch_up::start(self.instance(), &self.logs, &self.record);
+        let acknowledging = async {
+            while let Ok(Some(incoming)) = source.next().await {
+                let _ = incoming.acknowledge().await;
+            }
+        };
+        join(reading, acknowledging).await.0
+    }
+
+    /// Returns whether this release or an earlier one has a handler for the event.
+    pub(crate) fn handles(&self, event: &Envelope) -> bool {
+        self.record.handles(&event.event_type) || self.processor.interest(event) == Interest::Handled
+    }
+
+    /// Returns whether the event needs a transaction. Call [`discover`](Self::discover) first.
+    pub(crate) fn reads(&self, event: &Envelope) -> bool {
+        !is_omitted(&self.record, event) && !self.instance().is_for_another(event)
+    }
+
+    /// Begins to read the event's aggregate if that unexpectedly emits a handled type.
+    pub(crate) async fn discover(&mut self, event: &Arc<Envelope>) -> Result<(), BoxError> {
+        if !self.reads(event) && self.handles(event) {
+            let record = Box::pin(omission::check(&self.processor, vec![Arc::clone(event)])).await;
+            self.record = *record.ok_or("failed to read the consumer's record")?;
+        }
+        Ok(())
+    }
+
+    /// Processes `item` until a transaction commits. A discarded failure results in [`Outcome::Unchanged`].
+    pub(crate) async fn process(&self, item: &WorkItem, faults: Faults) -> Result<(Outcome, Observations), BoxError> {
+        const MAX_CONTENTIONS: u32 = 16;
+        let instance @ Instance { name, db, probe, status, .. } = self.instance();
+        let mut prior = PriorAttempt::None;
+        let mut retry = Retry::new(instance);
+        let mut contentions = 0;
+        probe.begin(faults);
+        let outcome = loop {
+            let error = match Box::pin(self.processor.process(item, &mut prior, &mut retry)).await {
+                Ok(outcome) => break outcome,
+                Err(error) => error,
+            };
+            // After a fault, the effects closure runs again, as it does after a crash.
+            prior = match (error, probe.take_intervention()) {
+                (_, Some(Intervention::DiscardedFailure)) => break Outcome::Unchanged,
+                (ProcessError::Failed(failed), fault) if fault.is_none() || failed.failure.is_permanent() => {
+                    PriorAttempt::Failed(failed)
+                }
+                (ProcessError::Failed(_) | ProcessError::Contended(_), Some(Intervention::Fault)) => PriorAttempt::None,
+                (ProcessError::Contended(_), None) if contentions < MAX_CONTENTIONS => {
+                    // The timeout of a cancelled call cannot pass while the clock stands still.
+                    contentions += 1;
+                    stepping::expire_calls(db, name).await?;
+                    PriorAttempt::None
+                }
+                (ProcessError::Rejected(error), _) => return Err(error.into()),
+                (ProcessError::Halt(Halt::Fatal(error)), _) => return Err(error.into()),
+                _ => return Err("another instance or transaction is using its inbox; stop that first".into()),
+            };
+        };
+        status.record(&outcome);
+        Ok((outcome, probe.finish()))
+    }
+
+    /// Applies the leading events in one transaction, and returns their outcomes.
+    pub(crate) async fn process_batch(&self, events: &[Arc<Envelope>], faults: Faults) -> (Vec<Outcome>, Observations) {
+        let Instance { probe, status, .. } = self.instance();
+        probe.begin(faults);
+        loop {
+            let outcomes =
+                Box::pin(self.processor.process_batch(vec![events.to_vec()])).await.pop().unwrap_or_default();
+            if probe.take_intervention().is_none() {
+                for outcome in &outcomes {
+                    status.record(outcome);
+                }
+                return (outcomes, probe.finish());
+            }
+        }
+    }
+
+    /// Runs the scrubs that are due. With `is_drained`, also records that a projection has caught up.
+    pub(crate) async fn maintain(&self, is_drained: bool) -> Result<(), StoreError> {
+        let instance @ Instance { db, config, store, .. } = self.instance();
+        for marker in store.erasures.due(db).await? {
+            Box::pin(scrub(instance, marker)).await?;
+        }
+        if is_drained && config.is_projection && self.mode == Mode::Live && !self.logs.is_empty() {
+            let mut entry = store.registry.load(db).await?;
+            // The bound is exclusive, and the applied events have the current time.
+            let until = entry.now + TimeDelta::microseconds(1);
+            store.registry.advance(db, &mut entry, until).await?;
+        }
+        Ok(())
+    }
+
+    /// Clears a projection, so that its next turn is a catch-up.
+    pub(crate) async fn reset(&self) -> Result<(), RebuildError> {
+        Box::pin(rebuild::reset(self.instance())).await
+    }
+}

@@ -1,0 +1,137 @@
+//! The statements of a test that runs a service step by step. They assume that no other process uses the tables.
+
+use chrono::{DateTime, Utc};
+use sea_orm::{DatabaseConnection, Value};
+use uuid::Uuid;
+
+use super::outbox::completion::delete_by_id;
+use crate::db::{Dialect, FromRow, StoreError, autocommit};
+
+/// A timer or a saga's deadline.
+#[derive(Debug, FromRow)]
+pub(crate) struct Deadline {
+    /// The name of the timer or saga.
+    pub(crate) name: String,
+    /// The aggregate's ID or the saga's key.
+    pub(crate) subject: String,
+    pub(crate) due_at: Option<DateTime<Utc>>,
+    pub(crate) last_error: Option<String>,
+    /// A timer's original due time, or the time of a saga's first failure.
+    pub(crate) since: DateTime<Utc>,
+}
+
+#[derive(Clone, Debug, FromRow)]
+pub(crate) struct Parked {
+    pub(crate) event_id: Uuid,
+    pub(crate) event_type: Option<String>,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
+    pub(crate) ordering_key: String,
+    pub(crate) reason: String,
+    pub(crate) attempt_count: u32,
+    pub(crate) retry_at: Option<DateTime<Utc>>,
+    pub(crate) last_error: Option<String>,
+    pub(crate) since: DateTime<Utc>,
+}
+
+async fn fetch<T: FromRow>(db: &DatabaseConnection, sql: &str, values: Vec<Value>) -> Result<Vec<T>, StoreError> {
+    let statement = Dialect::of(db)?.statement(sql, values);
+    Box::pin(autocommit::fetch_all(db, &statement)).await
+}
+
+async fn execute(db: &DatabaseConnection, sql: &str, values: Vec<Value>) -> Result<(), StoreError> {
+    let statement = Dialect::of(db)?.statement(sql, values);
+    Box::pin(autocommit::execute(db, &statement)).await.map(drop)
+}
+
+/// Returns the IDs of the pending events, in the order of their saves.
+pub(crate) async fn pending(db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
+    fetch(db, "SELECT p.event_id FROM outbox_pending p ORDER BY p.position", Vec::new()).await
+}
+
+/// Returns the IDs of the published events, in the order of each sequence.
+pub(crate) async fn published(db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
+    let sql = "SELECT event_id FROM outbox_events WHERE event_id NOT IN (SELECT event_id FROM outbox_pending)
+               ORDER BY recorded_at, aggregate_sequence, event_id";
+    fetch(db, sql, Vec::new()).await
+}
+
+/// Deletes pending rows without a lease.
+pub(crate) async fn complete(db: &DatabaseConnection, ids: &[Uuid]) -> Result<(), StoreError> {
+    let statement = delete_by_id(Dialect::of(db)?, "outbox_pending", ids, "true");
+    Box::pin(autocommit::execute(db, &statement)).await.map(drop)
+}
+
+/// Replaces the default of `recorded_at` with the test's time.
+pub(crate) async fn date_events(db: &DatabaseConnection, ids: &[Uuid]) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let filter = dialect.in_list("event_id", "$1");
+    let sql = format!("UPDATE outbox_events SET recorded_at = {} WHERE {filter}", dialect.now());
+    execute(db, &sql, vec![dialect.uuids(ids)]).await
+}
+
+/// Replaces the default of `moved_at` with the test's time, from the position `start` onwards.
+pub(crate) async fn date_batches(db: &DatabaseConnection, start: i64) -> Result<(), StoreError> {
+    let sql = format!("UPDATE outbox_feed SET moved_at = {} WHERE first_position >= $1", Dialect::of(db)?.now());
+    execute(db, &sql, vec![start.into()]).await
+}
+
+/// Returns the timers that have failed, and the earliest of the others.
+pub(crate) async fn timers(db: &DatabaseConnection) -> Result<Vec<Deadline>, StoreError> {
+    let sql = "SELECT t.name, t.aggregate_id AS subject, t.fire_at AS due_at, t.last_error, t.due_at AS since
+               FROM outbox_timers t WHERE t.last_error IS NOT NULL
+                 OR t.fire_at = (SELECT min(fire_at) FROM outbox_timers WHERE last_error IS NULL)
+               ORDER BY t.fire_at, t.timer_id";
+    fetch(db, sql, Vec::new()).await
+}
+
+/// Returns the instances of a saga that have a deadline or are stuck, and its buffered events.
+pub(crate) async fn saga_deadlines(db: &DatabaseConnection, saga: &str) -> Result<Vec<Deadline>, StoreError> {
+    let instances = "SELECT saga_name AS name, saga_key AS subject, deadline AS due_at, stuck_reason AS last_error,
+                       COALESCE(stuck_since, started_at) AS since
+                     FROM consumer_sagas WHERE saga_name = $1 AND (deadline IS NOT NULL OR stuck_since IS NOT NULL)";
+    let buffered = "SELECT saga_name AS name, saga_key AS subject, last_error, deadline AS since,
+                      CASE WHEN retry_at > deadline THEN retry_at ELSE deadline END AS due_at
+                    FROM consumer_saga_buffer WHERE saga_name = $1 AND deadline IS NOT NULL";
+    let mut deadlines = fetch::<Deadline>(db, instances, vec![saga.into()]).await?;
+    deadlines.extend(fetch::<Deadline>(db, buffered, vec![saga.into()]).await?);
+    Ok(deadlines)
+}
+
+/// Returns a consumer's parked events in the order of their creation, except those that only wait for another one.
+pub(crate) async fn parked(db: &DatabaseConnection, consumer: &str) -> Result<Vec<Parked>, StoreError> {
+    let sql = "SELECT event_id, event_type, aggregate_type, aggregate_id, ordering_key, reason, attempt_count,
+                 retry_at, last_error, since
+               FROM consumer_parked WHERE consumer_name = $1 AND (reason <> 'behind_parked' OR retry_at IS NOT NULL)
+               ORDER BY event_id";
+    fetch(db, sql, vec![consumer.into()]).await
+}
+
+pub(crate) async fn set_retry_time(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    time: DateTime<Utc>,
+) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = "UPDATE consumer_parked SET retry_at = $3 WHERE consumer_name = $1 AND event_id = $2";
+    execute(db, sql, vec![consumer.into(), dialect.uuid(event_id), dialect.timestamp(time)]).await
+}
+
+/// Lets a consumer's cancelled calls time out.
+pub(crate) async fn expire_calls(db: &DatabaseConnection, consumer: &str) -> Result<(), StoreError> {
+    let now = Dialect::of(db)?.now();
+    let sql = format!("UPDATE consumer_effects SET busy_until = {now} WHERE consumer_name = $1 AND state = 'started'");
+    execute(db, &sql, vec![consumer.into()]).await
+}
+
+/// Deletes the heartbeats of earlier deployments, which frees their leases.
+pub(crate) async fn remove_other_instances(
+    db: &DatabaseConnection,
+    consumer: &str,
+    own: Uuid,
+) -> Result<(), StoreError> {
+    let own = Dialect::of(db)?.uuid(own);
+    let sql = "DELETE FROM consumer_instances WHERE consumer_name = $1 AND instance_id <> $2";
+    execute(db, sql, vec![consumer.into(), own]).await
+}

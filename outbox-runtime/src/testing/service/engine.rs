@@ -1,0 +1,359 @@
+//! Decides which step runs next, and when the clock moves.
+//!
+//! Deliveries come first, so that a retry never uses an attempt, and a saga never times out, only because the schedule
+//! has withheld another event.
+
+use std::{collections::HashSet, sync::Arc};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    chains::MAX_REPETITIONS,
+    deployment::{Deployment, TEST, start_clock},
+    error::TestError,
+    outbox::Outbox,
+    problem::{Problem, ProblemKind},
+    queue::Message,
+    rebuild,
+    recorder::Recorder,
+    schedule::Schedule,
+    trace::{Step, Trace},
+    worker::{Worker, next_work},
+};
+use crate::{
+    clock::{self, test_clock::TestClock},
+    consumer::{instance::shared::Instance, stepping::stepper::Mode},
+    db::StoreError,
+    event::Envelope,
+    service::Blueprint,
+    store::stepping::{self, Deadline},
+    timers::fire_due,
+};
+
+/// The end of a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    Time(DateTime<Utc>),
+    NextTimer,
+    OneStep,
+}
+
+pub(super) struct Engine {
+    clock: TestClock,
+    started_at: DateTime<Utc>,
+    outboxes: Vec<Outbox>,
+    workers: Vec<Worker>,
+    inboxes: HashSet<String>,
+    schedule: Schedule,
+    recorder: Recorder,
+    /// The number of steps that earlier calls have returned.
+    reported_steps: usize,
+    /// The names that had a problem at the end of the last call.
+    reported_problems: Vec<String>,
+    /// Whether the last call has compared the rebuilds.
+    has_rebuilt: bool,
+}
+
+impl Engine {
+    pub(super) async fn start(
+        services: Vec<Blueprint>,
+        start: Option<DateTime<Utc>>,
+        seed: u64,
+    ) -> Result<Self, TestError> {
+        let databases = services
+            .iter()
+            .flat_map(|service| &service.consumers)
+            .map(|(consumer, _)| consumer.verification_target().0)
+            .collect();
+        let mut producers = Vec::new();
+        for service in &services {
+            producers.extend(service.db.clone());
+            producers.extend(service.duties.iter().map(|(db, _)| db.clone()));
+            producers.extend(service.consumers.iter().filter_map(|(_, feed)| feed.clone()));
+        }
+        let test_clock = start_clock(databases, producers, start).await?;
+        let Deployment { outboxes, workers, recorder, inboxes, .. } = Box::pin(Deployment::start(services)).await?;
+        Ok(Self {
+            clock: test_clock,
+            started_at: clock::now(),
+            outboxes,
+            workers,
+            inboxes,
+            schedule: Schedule::new(seed),
+            recorder,
+            reported_steps: 0,
+            reported_problems: Vec::new(),
+            has_rebuilt: false,
+        })
+    }
+
+    /// Returns the time of the start, and all steps since.
+    pub(super) fn history(&self) -> (DateTime<Utc>, &[Step]) {
+        (self.started_at, self.recorder.steps())
+    }
+
+    pub(super) fn inboxes(&self) -> &HashSet<String> {
+        &self.inboxes
+    }
+
+    pub(super) fn needs_rebuild_check(&self) -> bool {
+        !self.has_rebuilt && self.workers.iter().any(is_projection)
+    }
+
+    /// Works towards `goal`. Fails unless exactly the `expected` names then have a problem.
+    pub(super) async fn run(&mut self, goal: Goal, expected: &[String]) -> Result<Trace, TestError> {
+        let started_at = clock::now();
+        Box::pin(self.begin_call()).await?;
+        let is_idle = Box::pin(self.work(goal)).await?;
+        Box::pin(self.store_progress()).await?;
+        if !is_idle {
+            return Ok(self.take_trace(started_at, Vec::new()));
+        }
+        let problems = Box::pin(self.problems()).await?;
+        self.reported_problems = problems.iter().map(|problem| problem.name.clone()).collect();
+        let trace = self.take_trace(started_at, problems);
+        if self.reported_problems.iter().any(|name| !expected.contains(name)) {
+            return Err(TestError::Problems(trace));
+        }
+        match expected.iter().find(|name| !self.reported_problems.contains(name)) {
+            Some(name) => Err(TestError::MissingProblem(name.clone())),
+            None => Ok(trace),
+        }
+    }
+
+    /// Returns `false` if a single step has left further work unexamined.
+    async fn work(&mut self, goal: Goal) -> Result<bool, TestError> {
+        let steps = self.recorder.steps().len();
+        let mut rounds = 0;
+        while goal != Goal::OneStep || self.recorder.steps().len() == steps {
+            if Box::pin(self.deliver(|_| true)).await? {
+                continue;
+            }
+            rounds += 1;
+            if rounds > 2 * MAX_REPETITIONS {
+                return Err(TestError::Cycle("a timer or saga deadline keeps becoming due at the same time".into()));
+            }
+            let timers = self.timers().await?;
+            if timers.iter().any(is_due) {
+                Box::pin(self.fire_timers(&timers)).await?;
+                if goal == Goal::NextTimer {
+                    return Ok(true);
+                }
+                continue;
+            }
+            let deadlines = self.saga_deadlines().await?;
+            if Box::pin(self.poll_sagas(&deadlines)).await? {
+                continue;
+            }
+            let next = self.next_time(timers.iter().chain(&deadlines));
+            self.clock.set(match (goal, next) {
+                (Goal::Time(end), _) if clock::now() < end => next.unwrap_or(end).min(end),
+                (Goal::NextTimer, Some(next)) if !timers.is_empty() => next,
+                // A failed handler is the better explanation for a missing timer.
+                (Goal::NextTimer, _) if self.unreported_problems(|_| true).is_empty() => {
+                    return Err(TestError::Invalid("no timer is scheduled, or no service fires timers".into()));
+                }
+                _ => return Ok(true),
+            });
+            rounds = 0;
+        }
+        Ok(false)
+    }
+
+    /// Reads the changes that the test has made since the last call.
+    async fn begin_call(&mut self) -> Result<(), TestError> {
+        self.has_rebuilt = false;
+        self.publish(None).await?;
+        for worker in &mut self.workers {
+            Box::pin(worker.begin_turn(&mut self.recorder)).await?;
+            Box::pin(worker.update_turn(&mut self.recorder)).await?;
+        }
+        Ok(())
+    }
+
+    /// Traces the new events and queues them. `emitter` is `None` for the test, which may also have replayed events.
+    async fn publish(&mut self, emitter: Option<&str>) -> Result<(), TestError> {
+        for (index, outbox) in self.outboxes.iter_mut().enumerate() {
+            let has_events = Box::pin(outbox.observe(&mut self.recorder, emitter.unwrap_or(TEST))).await?;
+            if !has_events && emitter.is_some() {
+                continue;
+            }
+            let feed = (!outbox.is_relayed()).then_some(index);
+            for message in Box::pin(outbox.publish()).await? {
+                for worker in &mut self.workers {
+                    worker.offer(feed, &message, &mut self.recorder);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds an event from outside the test to the broker.
+    pub(super) async fn receive(&mut self, event: Envelope) -> Result<(), TestError> {
+        if !self.workers.iter().any(|worker| worker.feed().is_none() && worker.stepper().handles(&event)) {
+            let problem = format!("no consumer on a broker handles `{}`", event.event_type);
+            return Err(TestError::Invalid(format!("{problem}; with `DatabaseBus`, append the event to its outbox")));
+        }
+        self.publish(None).await?;
+        let message = Message { event: Arc::new(event), position: None };
+        self.recorder.record_event(&message.event, TEST)?;
+        for worker in &mut self.workers {
+            worker.offer(None, &message, &mut self.recorder);
+        }
+        Ok(())
+    }
+
+    /// Runs one delivery or retry of the selected workers. Returns `false` if they have none.
+    async fn deliver(&mut self, is_selected: fn(&Worker) -> bool) -> Result<bool, TestError> {
+        let Some((worker, work)) = next_work(&mut self.workers, is_selected, &mut self.schedule, &self.recorder) else {
+            return Ok(false);
+        };
+        worker.run(work, &mut self.schedule, &mut self.recorder).await?;
+        worker.update_turn(&mut self.recorder).await?;
+        if !is_projection(worker) {
+            let name = worker.name().to_owned();
+            self.publish(Some(&name)).await?;
+        }
+        Ok(true)
+    }
+
+    async fn timers(&self) -> Result<Vec<Deadline>, StoreError> {
+        let mut timers = Vec::new();
+        for outbox in &self.outboxes {
+            if outbox.fires_timers() {
+                timers.extend(stepping::timers(outbox.db()).await?);
+            }
+        }
+        Ok(timers)
+    }
+
+    async fn fire_timers(&mut self, timers: &[Deadline]) -> Result<(), TestError> {
+        for Deadline { name, subject, .. } in timers.iter().filter(|timer| is_due(timer)) {
+            self.recorder.note(format!("timer `{name}` of {subject} is due"));
+        }
+        for outbox in &self.outboxes {
+            if outbox.fires_timers() {
+                Box::pin(fire_due(outbox.db(), &CancellationToken::new())).await?;
+            }
+        }
+        self.recorder.timers_due_at = timers.iter().filter(|timer| is_due(timer)).map(|timer| timer.since).max();
+        let result = self.publish(Some("a timer that is already due")).await;
+        self.recorder.timers_due_at = None;
+        result
+    }
+
+    fn live_instances(&self) -> Vec<&Instance> {
+        self.workers.iter().filter(|worker| worker.stepper().mode() == Mode::Live).map(Worker::instance).collect()
+    }
+
+    async fn saga_deadlines(&self) -> Result<Vec<Deadline>, StoreError> {
+        let mut deadlines = Vec::new();
+        for Instance { db, config, .. } in self.live_instances() {
+            for saga in &config.sagas {
+                deadlines.extend(stepping::saga_deadlines(db, saga.name()).await?);
+            }
+        }
+        deadlines.sort_by_cached_key(|deadline| self.recorder.rank(&deadline.subject));
+        Ok(deadlines)
+    }
+
+    /// Handles due deadlines and deletes expired instances. Returns whether there were any.
+    async fn poll_sagas(&mut self, deadlines: &[Deadline]) -> Result<bool, TestError> {
+        let recorder = &self.recorder;
+        let sort = |keys: &mut [String]| keys.sort_by_cached_key(|key| recorder.rank(key));
+        let mut handled = 0;
+        for Instance { db, quota, sagas, shutdown, .. } in self.live_instances() {
+            for saga in sagas {
+                handled += Box::pin(saga.poll(db, quota, shutdown, &sort)).await?;
+            }
+        }
+        if handled > 0 {
+            for Deadline { name, subject, .. } in deadlines.iter().filter(|deadline| is_due(deadline)) {
+                self.recorder.note(format!("deadline of saga `{name}` for {subject} is due"));
+            }
+            self.publish(Some("a saga's deadline")).await?;
+        }
+        Ok(handled > 0)
+    }
+
+    /// Returns the next time at which a retry or one of `deadlines` is due.
+    fn next_time<'a>(&self, deadlines: impl Iterator<Item = &'a Deadline>) -> Option<DateTime<Utc>> {
+        let now = clock::now();
+        // A month has 86,400 retries at intervals of 30 seconds, so the intervals of unlimited ones keep growing.
+        let delayed = |due_at: DateTime<Utc>, is_unlimited: bool, since: DateTime<Utc>| {
+            if is_unlimited { due_at.max(now + ((now - since) / 8).max(TimeDelta::milliseconds(1))) } else { due_at }
+        };
+        let mut times: Vec<_> =
+            deadlines.filter_map(|next| Some(delayed(next.due_at?, next.last_error.is_some(), next.since))).collect();
+        for worker in &self.workers {
+            times.extend(
+                worker.retries().filter_map(|row| Some(delayed(row.retry_at?, worker.retries_forever(row), row.since))),
+            );
+        }
+        times.into_iter().filter(|time| *time > now).min()
+    }
+
+    /// Stores what the next deployment and the functions of `admin` need to know.
+    async fn store_progress(&self) -> Result<(), StoreError> {
+        for worker in &self.workers {
+            if let Some(feed) = worker.feed()
+                && let Some(outbox) = self.outboxes.get(feed.outbox)
+            {
+                outbox.acknowledge(feed.subscription, worker.position()).await?;
+            }
+            worker.stepper().maintain(worker.is_drained()).await?;
+        }
+        Ok(())
+    }
+
+    async fn problems(&self) -> Result<Vec<Problem>, StoreError> {
+        let mut problems: Vec<_> = self.workers.iter().flat_map(Worker::problems).collect();
+        let timers = self.timers().await?;
+        let sagas = self.saga_deadlines().await?;
+        for (kind, deadlines) in [(ProblemKind::Failing, timers), (ProblemKind::Stuck, sagas)] {
+            for Deadline { name, subject, last_error, .. } in deadlines {
+                problems.extend(last_error.map(|error| Problem { name, kind, message: format!("{subject}: {error}") }));
+            }
+        }
+        Ok(problems)
+    }
+
+    fn unreported_problems(&self, is_selected: fn(&Worker) -> bool) -> Vec<Problem> {
+        let problems = self.workers.iter().filter(|worker| is_selected(worker)).flat_map(Worker::problems);
+        problems.filter(|problem| !self.reported_problems.contains(&problem.name)).collect()
+    }
+
+    fn take_trace(&mut self, started_at: DateTime<Utc>, problems: Vec<Problem>) -> Trace {
+        let steps = self.recorder.steps().get(self.reported_steps..).unwrap_or_default().to_vec();
+        self.reported_steps += steps.len();
+        Trace::new(started_at, steps, problems)
+    }
+
+    /// Lets the projections catch up, and compares each with its rebuild. Returns how many it could compare.
+    pub(super) async fn check_rebuilds(&mut self, excluded: &[String]) -> Result<usize, TestError> {
+        Box::pin(self.begin_call()).await?;
+        self.has_rebuilt = true;
+        while Box::pin(self.deliver(is_projection)).await? {}
+        let problems = self.unreported_problems(is_projection);
+        if !problems.is_empty() {
+            return Err(TestError::Problems(self.take_trace(clock::now(), problems)));
+        }
+        let mut compared = 0;
+        for worker in &mut self.workers {
+            if worker.is_drained() && worker.problems().is_empty() {
+                compared += usize::from(Box::pin(rebuild::check(worker, &self.clock, excluded)).await?);
+            }
+        }
+        Box::pin(self.store_progress()).await?;
+        Ok(compared)
+    }
+}
+
+fn is_projection(worker: &Worker) -> bool {
+    worker.instance().config.is_projection
+}
+
+fn is_due(deadline: &Deadline) -> bool {
+    deadline.due_at.is_some_and(|time| time <= clock::now())
+}

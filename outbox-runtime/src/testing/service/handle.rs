@@ -1,0 +1,348 @@
+//! The public interface of the harness.
+
+use std::{
+    collections::HashMap,
+    fmt::Display,
+    mem,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use chrono::{DateTime, Datelike as _, SubsecRound as _, TimeDelta, Utc};
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::{
+    engine::{Engine, Goal},
+    error::TestError,
+    exploration,
+    trace::Trace,
+};
+use crate::{
+    clock,
+    event::{COMPATIBLE_VERSION_HEADER, CloudEvents, Envelope, Payload},
+    service::{Blueprint, ServiceBuilder, ServiceError},
+};
+
+/// Runs an application's own [`ServiceBuilder`] on a real database, without a broker, background tasks or waiting.
+///
+/// Nothing runs between the calls of its methods. They use the production code for startup checks, deliveries,
+/// retries, effects, timers and sagas, one transaction at a time and oldest event first. To try other orders and
+/// faults, wrap the test in [`explore`](crate::testing::explore).
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use order::OrderRaised;
+/// use std::time::Duration;
+/// use outbox_runtime::{now, prelude::*, testing::TestService};
+/// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> anyhow::Result<()> { Ok(()) }
+///
+/// async fn late_fee_is_billed(db: sea_orm::DatabaseConnection) -> anyhow::Result<()> {
+///     let service = Service::builder(db.clone(), DatabaseBus::new(db.clone()));
+///     let app = TestService::new(service.consumer("billing", |consumer| consumer.on(bill))).await?;
+///
+///     let week = Duration::from_hours(7 * 24);
+///     let mut order = Order::place(4_200);
+///     order.schedule_timer("late-fee", now() + week, OrderRaised { by_cents: 500 });
+///     order.save(&db).await?;
+///
+///     let trace = app.advance(week).await?;
+///     assert_eq!(trace.events::<OrderRaised>().len(), 1);
+///     assert_eq!(trace.deliveries().len(), 2);
+///     Ok(())
+/// }
+/// # fn main() {}
+/// ```
+///
+/// # The clock
+///
+/// Until it is dropped, the service replaces the clock of its Tokio runtime for [`now`](crate::now), the times of
+/// events, timers, retries and saga deadlines. Each `#[tokio::test]` has its own runtime, so tests can run in parallel.
+/// Create the service before any fixture that reads the time.
+///
+/// The clock stands still unless the test advances it. Consecutive events therefore have equal times, and a timer's
+/// handler runs exactly at the due time, so compare with `>=`. Retries have no jitter.
+///
+/// These still use real time:
+///
+/// - `Utc::now()`, the time in a version 7 UUID, and `now()` on a thread outside the runtime.
+/// - The clock in the application's SQL, column defaults and triggers, and in the SQL function `outbox_append`.
+/// - Tokio's timers, including the timeouts of handlers and effects. Do not use `start_paused`.
+///
+/// # Transports
+///
+/// A consumer of a [`DatabaseBus`](crate::transport::DatabaseBus) reads the real feed. All other transports become one
+/// simulated broker, which retains every event of every relay. It has no topics, but a consumer with its own source
+/// receives only the producers that it [accepts](crate::consumer::ConsumerBuilder::accept_producers). Publishers,
+/// sources and their wrappers are never used. An outbox [without a relay](ServiceBuilder::without_relay) fires no
+/// timers and publishes nothing to the broker, unless another service of the test does so.
+///
+/// # Deployments
+///
+/// To test a new release, start another `TestService` on the same database and stop using this one. It continues with
+/// the unfinished work, a millisecond later. While neither exists, `now()` returns the real time. The replaced
+/// service is unusable, because it has lost its leases.
+///
+/// # Limits
+///
+/// Transactions never overlap, so the service **does not find lock races**. It applies no rate limits, runs no periodic
+/// verification, and deletes nothing from the log or the inbox. Code that waits for a consumer succeeds only after a
+/// call such as [`settle`](Self::settle).
+///
+/// Do not run a real service on the same runtime or database, or keep a transaction open during a call. The methods
+/// are not cancel safe.
+#[derive(derive_more::Debug)]
+#[debug("TestService {{ .. }}")]
+#[must_use = "dropping the service removes its clock"]
+#[doc(alias("harness", "fixture"))]
+pub struct TestService {
+    engine: Arc<tokio::sync::Mutex<Engine>>,
+    expected: Mutex<Vec<String>>,
+    /// The producer of received events. Each deployment has another, because it numbers them from 1.
+    producer_id: Uuid,
+    sequences: Mutex<HashMap<String, i64>>,
+}
+
+impl TestService {
+    /// Starts one service on a migrated database.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`TestServiceBuilder::start`].
+    pub async fn new<T>(service: ServiceBuilder<T>) -> Result<Self, TestError> {
+        Self::builder().service(service).start().await
+    }
+
+    /// Returns a builder, for a test with several services or a fixed start time.
+    pub fn builder() -> TestServiceBuilder {
+        TestServiceBuilder { services: Vec::new(), start: None }
+    }
+
+    /// Runs all work that is due, including the work that it causes, without moving the clock.
+    ///
+    /// A handler may fail because another aggregate's event has yet to arrive. It is therefore tried again whenever
+    /// other events have been saved or applied. If that early attempt fails too, it is neither counted nor traced. A
+    /// failed external call always waits for its retry.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TestError::Problems`] if an unexpected [problem](crate::testing::ProblemKind) remains, such as a
+    /// failing or quarantined event, a stopped projection or a stuck saga. Returns [`TestError::Cycle`] if one event
+    /// leads to more than 1,000 repetitions of a cycle while no time passes, or to 100 successive timers whose due
+    /// times stand still or only follow real time.
+    #[doc(alias("drain", "flush"))]
+    pub async fn settle(&self) -> Result<Trace, TestError> {
+        self.advance(Duration::ZERO).await
+    }
+
+    /// Moves the clock forward by `duration`. [Settles](Self::settle) at the start, at each due time and at the end.
+    ///
+    /// Idle time costs nothing. To keep it so, a retry without a limit on attempts can be late by an eighth of the time
+    /// for which it has been failing.
+    ///
+    /// # Errors
+    ///
+    /// Fails like `settle`. A problem counts only if it remains at the end.
+    pub async fn advance(&self, duration: Duration) -> Result<Trace, TestError> {
+        let end = TimeDelta::from_std(duration).ok().and_then(|delta| clock::now().checked_add_signed(delta));
+        let Some(end) = end.filter(|end| end.year() < 9_999) else {
+            return Err(TestError::Invalid(format!("cannot advance by {duration:?}; the time would be out of range")));
+        };
+        self.run(Goal::Time(end.trunc_subsecs(6))).await
+    }
+
+    /// [Advances](Self::advance) to the next timer and fires it, but does not deliver its event. Timers with the same
+    /// due time fire together.
+    ///
+    /// Cancelling a timer does not withdraw an event that it has already appended. To test that race, call this, change
+    /// the aggregate, and then [`settle`](Self::settle).
+    ///
+    /// # Errors
+    ///
+    /// Fails like `advance`, and with [`TestError::Invalid`] if no timer is scheduled.
+    pub async fn fire_next_timer(&self) -> Result<Trace, TestError> {
+        self.run(Goal::NextTimer).await
+    }
+
+    /// Runs one delivery, batch or retry, or else the due timers or saga deadlines. Does not move the clock. Returns an
+    /// [empty](Trace::is_empty) trace once no work and no new event is left.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`settle`](Self::settle), but checks for problems only if it finds no work.
+    pub async fn step(&self) -> Result<Trace, TestError> {
+        self.run(Goal::OneStep).await
+    }
+
+    /// Requires the consumer, projection, saga or timer `name` to have a problem at the end of the next call that
+    /// returns a trace. Repeat this for each call until the problem is resolved.
+    ///
+    /// ```
+    /// use outbox_runtime::testing::{ProblemKind, TestService};
+    ///
+    /// async fn invalid_order_is_quarantined(app: &TestService) -> anyhow::Result<()> {
+    ///     let trace = app.expect_problem("billing").settle().await?;
+    ///     assert_eq!(trace.problems()[0].kind, ProblemKind::Quarantined);
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn expect_problem(&self, name: &str) -> &Self {
+        lock(&self.expected).push(name.to_owned());
+        self
+    }
+
+    /// Adds the next event of an aggregate to the broker, as if a service outside the test had published it. A later
+    /// call delivers it. The event is in no log, so a rebuild or another deployment cannot read it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TestError::Invalid`] if no consumer on a broker handles the event, or it cannot be serialized.
+    pub async fn receive<E: Payload + Serialize>(
+        &self,
+        aggregate_type: &str,
+        aggregate_id: impl Display,
+        event: E,
+    ) -> Result<(), TestError> {
+        let mut envelope = Envelope::new(E::TYPE, E::VERSION, serde_json::to_value(event).map_err(invalid_event)?);
+        let context = &mut envelope.context;
+        context.event_id = Uuid::now_v7();
+        context.producer_id = self.producer_id.to_string();
+        context.aggregate_type = aggregate_type.into();
+        context.aggregate_id = aggregate_id.to_string();
+        context.occurred_at = clock::now();
+        if E::COMPATIBLE_VERSION < E::VERSION {
+            context.headers.insert(COMPATIBLE_VERSION_HEADER.to_owned(), E::COMPATIBLE_VERSION.to_string());
+        }
+        let key = context.ordering_key().to_string();
+        let sequence = lock(&self.sequences).get(&key).map_or(1, |last| last + 1);
+        context.aggregate_sequence = sequence;
+        self.receive_envelope(envelope).await?;
+        lock(&self.sequences).insert(key, sequence);
+        Ok(())
+    }
+
+    /// Like [`receive`](Self::receive), for a recorded event or the result of [`CloudEvents::decode`].
+    ///
+    /// An envelope without an event ID, as from [`Envelope::new`], becomes a [foreign](crate::EventContext::is_foreign)
+    /// event. Foreign events reach only the consumers that handle their type.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TestError::Invalid`] if no consumer on a broker handles the event.
+    pub async fn receive_envelope(&self, event: Envelope) -> Result<(), TestError> {
+        let event = if event.context.event_id.is_nil() { into_foreign(event)? } else { event };
+        let mut engine = self.engine.lock().await;
+        Box::pin(engine.receive(event)).await
+    }
+
+    /// Lets the projections catch up, rebuilds each of them over a year later, and compares their declared tables. The
+    /// clock then returns to its previous time.
+    ///
+    /// `excluded` lists the differences to ignore, such as generated keys, as `"table.column"` or `"table"`.
+    ///
+    /// This detects a handler that reads the clock or a random value. It also refuses SQL on the handler's `Tx` that
+    /// names the table of an aggregate's root or children directly after `FROM` or `JOIN`, unless the projection
+    /// declares it. If the values never change, exclude that table by its name without a schema.
+    ///
+    /// It likewise refuses an `INSERT`, `UPDATE` or `DELETE` on a table that is neither declared nor excluded.
+    ///
+    /// Other reads, such as through a captured pool or a view, are detected only if the row has changed since the live
+    /// delivery. To find those, settle between the test's actions.
+    ///
+    /// It omits a projection that is paused, or has an expected problem, no log or
+    /// [unmanaged tables](crate::consumer::ConsumerBuilder::unmanaged_tables). It also omits one that lacks a handler
+    /// of an earlier deployment, as after a rollback.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TestError::Mismatch`] with the rows that differ, or else [`TestError::UndeclaredWrite`] or
+    /// [`TestError::AggregateRead`]. Returns [`TestError::Rebuild`] if a rebuild fails, or [`TestError::Invalid`]
+    /// if no projection can be compared.
+    pub async fn check_rebuilds(&self, excluded: &[&str]) -> Result<(), TestError> {
+        let excluded: Vec<_> = excluded.iter().copied().map(str::to_owned).collect();
+        let mut engine = self.engine.lock().await;
+        if Box::pin(engine.check_rebuilds(&excluded)).await? == 0 {
+            return Err(TestError::Invalid(
+                "no running projection has a log, all its handlers and only declared tables".into(),
+            ));
+        }
+        Ok(())
+    }
+
+    async fn run(&self, goal: Goal) -> Result<Trace, TestError> {
+        let expected = mem::take(&mut *lock(&self.expected));
+        let mut engine = self.engine.lock().await;
+        Box::pin(engine.run(goal, &expected)).await
+    }
+}
+
+/// Configures and starts a [`TestService`].
+#[derive(derive_more::Debug)]
+#[must_use = "a test service exists after `start().await`"]
+pub struct TestServiceBuilder {
+    #[debug(skip)]
+    services: Vec<BoxFuture<'static, Result<Blueprint, ServiceError>>>,
+    start: Option<DateTime<Utc>>,
+}
+
+impl TestServiceBuilder {
+    /// Adds a service. Services may have separate databases or share one, but must not repeat a consumer in a database.
+    /// One builder stands for all replicas.
+    pub fn service<T>(mut self, service: ServiceBuilder<T>) -> Self {
+        self.services.push(service.into_blueprint());
+        self
+    }
+
+    /// Sets the clock's initial time, which must be later than the Unix epoch. It cannot move the clock back for a
+    /// database in which consumers have already run.
+    ///
+    /// Defaults to the time of the test's previous service, or else to the next whole second of the real time.
+    pub fn start_at(mut self, time: DateTime<Utc>) -> Self {
+        self.start = Some(time);
+        self
+    }
+
+    /// Installs the clock, runs the startup checks and subscribes the consumers. Delivers nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TestError::Service`] if a service would fail to start with its real transport. A consumer that starts
+    /// but has to wait is reported by the first call that settles. Returns [`TestError::Invalid`] if two services
+    /// have the same consumer in one database.
+    pub async fn start(self) -> Result<TestService, TestError> {
+        let mut services = Vec::new();
+        for service in self.services {
+            services.push(service.await?);
+        }
+        let engine = Box::pin(Engine::start(services, self.start, exploration::current_seed())).await?;
+        let engine = Arc::new(tokio::sync::Mutex::new(engine));
+        exploration::register(&engine);
+        Ok(TestService { engine, expected: Mutex::default(), producer_id: Uuid::now_v7(), sequences: Mutex::default() })
+    }
+}
+
+fn into_foreign(event: Envelope) -> Result<Envelope, TestError> {
+    let Envelope { context, event_type, schema_version, payload } = event;
+    let defaults = [
+        ("specversion", "1.0".to_owned()),
+        ("id", Uuid::now_v7().to_string()),
+        ("source", "urn:test".to_owned()),
+        ("type", event_type),
+        ("schemaversion", schema_version.to_string()),
+        ("subject", context.aggregate_id),
+    ];
+    let mut attributes = context.headers;
+    for (name, value) in defaults.into_iter().filter(|(_, value)| !value.is_empty()) {
+        attributes.entry(name.to_owned()).or_insert(value);
+    }
+    CloudEvents::decode(attributes, "application/json", payload.to_string().as_bytes()).map_err(invalid_event)
+}
+
+fn invalid_event(error: impl Display) -> TestError {
+    TestError::Invalid(format!("cannot encode the event: {error}"))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

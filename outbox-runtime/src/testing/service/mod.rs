@@ -1,0 +1,17 @@
+//! Runs an application's services step by step, under a test's clock. Start with `engine`.
+
+mod chains;
+mod deployment;
+mod engine;
+pub(super) mod error;
+pub(super) mod exploration;
+pub(super) mod handle;
+mod outbox;
+pub(super) mod problem;
+mod queue;
+mod rebuild;
+mod recorder;
+mod schedule;
+mod snapshot;
+pub(super) mod trace;
+mod worker;

@@ -1,0 +1,136 @@
+//! Publishes the events of one database, through its real feed or to the simulated broker.
+
+use std::{mem, sync::Arc};
+
+use sea_orm::DatabaseConnection;
+use uuid::Uuid;
+
+use super::{error::TestError, queue::Message, recorder::Recorder};
+use crate::{
+    bus::page,
+    db::StoreError,
+    service::Duty,
+    store::{
+        outbox::{
+            cursors,
+            feed::{self, Batch, MAX_EVENTS},
+            history,
+            mover::Mover,
+        },
+        stepping,
+    },
+};
+
+pub(super) struct Outbox {
+    db: DatabaseConnection,
+    duties: Vec<Duty>,
+    /// The last batch that the consumers have received. `None` unless one of them reads the feed.
+    last: Option<Batch>,
+    /// The events that are in the trace, but have not been published.
+    unpublished: Vec<Message>,
+}
+
+impl Outbox {
+    pub(super) fn new(db: DatabaseConnection) -> Self {
+        Self { db, duties: Vec::new(), last: None, unpublished: Vec::new() }
+    }
+
+    pub(super) fn db(&self) -> &DatabaseConnection {
+        &self.db
+    }
+
+    pub(super) fn add_duty(&mut self, duty: Duty) {
+        self.duties.push(duty);
+    }
+
+    pub(super) fn fires_timers(&self) -> bool {
+        !self.duties.is_empty()
+    }
+
+    /// Returns whether the events go to the broker. If a service only fires the timers, Debezium publishes them.
+    pub(super) fn is_relayed(&self) -> bool {
+        self.duties.contains(&Duty::Relay)
+            || (self.fires_timers() && !self.duties.contains(&Duty::Feed) && self.last.is_none())
+    }
+
+    /// Adds the new events to the trace. Returns whether there were any.
+    pub(super) async fn observe(&mut self, recorder: &mut Recorder, emitter: &str) -> Result<bool, TestError> {
+        let mut ids = stepping::pending(&self.db).await?;
+        ids.retain(|id| recorder.find(*id).is_none());
+        if ids.is_empty() {
+            return Ok(false);
+        }
+        stepping::date_events(&self.db, &ids).await?;
+        for message in self.read(&ids).await? {
+            self.unpublished.push(message.clone());
+            recorder.record_event(&message.event, emitter)?;
+        }
+        Ok(true)
+    }
+
+    /// Publishes the observed events, and returns the new messages. The feed also returns replays.
+    pub(super) async fn publish(&mut self) -> Result<Vec<Message>, StoreError> {
+        let messages = mem::take(&mut self.unpublished);
+        if self.is_relayed() {
+            let ids: Vec<_> = messages.iter().map(|message| message.event.context.event_id).collect();
+            stepping::complete(&self.db, &ids).await?;
+            return Ok(messages);
+        }
+        let Some(last) = &mut self.last else { return Ok(Vec::new()) };
+        let start = last.end;
+        let mut mover = Mover::default();
+        loop {
+            let poll = Box::pin(mover.poll(&self.db, last.id, true)).await?;
+            *last = poll.last;
+            if !poll.has_more {
+                break;
+            }
+        }
+        if last.end > start {
+            stepping::date_batches(&self.db, start).await?;
+        }
+        self.read_feed(start).await
+    }
+
+    /// Begins to publish through the feed, and returns its events from the position `start`.
+    pub(super) async fn open_feed(&mut self, start: i64) -> Result<Vec<Message>, StoreError> {
+        self.last = feed::last(&self.db).await?;
+        self.read_feed(start).await
+    }
+
+    /// Stores that a subscription has processed the feed before `position`, or else all of it.
+    pub(super) async fn acknowledge(&self, subscription: i64, position: Option<i64>) -> Result<(), StoreError> {
+        let Some(last) = &self.last else { return Ok(()) };
+        cursors::raise_floors(&self.db, last.id, &[(subscription, position.unwrap_or(last.end))]).await
+    }
+
+    /// Returns the events that earlier deployments have published to the broker.
+    pub(super) async fn retained(&self) -> Result<Vec<Message>, StoreError> {
+        let ids = if self.is_relayed() { stepping::published(&self.db).await? } else { Vec::new() };
+        self.read(&ids).await
+    }
+
+    async fn read_feed(&self, mut start: i64) -> Result<Vec<Message>, StoreError> {
+        let mut messages = Vec::new();
+        while let Some(last) = self.last.as_ref().filter(|last| start < last.end) {
+            let found = Box::pin(page::read(&self.db, last, start)).await?;
+            let (entries, next) = found.ok_or(StoreError::RowMissing { table: "outbox_feed" })?;
+            messages.extend(
+                entries.into_iter().map(|entry| Message { event: entry.event, position: Some(entry.position) }),
+            );
+            start = next;
+        }
+        Ok(messages)
+    }
+
+    async fn read(&self, ids: &[Uuid]) -> Result<Vec<Message>, StoreError> {
+        const MAX_BYTES: usize = 1 << 30;
+        let mut messages = Vec::new();
+        for chunk in ids.chunks(MAX_EVENTS) {
+            let rows = Box::pin(history::read_ids(&self.db, chunk, MAX_BYTES)).await?.rows;
+            messages
+                .extend(rows.into_iter().map(|row| Message { event: Arc::new(row.into_envelope()), position: None }));
+        }
+        Ok(messages)
+    }
+}

@@ -1,0 +1,130 @@
+//! Numbers the events of a test, and turns outcomes into the steps of its trace.
+
+use std::{collections::HashMap, sync::Arc};
+
+use chrono::{DateTime, Utc};
+use uuid::Uuid;
+
+use super::{
+    chains::{Chains, TimerChains},
+    error::TestError,
+    trace::{Detail, Step, TracedCall, TracedDelivery},
+};
+use crate::{
+    clock,
+    consumer::{
+        delivery::types::Outcome,
+        stepping::probe::{Observation, Observations},
+    },
+    event::{CAUSATION_HEADER, Envelope},
+};
+
+#[derive(Default)]
+pub(super) struct Recorder {
+    steps: Vec<Step>,
+    /// Each event and its number. Unlike IDs, the numbers are the same in every run.
+    events: HashMap<Uuid, (usize, Arc<Envelope>)>,
+    /// The number of the first event with each aggregate ID.
+    aggregates: HashMap<String, usize>,
+    chains: Chains,
+    timer_chains: TimerChains,
+    /// The due time of the timers whose events are being recorded.
+    pub(super) timers_due_at: Option<DateTime<Utc>>,
+    progress: u64,
+}
+
+impl Recorder {
+    pub(super) fn steps(&self) -> &[Step] {
+        &self.steps
+    }
+
+    /// Returns a count that grows with every new or applied event.
+    pub(super) fn progress(&self) -> u64 {
+        self.progress
+    }
+
+    /// Returns the event's number, and assigns one if it has none.
+    pub(super) fn number(&mut self, event: &Arc<Envelope>) -> usize {
+        let next = self.events.len() + 1;
+        self.aggregates.entry(event.context.aggregate_id.clone()).or_insert(next);
+        self.events.entry(event.context.event_id).or_insert_with(|| (next, Arc::clone(event))).0
+    }
+
+    pub(super) fn find(&self, event_id: Uuid) -> Option<usize> {
+        self.events.get(&event_id).map(|(number, _)| *number)
+    }
+
+    /// Returns a key that sorts aggregate IDs and saga keys by their first appearance.
+    pub(super) fn rank(&self, id: &str) -> (Option<usize>, String) {
+        (self.aggregates.get(id).copied(), id.to_owned())
+    }
+
+    pub(super) fn label(&mut self, event: &Arc<Envelope>) -> String {
+        format!("#{} {}", self.number(event), event.event_type)
+    }
+
+    pub(super) fn note(&mut self, text: String) {
+        self.push(text, Detail::None);
+    }
+
+    /// Records a new event. Fails if it belongs to an endless chain.
+    pub(super) fn record_event(&mut self, event: &Arc<Envelope>, emitter: &str) -> Result<(), TestError> {
+        let context = &event.context;
+        let cause_id = context.headers.get(CAUSATION_HEADER).and_then(|id| id.parse::<Uuid>().ok());
+        let (number, cause) = cause_id.and_then(|id| self.events.get(&id)).cloned().unzip();
+        let suffix = number.map(|number| format!(", caused by #{number}")).unwrap_or_default();
+        let aggregate = format!("{} {}", context.aggregate_type, context.aggregate_id);
+        let text = format!("event {} ({}){suffix}", self.label(event), aggregate.trim_end());
+        self.push(text, Detail::Event { event: Arc::clone(event), cause });
+        self.progress += 1;
+        self.timer_chains.add(event, cause_id, self.timers_due_at)?;
+        self.chains.add(event, cause_id, emitter);
+        self.chains.check(context.event_id)
+    }
+
+    pub(super) fn record_observations(&mut self, consumer: &str, observations: Observations) {
+        for (event, observation) in observations {
+            let label = self.label(&event);
+            match observation {
+                Observation::Rollback => {
+                    self.note(format!("  fault: {consumer} rolled back {label} after its handler"));
+                }
+                Observation::LostResponse { step } => {
+                    self.note(format!("  fault: {consumer} lost the response of `{step}` for {label}"));
+                }
+                Observation::Call { step, key, error } => {
+                    let text = format!("  {consumer} called `{step}` for {label}{}", error_suffix(error.as_deref()));
+                    let call = TracedCall { consumer: consumer.to_owned(), event, step, key, at: clock::now(), error };
+                    self.push(text, Detail::Call(call));
+                }
+            }
+        }
+    }
+
+    pub(super) fn record_outcome(&mut self, consumer: &str, outcome: &Outcome) {
+        let (Outcome::Applied { info, .. } | Outcome::Parked { info, .. }) = outcome else { return };
+        let Some(event) = info.event.clone() else { return };
+        let label = self.label(&event);
+        let (text, error) = if let Outcome::Parked { reason, error, .. } = outcome {
+            let text =
+                format!("  {consumer} parked {label} as {}{}", reason.into_str(), error_suffix(error.as_deref()));
+            if error.is_none() {
+                return self.note(text);
+            }
+            (text, error.clone())
+        } else {
+            self.progress += 1;
+            (format!("  {consumer} applied {label}"), None)
+        };
+        let delivery = TracedDelivery { consumer: consumer.to_owned(), event, at: clock::now(), error };
+        self.push(text, Detail::Delivery(delivery));
+    }
+
+    fn push(&mut self, text: String, detail: Detail) {
+        self.steps.push(Step { at: clock::now(), text, detail });
+    }
+}
+
+fn error_suffix(error: Option<&str>) -> String {
+    error.map(|error| format!(": {error}")).unwrap_or_default()
+}

@@ -1,0 +1,113 @@
+//! The choices of a seed: the next delivery, its faults and the size of its batch. Performs no I/O.
+
+use std::{cmp::Reverse, collections::HashMap};
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::consumer::stepping::probe::Faults;
+
+/// A delivery that production could run next.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate<'a> {
+    pub(super) worker: usize,
+    pub(super) is_projection: bool,
+    /// The place in the worker's queue.
+    pub(super) index: usize,
+    pub(super) key: &'a str,
+    /// The event's number.
+    pub(super) number: usize,
+    /// The number of the last queued event that has to wait for this one, or else its own.
+    pub(super) last_number: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Strategy {
+    OldestFirst,
+    /// Also reverses the consumers, and runs the projections last.
+    NewestFirst,
+    /// Also runs the projections first, so that they see every intermediate state.
+    AllFaults,
+    /// Loses responses without rollbacks, which would repeat a call whose error a closure has ignored.
+    NewestSequenceFirst,
+    Random,
+}
+
+#[derive(Debug)]
+pub(super) struct Schedule {
+    seed: u64,
+    draws: u64,
+    strategy: Strategy,
+    /// By worker and ordering key. Independent choices would rarely delay one aggregate for long.
+    priorities: HashMap<(usize, String), u64>,
+}
+
+impl Schedule {
+    pub(super) fn new(seed: u64) -> Self {
+        let strategy = match seed {
+            0 => Strategy::OldestFirst,
+            1 => Strategy::NewestFirst,
+            2 => Strategy::AllFaults,
+            3 => Strategy::NewestSequenceFirst,
+            _ => Strategy::Random,
+        };
+        Self { seed, draws: 0, strategy, priorities: HashMap::new() }
+    }
+
+    pub(super) fn reorders(&self) -> bool {
+        !matches!(self.strategy, Strategy::OldestFirst | Strategy::AllFaults)
+    }
+
+    /// Returns the worker and index of the chosen candidate.
+    pub(super) fn choose(&mut self, candidates: &[Candidate<'_>]) -> Option<(usize, usize)> {
+        let all = candidates.iter();
+        let chosen = match self.strategy {
+            Strategy::OldestFirst => all.min_by_key(|next| (next.number, !next.is_projection)),
+            Strategy::NewestFirst => all.max_by_key(|next| (!next.is_projection, next.number, next.worker)),
+            Strategy::AllFaults => all.min_by_key(|next| (!next.is_projection, next.number)),
+            Strategy::NewestSequenceFirst => all.min_by_key(|next| Reverse(next.last_number)),
+            Strategy::Random => all.max_by_key(|next| self.priority(next)),
+        }?;
+        if self.one_in(3) {
+            self.priorities.remove(&(chosen.worker, chosen.key.to_owned()));
+        }
+        Some((chosen.worker, chosen.index))
+    }
+
+    pub(super) fn faults(&mut self) -> Faults {
+        Faults {
+            rolls_back: self.strategy == Strategy::AllFaults || self.one_in(4),
+            loses_responses: matches!(self.strategy, Strategy::AllFaults | Strategy::NewestSequenceFirst)
+                || self.one_in(3),
+            discards_failure: false,
+        }
+    }
+
+    pub(super) fn duplicates(&mut self) -> bool {
+        self.strategy == Strategy::AllFaults || self.one_in(8)
+    }
+
+    pub(super) fn batch_size(&mut self, limit: usize) -> usize {
+        if self.strategy == Strategy::NewestFirst || self.one_in(3) {
+            1
+        } else if self.one_in(2) {
+            limit.min(2)
+        } else {
+            limit
+        }
+    }
+
+    fn priority(&mut self, candidate: &Candidate<'_>) -> u64 {
+        let new = self.draw();
+        *self.priorities.entry((candidate.worker, candidate.key.to_owned())).or_insert(new)
+    }
+
+    /// Always returns `false` for a systematic seed.
+    fn one_in(&mut self, count: u64) -> bool {
+        self.strategy == Strategy::Random && self.draw().is_multiple_of(count)
+    }
+
+    fn draw(&mut self) -> u64 {
+        self.draws += 1;
+        xxh3_64_with_seed(&self.draws.to_le_bytes(), self.seed)
+    }
+}

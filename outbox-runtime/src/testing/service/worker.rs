@@ -1,0 +1,369 @@
+//! One consumer or projection of a test, with its queued and parked events.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+use chrono::{DateTime, Utc};
+use uuid::Uuid;
+
+use super::{
+    error::TestError,
+    problem::{Problem, ProblemKind},
+    queue::{Message, Queue},
+    recorder::Recorder,
+    schedule::{Candidate, Schedule},
+};
+use crate::{
+    clock,
+    consumer::{
+        delivery::types::{Outcome, WorkItem},
+        instance::shared::Instance,
+        stepping::{
+            probe::{Faults, has_failed_call},
+            stepper::{Mode, Stepper},
+        },
+    },
+    db::{ConnectionRef, StoreError},
+    event::{BoxError, Envelope},
+    store::{
+        inbox::ParkReason,
+        stepping::{self, Parked},
+    },
+};
+
+/// A policy that allows more attempts than this is treated as unlimited.
+const MAX_EXACT_ATTEMPTS: u32 = 100;
+
+/// A subscription to the feed of the outbox with this index.
+#[derive(Clone, Copy)]
+pub(super) struct Feed {
+    pub(super) outbox: usize,
+    pub(super) subscription: i64,
+}
+
+pub(super) enum Work {
+    /// The queued event with this index.
+    Deliver(usize),
+    Retry(Parked),
+    /// A retry before its due time, which leaves no record if it fails.
+    RetryEarly(Parked),
+}
+
+pub(super) struct Worker {
+    stepper: Stepper,
+    /// `None` on the broker.
+    feed: Option<Feed>,
+    live: Queue,
+    history: Queue,
+    parked: Vec<Parked>,
+    /// When each retry last changed nothing. Without a backoff, it would otherwise be repeated forever.
+    retried_at: HashMap<Uuid, DateTime<Utc>>,
+    /// The recorder's progress at each failure that another event may resolve.
+    failed_at: HashMap<Uuid, u64>,
+}
+
+impl Worker {
+    pub(super) fn new(stepper: Stepper, feed: Option<Feed>) -> Self {
+        Self {
+            stepper,
+            feed,
+            live: Queue::default(),
+            history: Queue::default(),
+            parked: Vec::new(),
+            retried_at: HashMap::new(),
+            failed_at: HashMap::new(),
+        }
+    }
+
+    pub(super) fn stepper(&self) -> &Stepper {
+        &self.stepper
+    }
+
+    pub(super) fn instance(&self) -> &Instance {
+        self.stepper.instance()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        let Instance { name, config, .. } = self.instance();
+        config.alias.as_deref().unwrap_or(name)
+    }
+
+    pub(super) fn feed(&self) -> Option<Feed> {
+        self.feed
+    }
+
+    /// Returns the position of the first event of the feed that is still queued.
+    pub(super) fn position(&self) -> Option<i64> {
+        self.live.get(0)?.position
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.stepper.mode() == Mode::Live && self.live.is_empty() && self.parked.is_empty()
+    }
+
+    /// Queues a message from the feed of this outbox, or from the broker, if the consumer subscribes to it.
+    pub(super) fn offer(&mut self, outbox: Option<usize>, message: &Message, recorder: &mut Recorder) {
+        if self.feed.map(|feed| feed.outbox) == outbox && (outbox.is_some() || self.is_routed(&message.event)) {
+            self.live.push(message.clone(), recorder);
+        }
+    }
+
+    /// Approximates the topic filters of the real source, which are unknown.
+    fn is_routed(&self, event: &Envelope) -> bool {
+        let config = &self.instance().config;
+        if event.context.is_foreign() {
+            return self.stepper.handles(event);
+        }
+        config.is_in_service || config.accepts_producer(&event.context.producer_id)
+    }
+
+    /// Reads the consumer's stored state, which the test may have changed.
+    pub(super) async fn begin_turn(&mut self, recorder: &mut Recorder) -> Result<(), TestError> {
+        let result = Box::pin(self.stepper.begin_turn()).await;
+        let events = result.map_err(|source| self.failure(source))?;
+        let messages = events.into_iter().map(|event| Message { event, position: None }).collect();
+        self.history = Queue::default();
+        for message in unprocessed(self.stepper.instance(), messages).await? {
+            self.history.push(message, recorder);
+        }
+        self.retried_at.clear();
+        Ok(self.load_parked().await?)
+    }
+
+    /// Begins the next turn if a stop or a catch-up has ended.
+    pub(super) async fn update_turn(&mut self, recorder: &mut Recorder) -> Result<(), TestError> {
+        if self.stepper.mode() == Mode::Stopped && !self.has_stopped() {
+            Box::pin(self.begin_turn(recorder)).await?;
+        }
+        if self.stepper.mode() == Mode::CatchingUp && self.history.is_empty() && !self.has_stopped() {
+            Box::pin(self.stepper.finish_catch_up()).await?;
+            Box::pin(self.begin_turn(recorder)).await?;
+        }
+        Ok(())
+    }
+
+    fn candidates(&self, index: usize, reorders: bool) -> Vec<Candidate<'_>> {
+        let config = &self.instance().config;
+        match self.stepper.mode() {
+            _ if self.has_stopped() || (config.keeps_feed_order() && self.due_retries().next().is_some()) => Vec::new(),
+            Mode::Live => self.live.candidates(index, config, reorders),
+            Mode::CatchingUp => self.history.candidates(index, config, reorders),
+            Mode::Waiting | Mode::Paused | Mode::Stopped => Vec::new(),
+        }
+    }
+
+    /// Returns the parked events that have a retry time, unless the consumer takes no work.
+    pub(super) fn retries(&self) -> impl Iterator<Item = &Parked> {
+        let is_working = !matches!(self.stepper.mode(), Mode::Waiting | Mode::Paused);
+        self.parked.iter().filter(move |row| is_working && row.retry_at.is_some())
+    }
+
+    fn due_retries(&self) -> impl Iterator<Item = &Parked> {
+        let now = clock::now();
+        self.retries().filter(move |row| row.retry_at <= Some(now) && self.retried_at.get(&row.event_id) != Some(&now))
+    }
+
+    /// Returns whether another event may have removed the cause of a failure.
+    fn may_succeed(&self, row: &Parked, progress: u64) -> bool {
+        self.failed_at.get(&row.event_id).is_some_and(|before| *before < progress)
+    }
+
+    pub(super) fn retries_forever(&self, row: &Parked) -> bool {
+        reason_of(row) != ParkReason::Failing
+            || self.instance().config.keeps_feed_order()
+            || row.attempt_count >= MAX_EXACT_ATTEMPTS
+    }
+
+    pub(super) async fn run(
+        &mut self,
+        work: Work,
+        schedule: &mut Schedule,
+        recorder: &mut Recorder,
+    ) -> Result<(), TestError> {
+        let result = match work {
+            Work::Deliver(index) => Box::pin(self.deliver(index, schedule, recorder)).await,
+            Work::Retry(row) => Box::pin(self.retry(&row, schedule.faults(), recorder)).await,
+            Work::RetryEarly(row) => Box::pin(self.retry_early(&row, schedule.faults(), recorder)).await,
+        };
+        result.map_err(|source| self.failure(source))
+    }
+
+    async fn deliver(
+        &mut self,
+        index: usize,
+        schedule: &mut Schedule,
+        recorder: &mut Recorder,
+    ) -> Result<(), BoxError> {
+        let Some(Message { event, .. }) = self.queue().0.get(index).cloned() else { return Ok(()) };
+        self.stepper.discover(&event).await?;
+        let batched = Box::pin(self.deliver_batch(index, schedule, recorder)).await;
+        if batched == 0 && self.stepper.reads(&event) {
+            let item = WorkItem::Delivery(Arc::clone(&event));
+            let outcome = self.process(&item, schedule.faults(), recorder).await?;
+            if matches!(outcome, Outcome::Applied { .. }) && schedule.duplicates() {
+                let label = recorder.label(&event);
+                recorder.note(format!("  fault: {} received {label} again", self.name()));
+                self.process(&item, Faults::default(), recorder).await?;
+            }
+        }
+        self.queue().0.remove(index, batched.max(1));
+        Ok(())
+    }
+
+    /// Returns the number of events that it has applied.
+    async fn deliver_batch(&mut self, index: usize, schedule: &mut Schedule, recorder: &mut Recorder) -> usize {
+        let (queue, stepper) = self.queue();
+        let config = &stepper.instance().config;
+        queue.remove_unread(
+            index,
+            config.max_batch_size(),
+            |event| stepper.reads(event),
+            |event| stepper.handles(event),
+        );
+        let events =
+            queue.batch(index, schedule.batch_size(config.max_batch_size()), config, |event| stepper.reads(event));
+        if events.len() < 2 {
+            return 0;
+        }
+        let (outcomes, observations) = stepper.process_batch(&events, schedule.faults()).await;
+        recorder.record_observations(self.name(), observations);
+        for outcome in &outcomes {
+            recorder.record_outcome(self.name(), outcome);
+        }
+        outcomes.len()
+    }
+
+    async fn retry(&mut self, row: &Parked, faults: Faults, recorder: &mut Recorder) -> Result<(), BoxError> {
+        let item = WorkItem::Parked(row.ordering_key.clone());
+        match self.process(&item, faults, recorder).await? {
+            Outcome::Parked { reason: ParkReason::Failing, .. } if !self.retries_forever(row) => {}
+            Outcome::Parked { .. } | Outcome::Unchanged => {
+                self.retried_at.insert(row.event_id, clock::now());
+            }
+            _ => self.retried_at.clear(),
+        }
+        Ok(())
+    }
+
+    async fn retry_early(&mut self, row: &Parked, faults: Faults, recorder: &mut Recorder) -> Result<(), BoxError> {
+        self.failed_at.insert(row.event_id, recorder.progress());
+        self.set_retry_time(row, clock::now()).await?;
+        let item = WorkItem::Parked(row.ordering_key.clone());
+        let outcome = self.process(&item, Faults { discards_failure: true, ..faults }, recorder).await?;
+        if let (Outcome::Unchanged, Some(time)) = (outcome, row.retry_at) {
+            self.set_retry_time(row, time).await?;
+            self.load_parked().await?;
+        }
+        Ok(())
+    }
+
+    async fn set_retry_time(&self, row: &Parked, time: DateTime<Utc>) -> Result<(), StoreError> {
+        let Instance { name, db, .. } = self.instance();
+        stepping::set_retry_time(db, name, row.event_id, time).await
+    }
+
+    async fn process(&mut self, item: &WorkItem, faults: Faults, recorder: &mut Recorder) -> Result<Outcome, BoxError> {
+        let (outcome, observations) = Box::pin(self.stepper.process(item, faults)).await?;
+        if let Outcome::Parked { info, .. } = &outcome {
+            // An early retry of a failed call would make the number of calls depend on the seed.
+            if outcome.has_failed() && !has_failed_call(&observations) {
+                self.failed_at.insert(info.event_id, recorder.progress());
+            } else {
+                self.failed_at.remove(&info.event_id);
+            }
+        }
+        recorder.record_observations(self.name(), observations);
+        recorder.record_outcome(self.name(), &outcome);
+        if outcome.leaves_parked() || !self.parked.is_empty() {
+            self.load_parked().await?;
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the queue of the current turn.
+    fn queue(&mut self) -> (&mut Queue, &Stepper) {
+        let queue = if self.stepper.mode() == Mode::CatchingUp { &mut self.history } else { &mut self.live };
+        (queue, &self.stepper)
+    }
+
+    async fn load_parked(&mut self) -> Result<(), StoreError> {
+        let Instance { name, db, .. } = self.stepper.instance();
+        self.parked = stepping::parked(db, name).await?;
+        Ok(())
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.instance().config.keeps_feed_order() && self.parked.iter().any(|row| reason_of(row).is_own_problem())
+    }
+
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let record = self.stepper.record();
+        let mut found = Vec::new();
+        if self.stepper.mode() == Mode::Waiting {
+            let reason = record.table_conflict.as_deref().or(record.waiting.as_deref());
+            found.push((ProblemKind::Waiting, reason.unwrap_or("another instance has its lease").to_owned()));
+        }
+        found.extend(record.needs_rebuild.values().map(|reason| (ProblemKind::NeedsRebuild, reason.clone())));
+        for row in &self.parked {
+            let kind = match reason_of(row) {
+                ParkReason::BehindParked => continue,
+                _ if self.has_stopped() => ProblemKind::Stopped,
+                ParkReason::Failing | ParkReason::Unavailable => ProblemKind::Failing,
+                ParkReason::Quarantined => ProblemKind::Quarantined,
+                ParkReason::Gap | ParkReason::NewerVersion | ParkReason::SequenceConflict => ProblemKind::Parked,
+            };
+            let event_type = row.event_type.as_deref().unwrap_or("event");
+            let error = row.last_error.as_ref().unwrap_or(&row.reason);
+            found.push((kind, format!("{event_type} ({} {}): {error}", row.aggregate_type, row.aggregate_id)));
+        }
+        found.into_iter().map(|(kind, message)| Problem { name: self.name().to_owned(), kind, message }).collect()
+    }
+
+    fn failure(&self, source: BoxError) -> TestError {
+        TestError::Consumer { name: self.name().to_owned(), source }
+    }
+}
+
+fn reason_of(row: &Parked) -> ParkReason {
+    row.reason.parse().unwrap_or(ParkReason::Quarantined)
+}
+
+/// Removes the events that the consumer has processed or parked.
+pub(super) async fn unprocessed(instance: &Instance, mut messages: Vec<Message>) -> Result<Vec<Message>, StoreError> {
+    let ids: Vec<_> = messages.iter().map(|message| message.event.context.event_id).collect();
+    let pool = ConnectionRef::pool(&instance.db);
+    let known = if ids.is_empty() { HashSet::new() } else { instance.store.parked.find_known(&pool, &ids).await? };
+    messages.retain(|message| !known.contains(&message.event.context.event_id));
+    Ok(messages)
+}
+
+/// Chooses a delivery of the selected workers, or else a due retry, or else an early one.
+pub(super) fn next_work<'a>(
+    workers: &'a mut [Worker],
+    is_selected: fn(&Worker) -> bool,
+    schedule: &mut Schedule,
+    recorder: &Recorder,
+) -> Option<(&'a mut Worker, Work)> {
+    let mut deliveries = Vec::new();
+    let mut due = Vec::new();
+    let mut early = Vec::new();
+    for (index, worker) in workers.iter().enumerate().filter(|(_, worker)| is_selected(worker)) {
+        deliveries.extend(worker.candidates(index, schedule.reorders()));
+        due.extend(worker.due_retries().map(|row| (index, row)));
+        early.extend(
+            worker.retries().filter(|row| worker.may_succeed(row, recorder.progress())).map(|row| (index, row)),
+        );
+    }
+    let order = |(_, row): &(usize, &Parked)| (row.attempt_count, recorder.find(row.event_id));
+    let (index, work) = if let Some((index, place)) = schedule.choose(&deliveries) {
+        (index, Work::Deliver(place))
+    } else if let Some((index, row)) = due.into_iter().min_by_key(order) {
+        (index, Work::Retry(row.clone()))
+    } else {
+        let (index, row) = early.into_iter().min_by_key(order)?;
+        (index, Work::RetryEarly(row.clone()))
+    };
+    Some((workers.get_mut(index)?, work))
+}

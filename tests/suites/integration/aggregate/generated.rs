@@ -1,0 +1,346 @@
+//! Keys, defaults and computed columns that the database supplies, and their placeholders.
+
+use chrono::{DateTime, TimeDelta, Utc};
+use outbox_runtime::{
+    aggregate::SaveError,
+    assert_emitted,
+    prelude::*,
+    testing::{loaded, preview},
+};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::children::{new_stop, prepare_route};
+use crate::{
+    fixtures::board::{self, Board, Noted, prepare},
+    support::TestDb,
+};
+
+fn number(value: i64) -> Noted {
+    Noted { numbers: vec![value], ..Noted::default() }
+}
+
+fn text(text: String) -> Noted {
+    Noted { text, ..Noted::default() }
+}
+
+async fn events(db: &TestDb) -> Vec<Noted> {
+    db.log().await.into_iter().map(|event| serde_json::from_value(event.payload).unwrap()).collect()
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn listed_columns_are_read_back_and_later_assignments_are_written(db: TestDb) {
+    let mut board = prepare(&db, "A:x").await;
+    assert!(board.created_at.timestamp() > 0);
+    assert_eq!((board.id, board.quota), (1, 5));
+    let card = &mut board.lists[0].cards[0];
+    assert!(card.last_update.timestamp() > 0);
+    assert_eq!((card.colour.as_str(), card.title_length), ("white", Some(1)));
+
+    let time = DateTime::from_timestamp(1_000_000_000, 0).unwrap();
+    card.last_update = time;
+    card.colour.clear();
+    card.title = "long".into();
+    board.quota = 0;
+    board.assert_saves_as(&db, "A:long").await;
+    let card = &board.lists[0].cards[0];
+    assert_eq!((board.quota, card.last_update, card.colour.as_str(), card.title_length), (0, time, "", Some(4)));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn other_values_replace_the_defaults_of_new_rows(db: TestDb) {
+    board::create_tables(&db).await;
+    let mut board = Board::open("A:vwxyz");
+    board.quota = 9;
+    board.lists[0].cards[2].colour = "red".into();
+    assert_eq!(board.save(&db.conn).await.unwrap().quota, 9);
+    assert_eq!(
+        db.texts("SELECT colour FROM board_cards ORDER BY ordinal").await,
+        ["white", "white", "red", "white", "white"]
+    );
+
+    let mut board = Board::new(board::Model { quota: 1, ..board::new_row() });
+    board.quota -= 1;
+    assert_eq!(board.save(&db.conn).await.unwrap().quota, 0);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn assignment_to_a_computed_column_is_refused(db: TestDb) {
+    for mut board in [prepare(&db, "A:x").await, Board::open("B:y")] {
+        board.lists[0].cards[0].title_length = Some(9);
+        let result = board.emit(number(9)).save(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}");
+    }
+    assert_eq!(db.stored("board_cards").await, [1, 0, 0, 0]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn timestamp_may_be_more_precise_than_its_column(db: TestDb) {
+    board::create_tables(&db).await;
+    let mut board = Board::open("A:xyz");
+    for seconds in [1_000_000_000, 1_100_000_000] {
+        let time = DateTime::from_timestamp(seconds, 123_456_789).unwrap();
+        board.created_at = time;
+        board.lists[0].cards.iter_mut().for_each(|card| card.last_update = time);
+        board.assert_saves_as(&db, "A:xyz").await;
+        assert_eq!([board.created_at.timestamp(), board.lists[0].cards[2].last_update.timestamp()], [seconds; 2]);
+    }
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn one_method_gives_each_event_its_own_child_on_new_and_stored_roots(db: TestDb) {
+    drop(prepare(&db, "A:abc B:").await);
+    let mut board = Board::open("C:");
+    for titles in [["u", "v", "w"], ["x", "y", "z"]] {
+        titles.into_iter().for_each(|title| board.add(title));
+        board.save(&db.conn).await.unwrap();
+    }
+    assert_eq!(board.layout(), "C:uvwxyz");
+    let numbers = board.lists[0].cards.iter().zip(0..).map(|(card, ordinal)| vec![2, 3, card.id, ordinal]);
+    assert_eq!(events(&db).await, numbers.map(|numbers| Noted { numbers, text: "white".into() }).collect::<Vec<_>>());
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn closure_sees_the_row_as_it_was_at_the_call(db: TestDb) {
+    board::create_tables(&db).await;
+    let mut board = Board::open("");
+    for title in ["first", "second"] {
+        board.title = title.into();
+        board.emit_with(|stored| Noted { numbers: vec![stored.id, stored.quota], text: stored.title.clone() });
+    }
+    board.save(&db.conn).await.unwrap();
+    board.emit_with(|stored| number(stored.id));
+    board.delete(&db.conn).await.unwrap();
+    let noted = |title: &str| Noted { numbers: vec![1, 5], text: title.into() };
+    assert_eq!(events(&db).await, [noted("first"), noted("second"), number(1)]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn timer_gets_the_generated_key_and_time(db: TestDb) {
+    board::create_tables(&db).await;
+    let mut board = Board::open("");
+    board.schedule_timer_with("review", |stored| (stored.created_at + TimeDelta::days(1), number(stored.id)));
+    board.save(&db.conn).await.unwrap();
+    let timers = super::in_tx(&db, async |tx: &Tx| Ok(Board::timers_for(tx, 1).await?)).await.unwrap();
+    assert_eq!(timers[0].due_at, board.created_at + TimeDelta::days(1));
+    let payloads = db.texts("SELECT CAST(payload AS text) FROM outbox_timers").await;
+    assert_eq!(serde_json::from_str::<Noted>(&payloads[0]).unwrap(), number(1));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn copied_placeholder_fails_the_save(db: TestDb) {
+    board::create_tables(&db).await;
+    let cases: [(&str, fn(&mut Board, i64)); 10] = [
+        ("event", |board, id| _ = board.emit(number(id))),
+        ("event", |board, id| _ = board.emit(text(format!("/cards/{id}/edit")))),
+        ("event", |board, id| _ = board.emit_with(move |_| number(id))),
+        ("header", |board, id| _ = board.emit(number(1)).with_header("card", id.to_string())),
+        ("event", |board, id| _ = board.schedule_timer("review", Utc::now(), number(id))),
+        ("timer", |board, id| _ = board.schedule_timer(&format!("review-{id}"), Utc::now(), number(1))),
+        ("event", |board, id| _ = board.schedule_timer_with("review", move |_| (Utc::now(), number(id)))),
+        ("boards.quota", |board, id| board.quota = id),
+        ("boards.title", |board, id| board.title = format!("No. {id}")),
+        ("board_cards.title", |board, id| board.lists[0].cards[0].title = id.to_string()),
+    ];
+    let original = Board::open("A:x");
+    for id in [original.id, original.lists[0].cards[0].id, Board::open("").id] {
+        for (expected, copy) in cases {
+            let mut board = original.clone();
+            copy(&mut board, id);
+            for error in [loaded(board.clone()).expect_err(expected), board.save(&db.conn).await.expect_err(expected)] {
+                let SaveError::Placeholder { aggregate: "board", place, .. } = &error else { panic!("{error:?}") };
+                assert!(place.contains(expected), "{expected}: {error}");
+            }
+        }
+    }
+    assert_eq!(db.stored("boards").await, [0; 4]);
+    assert_eq!(db.rows("outbox_timers").await, 0);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn event_cannot_contain_a_missing_time_or_the_key_of_a_child_that_is_never_stored(db: TestDb) {
+    board::create_tables(&db).await;
+    let mut timed = Board::open("");
+    timed.emit(text(timed.created_at.to_rfc3339()));
+    let mut emptied = Board::open("A:");
+    emptied.add("x");
+    emptied.lists[0].cards.clear();
+    let mut scheduled = Board::open("");
+    scheduled.schedule_timer("review", scheduled.created_at + TimeDelta::days(30), number(1));
+    let mut derived = Board::open("A:x");
+    derived.lists[0].cards[0].last_update = derived.created_at + TimeDelta::days(30);
+    for mut board in [timed, scheduled, derived] {
+        let result = board.save(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Placeholder { .. })), "{result:?}");
+    }
+    let error = emptied.save(&db.conn).await.unwrap_err();
+    assert!(error.to_string().contains("a new child that was removed again"), "{error}");
+    let result =
+        transact(&db.conn, TxPolicy::default(), async |tx| Board::append(tx, i64::generated(), number(1)).await).await;
+    assert!(matches!(result, Err(SaveError::Placeholder { .. })), "{result:?}");
+    assert_eq!(db.stored("boards").await, [0; 4]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn foreign_key_may_hold_a_placeholder_and_derived_values_escape(db: TestDb) {
+    board::create_tables(&db).await;
+    let mut board = Board::open("A:x");
+    board.lists[0].board_id = board.id;
+    board.lists[0].cards[0].list_id = board.lists[0].id;
+    let event = Noted { numbers: vec![board.id / 2, board.quota, i64::MIN], text: String::new() };
+    board.emit(event.clone()).assert_saves_as(&db, "A:x").await;
+    assert_eq!(events(&db).await, [event]);
+}
+
+#[databases(postgres)]
+async fn generated_uuid_reaches_the_keys_of_grandchildren(db: TestDb) {
+    let mut route = prepare_route(&db).await;
+    db.run("ALTER TABLE route_stops ALTER id SET DEFAULT gen_random_uuid()").await;
+    route.stops = (2..6).map(|slot| new_stop(Uuid::generated().as_u128(), &format!("{slot}"), &[1, slot])).collect();
+    route.save(&db.conn).await.unwrap();
+    assert_eq!(route.stops.len(), 4);
+    for stop in &route.stops {
+        assert_eq!(stop.id.get_version_num(), 4);
+        assert_eq!(stop.parcels[1].slot.to_string(), stop.town);
+    }
+}
+
+pub mod pin {
+    use outbox_runtime::prelude::*;
+    use sea_orm::entity::prelude::*;
+
+    use crate::fixtures::board::{self, Noted};
+
+    #[aggregate(root = LoosePin, name = "loose_pin", events(Noted), generated(colour))]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "pins")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub board_id: i64,
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub number: i32,
+        pub colour: Option<String>,
+    }
+
+    board::child_of!(board, BoardId);
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+#[aggregate(name = "pinboard", events(Noted), generated(created_at))]
+pub struct Pinboard {
+    row: board::Model,
+    #[children(generated(colour))]
+    pin: Option<pin::Model>,
+}
+
+/// Returns a new child and a new root whose composite keys have a generated part.
+async fn prepare_pins(db: &TestDb) -> (Pinboard, pin::LoosePin) {
+    board::create_tables(db).await;
+    let number = db.by_kind("integer DEFAULT 1", "serial", "integer AUTO_INCREMENT UNIQUE");
+    let columns = format!("board_id bigint, number {number}, colour varchar(9) DEFAULT 'red'");
+    db.run(&format!("CREATE TABLE pins ({columns}, PRIMARY KEY (board_id, number))")).await;
+    let new_pin = |board_id| pin::Model { board_id, number: i32::generated(), colour: None };
+    let mut board = Pinboard::new(board::new_row());
+    board.pin = Some(new_pin(0));
+    (board, pin::LoosePin::new(new_pin(7)))
+}
+
+#[databases(sqlite, postgres)]
+async fn part_of_a_composite_key_is_generated(db: TestDb) {
+    let (mut board, mut pin) = prepare_pins(&db).await;
+    board.save(&db.conn).await.unwrap();
+    assert_eq!(board.pin, Some(pin::Model { board_id: 1, number: 1, colour: Some("red".into()) }));
+    assert_eq!(pin.save(&db.conn).await.unwrap().aggregate_id, db.by_kind("7/1", "7/2", ""));
+    assert_eq!(pin.colour.as_deref(), Some("red"));
+}
+
+#[databases(mariadb)]
+async fn generated_part_of_a_composite_key_needs_returning(db: TestDb) {
+    let (mut board, mut pin) = prepare_pins(&db).await;
+    for error in [board.save(&db.conn).await.unwrap_err(), pin.save(&db.conn).await.unwrap_err()] {
+        assert!(error.to_string().contains("assign the key"), "{error}");
+    }
+    assert_eq!((db.rows("boards").await, db.rows("pins").await), (0, 0));
+}
+
+#[test]
+fn every_placeholder_differs_from_the_previous_one() {
+    fn differs<K: GeneratedKey + PartialEq>() -> bool {
+        let first = K::generated();
+        first != K::generated()
+    }
+    assert!(differs::<i16>() && differs::<i32>() && differs::<i64>());
+    assert!(differs::<u32>() && differs::<u64>() && differs::<Uuid>());
+}
+
+#[test]
+fn one_of_two_new_children_can_be_removed_by_its_key() {
+    for mut board in [Board::open("A:xy"), loaded(Board::open("A:xy")).unwrap()] {
+        let id = board.lists[0].cards[0].id;
+        board.lists[0].cards.retain(|card| card.id != id);
+        assert_eq!(board.layout(), "A:y");
+    }
+}
+
+#[test]
+fn preview_runs_closures_and_loaded_drops_their_results() {
+    let id = loaded(Board::open("")).unwrap().id + 1;
+    let mut board = loaded(Board::open("A:x B:y")).unwrap();
+    assert_eq!((board.id, board.lists[1].board_id, board.lists[1].cards[0].list_id), (id, id, 2));
+    board.add("z");
+    board.schedule_timer_with("review", |stored| (stored.created_at, number(stored.id)));
+    let board = preview(board).unwrap();
+    assert_emitted!(board, [Noted { numbers: vec![id, 1, 3, 1], text: String::new() }]);
+    let timer = &board.pending_timers()[0];
+    assert_eq!(timer.due_at(), Some(board.created_at));
+    assert_eq!(timer.event().unwrap().payload(), Some(&json!(number(id))));
+    let board = loaded(board).unwrap();
+    assert!(board.pending().is_empty() && board.pending_timers().is_empty());
+}
+
+mod profile {
+    use sea_orm::entity::prelude::*;
+
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "profiles")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub user_id: i64,
+        pub active: bool,
+    }
+
+    #[derive(Clone, Copy, Debug, EnumIter, DeriveRelation)]
+    pub enum Relation {}
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+#[aggregate(name = "plain_profile")]
+#[derive(Debug)]
+struct Profile {
+    row: profile::Model,
+}
+
+#[aggregate(name = "flagged_profile", generated(active))]
+#[derive(Debug)]
+struct FlaggedProfile {
+    row: profile::Model,
+}
+
+#[test]
+fn ambiguous_placeholders_are_refused() {
+    let borrowed = Profile::new(profile::Model { user_id: i64::generated(), active: true });
+    let flagged = FlaggedProfile::new(profile::Model { user_id: 1, active: false });
+    let mut board = Board::open("A:x");
+    board.lists[0].cards[0].title_length = Some(1);
+    let mut cleared = loaded(board).unwrap();
+    cleared.lists[0].cards[0].title_length = None;
+    for (error, expected) in [
+        (loaded(borrowed).unwrap_err(), "not auto-incremented"),
+        (loaded(flagged).unwrap_err(), "a `bool` cannot be `generated`"),
+        (loaded(cleared).unwrap_err(), "was set to `None`"),
+    ] {
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}

@@ -1,0 +1,223 @@
+//! A child that changes its parent keeps the rows that refer to it, or the save fails.
+
+use outbox_runtime::{
+    TxError,
+    aggregate::{NotCancelSafe, SaveError},
+    prelude::*,
+    testing::loaded,
+};
+use sea_orm::{ConnectionTrait as _, DbErr, SqlErr, TransactionSession as _, TransactionTrait as _};
+
+use super::{
+    children::{new_stop, prepare_route},
+    in_tx,
+};
+use crate::{
+    fixtures::board::{self, Board, Labelled, List, Noted, card, label, new_list, prepare},
+    support::TestDb,
+};
+
+async fn prepare_pair(db: &TestDb) -> [Board; 2] {
+    let source = prepare(db, "A:x").await;
+    let mut target = Board::open("B:");
+    target.save(&db.conn).await.unwrap();
+    [source, target]
+}
+
+fn move_card([source, target]: &mut [Board; 2]) {
+    target.lists[0].cards.push(source.lists[0].cards.remove(0));
+}
+
+async fn assert_stored(db: &TestDb, layouts: [&str; 2], comments: i64) {
+    for (id, layout) in (1..).zip(layouts) {
+        assert_eq!(Board::read(&db.conn, id).await.unwrap().layout(), layout);
+    }
+    assert_eq!(db.rows("comments").await, comments);
+}
+
+#[track_caller]
+fn assert_move_refused(error: SaveError, expected: &str) {
+    assert!(matches!(error, SaveError::ChildMoved { table, .. } if table == expected), "{error:?}");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn move_within_an_aggregate_keeps_referring_rows(db: TestDb) {
+    let mut board = prepare(&db, "A:wx B:yz").await;
+    // Each card takes the position that the other one releases.
+    let [first, second] = &mut board.lists[..] else { panic!("expected two lists") };
+    std::mem::swap(&mut first.cards[0], &mut second.cards[0]);
+    board.assert_saves_as(&db, "A:yx B:wz").await;
+
+    let cards = board.lists[0].cards.split_off(1);
+    board.lists.push(List { cards, ..new_list("C") });
+    board.assert_saves_as(&db, "A:y B:wz C:x").await;
+
+    let removed = board.lists.remove(0);
+    board.lists[0].cards.insert(0, removed.cards[0].clone());
+    board.assert_saves_as(&db, "B:ywz C:x").await;
+    assert_eq!(db.rows("comments").await, 4);
+
+    // A new list takes the position of a removed one, and two of its cards.
+    board.lists[0].row = new_list("D").row;
+    board.lists[0].ordinal = 1;
+    board.lists[0].cards.pop();
+    board.assert_saves_as(&db, "D:yw C:x").await;
+    assert_eq!((db.rows("comments").await, db.rows("board_lists").await), (3, 2));
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn assigned_foreign_key_and_child_in_two_lists_are_refused(db: TestDb) {
+    let original = prepare(&db, "A:x B:").await;
+    let mut assigned = original.clone();
+    assigned.lists[0].cards[0].list_id = original.lists[1].id;
+    let mut copied = original.clone();
+    copied.lists[1].cards.clone_from(&original.lists[0].cards);
+    for mut board in [assigned, copied] {
+        let result = board.save(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Children { table: "board_cards", .. })), "{result:?}");
+    }
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn move_to_another_aggregate_cannot_commit_even_if_the_error_is_ignored(db: TestDb) {
+    drop(prepare_pair(&db).await);
+    for case in ["save", "delete", "savepoint", "assigned foreign key"] {
+        let work = in_tx(&db, async |tx: &Tx| {
+            let mut boards = [Board::load(tx, 1).await?, Board::load(tx, 2).await?];
+            move_card(&mut boards);
+            let [source, target] = &mut boards;
+            match case {
+                "delete" => drop(source.delete(tx).await?),
+                "savepoint" => {
+                    let savepoint = tx.begin().await?;
+                    source.save(&savepoint).await?;
+                    savepoint.commit().await?;
+                }
+                _ => drop(source.save(tx).await?),
+            }
+            if case == "assigned foreign key" {
+                target.lists[0].cards[0].list_id = 2;
+            }
+            assert_move_refused(target.save(tx).await.unwrap_err(), "board_cards");
+            Ok(())
+        });
+        let error = work.await.expect_err(case);
+        assert!(matches!(error.downcast_ref::<TxError>(), Some(TxError::Aborted)), "{case}: {error:?}");
+        assert_stored(&db, ["A:x", "B:"], 1).await;
+    }
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn rollback_of_the_destinations_savepoint_does_not_commit_half_a_move(db: TestDb) {
+    drop(prepare_pair(&db).await);
+    let work = in_tx(&db, async |tx: &Tx| {
+        let mut boards = [Board::load(tx, 1).await?, Board::load(tx, 2).await?];
+        move_card(&mut boards);
+        boards[0].save(tx).await?;
+        let savepoint = tx.begin().await?;
+        assert_move_refused(boards[1].save(&savepoint).await.unwrap_err(), "board_cards");
+        Ok(savepoint.rollback().await?)
+    });
+    work.await.unwrap_err();
+    assert_stored(&db, ["A:x", "B:"], 1).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn saving_the_destination_first_is_a_unique_violation(db: TestDb) {
+    let mut boards = prepare_pair(&db).await;
+    move_card(&mut boards);
+    // The database would reject the computed value first.
+    boards[1].lists[0].cards[0].title_length = None;
+    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| boards[1].clone().save(tx).await);
+    let error = DbErr::from(Box::pin(work).await.unwrap_err());
+    assert!(matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))), "{error:?}");
+    assert_stored(&db, ["A:x", "B:"], 1).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn save_all_and_a_plain_transaction_refuse_a_move(db: TestDb) {
+    let mut boards = prepare_pair(&db).await;
+    move_card(&mut boards);
+    for _ in 0..2 {
+        assert_move_refused(save_all(&mut boards, &db.conn).await.unwrap_err(), "board_cards");
+        boards.reverse();
+    }
+    let tx = db.begin().await;
+    boards[0].save(&NotCancelSafe(&tx)).await.unwrap();
+    assert_move_refused(boards[1].save(&NotCancelSafe(&tx)).await.unwrap_err(), "board_cards");
+    tx.rollback().await.unwrap();
+    assert_stored(&db, ["A:x", "B:"], 1).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn child_whose_key_contains_its_parent_cannot_move_within_an_aggregate(db: TestDb) {
+    let mut route = prepare_route(&db).await;
+    route.stops.push(new_stop(2, "Cork", &[1]));
+    route.save(&db.conn).await.unwrap();
+    route.stops[0].parcels = std::mem::take(&mut route.stops[1].parcels);
+    assert_move_refused(loaded(route.clone()).unwrap_err(), "route_parcels");
+    assert_move_refused(route.save(&db.conn).await.unwrap_err(), "route_parcels");
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn child_whose_key_contains_its_root_cannot_move_in_either_order(db: TestDb) {
+    drop(prepare_pair(&db).await);
+    db.run("INSERT INTO board_labels VALUES (1, 'red')").await;
+    for first in [0_usize, 1] {
+        let work = in_tx(&db, async |tx: &Tx| {
+            let mut roots = [Labelled::load(tx, 1).await?, Labelled::load(tx, 2).await?];
+            roots[1].labels = std::mem::take(&mut roots[0].labels);
+            roots[first].save(tx).await?;
+            assert_move_refused(roots[1 - first].save(tx).await.unwrap_err(), "board_labels");
+            Ok(())
+        });
+        work.await.unwrap_err();
+    }
+    // A newly built child is not a move.
+    let mut roots = [Labelled::read(&db.conn, 1).await.unwrap(), Labelled::new(board::new_row())];
+    let name = roots[0].labels.remove(0).name;
+    roots[1].labels.push(label::Model { board_id: 0, name });
+    save_all(&mut roots, &db.conn).await.unwrap();
+    assert_eq!(db.count("SELECT board_id FROM board_labels").await, 3);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn copy_with_a_new_key_is_not_a_move(db: TestDb) {
+    let mut boards = prepare_pair(&db).await;
+    let copy = card::Model { id: i64::generated(), title_length: None, ..boards[0].lists[0].cards.remove(0) };
+    boards[1].lists[0].cards.push(copy);
+    save_all(&mut boards, &db.conn).await.unwrap();
+    assert_stored(&db, ["A:", "B:x"], 0).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn two_transactions_are_a_delete_and_an_insert(db: TestDb) {
+    let mut boards = prepare_pair(&db).await;
+    move_card(&mut boards);
+    boards[1].lists[0].cards[0].title_length = None;
+    for board in &mut boards {
+        board.save(&db.conn).await.unwrap();
+    }
+    assert_stored(&db, ["A:", "B:x"], 0).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn direct_update_under_both_locks_keeps_referring_rows(db: TestDb) {
+    drop(prepare_pair(&db).await);
+    let work = in_tx(&db, async |tx: &Tx| {
+        for id in [1, 2] {
+            Board::load(tx, id).await?.discard();
+        }
+        tx.execute_unprepared("UPDATE board_cards SET list_id = 2").await?;
+        for id in [1, 2] {
+            Board::modify(tx, id, |board: &mut Board| {
+                board.emit(Noted::default());
+            })
+            .await?;
+        }
+        Ok(())
+    });
+    work.await.unwrap();
+    assert_stored(&db, ["A:", "B:x"], 1).await;
+    assert_eq!(db.log().await.len(), 2);
+}

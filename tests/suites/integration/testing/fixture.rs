@@ -1,0 +1,151 @@
+//! Services, handlers and assertions for the tests of `TestService`.
+
+use std::{
+    fmt::Debug,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use outbox_runtime::{
+    ServiceBuilder,
+    prelude::*,
+    testing::{LocalBus, ProblemKind, TestError, TestService, Trace},
+};
+use sea_orm::ConnectionTrait as _;
+
+use crate::fixtures::{
+    account::{self, Account, Credited},
+    tally::{self, Opened, Tally},
+};
+pub use crate::support::{Kind, TestDb};
+
+pub const HOUR: Duration = Duration::from_hours(1);
+pub const DAY: Duration = Duration::from_hours(24);
+
+/// The memory of a fake service, which no rollback changes.
+#[derive(Clone, Default)]
+pub struct Requests(Arc<Mutex<Vec<String>>>);
+
+impl Requests {
+    pub fn add(&self, request: impl ToString) {
+        self.0.lock().unwrap().push(request.to_string());
+    }
+
+    pub fn add_once(&self, key: impl ToString) {
+        if !self.contains(key.to_string()) {
+            self.add(key);
+        }
+    }
+
+    pub fn contains(&self, request: impl ToString) -> bool {
+        self.all().contains(&request.to_string())
+    }
+
+    pub fn all(&self) -> Vec<String> {
+        self.0.lock().unwrap().clone()
+    }
+}
+
+/// Creates a database with the tables `tallies`, `accounts` and `notes`.
+pub async fn database(kind: Kind) -> TestDb {
+    let db = Box::pin(TestDb::new(kind)).await;
+    db.create_table(tally::Entity).await;
+    db.create_table(account::Entity).await;
+    db.run("CREATE TABLE notes (place bigint NOT NULL, note varchar(100) NOT NULL)").await;
+    db
+}
+
+pub async fn write_note(tx: &Tx, note: String) -> anyhow::Result<()> {
+    tx.execute_unprepared(&format!("INSERT INTO notes SELECT count(*), '{note}' FROM notes")).await?;
+    Ok(())
+}
+
+/// Returns the committed notes in order.
+pub async fn notes(db: &TestDb) -> Vec<String> {
+    db.texts("SELECT note FROM notes ORDER BY place").await
+}
+
+pub async fn note_id<E: Send>(_: E, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    write_note(tx, delivery.aggregate_id().to_owned()).await
+}
+
+pub async fn open_account(event: Opened, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    let id: i64 = delivery.aggregate_key()?;
+    let mut account = Account::open(id);
+    account.credit(event.total);
+    account.save(tx).await?;
+    Ok(())
+}
+
+pub async fn pay_tally(_: Credited, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    let id: i64 = delivery.aggregate_key()?;
+    let mut tally = Tally::load(tx, id).await?;
+    tally.pay();
+    tally.save(tx).await?;
+    Ok(())
+}
+
+/// Saves a tally with a total of 5.
+pub async fn open(db: &TestDb, id: i64) {
+    Box::pin(Tally::open(id, 5).save(&db.conn)).await.unwrap();
+}
+
+pub fn consumer(db: &TestDb, name: &str) -> ConsumerBuilder {
+    Consumer::builder(db.conn.clone(), name)
+}
+
+pub fn accounts(db: &TestDb) -> ConsumerBuilder {
+    consumer(db, "accounts").on(open_account)
+}
+
+pub fn payments(db: &TestDb) -> ConsumerBuilder {
+    consumer(db, "payments").on(pay_tally)
+}
+
+/// Returns the projection that owns `notes`, without handlers.
+pub fn report(db: &TestDb) -> ProjectionBuilder {
+    Projection::builder(db.conn.clone(), "report").table("notes")
+}
+
+pub fn service(db: &TestDb) -> ServiceBuilder<DatabaseBus> {
+    Service::builder(db.conn.clone(), DatabaseBus::new(db.conn.clone()))
+}
+
+/// Returns a service on a broker that accepts one consumer.
+pub fn on_broker(db: &TestDb, consumer: &str) -> ServiceBuilder<LocalBus> {
+    Service::builder(db.conn.clone(), LocalBus::new([consumer]).unwrap())
+}
+
+/// Starts the consumers on the database transport.
+pub async fn deploy(
+    db: &TestDb,
+    consumers: impl IntoIterator<Item = impl Into<ConsumerBuilder>>,
+) -> Result<TestService, TestError> {
+    let bus = DatabaseBus::new(db.conn.clone());
+    let service = consumers.into_iter().fold(service(db), |service, next| service.add_consumer(next, bus.source()));
+    Box::pin(TestService::new(service)).await
+}
+
+/// Runs the consumers until they are idle.
+pub async fn settle(
+    db: &TestDb,
+    consumers: impl IntoIterator<Item = impl Into<ConsumerBuilder>>,
+) -> Result<Trace, TestError> {
+    Box::pin(deploy(db, consumers)).await?.settle().await
+}
+
+/// Asserts that a call has failed with exactly one problem, and that its message contains `part`.
+#[track_caller]
+pub fn assert_problem<T: Debug>(result: Result<T, TestError>, name: &str, kind: ProblemKind, part: &str) -> Trace {
+    let error = result.unwrap_err();
+    let TestError::Problems(trace) = &error else { panic!("{error:?}") };
+    let [problem] = trace.problems() else { panic!("{error:?}") };
+    assert_eq!((problem.name.as_str(), problem.kind), (name, kind), "{error:?}");
+    assert!(problem.message.contains(part) && error.to_string().contains(part), "{error:?}");
+    trace.clone()
+}
+
+/// Returns the number of seeds to explore. Each needs a new database, so servers get only the systematic ones.
+pub fn seeds(kind: Kind) -> u64 {
+    if kind == Kind::Sqlite { 8 } else { 4 }
+}

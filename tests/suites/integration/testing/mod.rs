@@ -1,0 +1,16 @@
+//! The utilities for testing applications.
+
+pub mod fixture;
+
+mod aggregate_reads;
+mod clock;
+mod contracts;
+mod delivery;
+mod deployments;
+mod effects;
+mod exploration;
+mod map;
+mod mistakes;
+mod problems;
+mod rebuilds;
+mod reset;

@@ -1,0 +1,217 @@
+//! `check_rebuilds` compares a projection's tables before and after a later rebuild.
+
+use outbox_runtime::{
+    event::Erased,
+    now,
+    prelude::*,
+    testing::{TestError, TestService},
+};
+use sea_orm::{ConnectionTrait as _, DbErr};
+
+use super::fixture::*;
+use crate::fixtures::{account::Credited, tally::Opened};
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "patron.enrolled", version = 1, redact(email))]
+pub struct Enrolled {
+    email: String,
+}
+
+#[aggregate(name = "patron", key = i64, events(Enrolled))]
+pub struct Patron;
+
+/// Starts the projection, and saves two events that it has yet to apply.
+async fn prepare(db: &TestDb, projection: ProjectionBuilder) -> TestService {
+    let app = Box::pin(deploy(db, [projection])).await.unwrap();
+    open(db, 2).await;
+    open(db, 1).await;
+    app
+}
+
+/// Returns the rows that exist only before the rebuild, and only after it.
+#[track_caller]
+fn mismatch(result: Result<(), TestError>, expected_table: &str) -> (Vec<String>, Vec<String>) {
+    let Err(TestError::Mismatch { table, only_live, only_rebuilt, .. }) = result else { panic!("{result:?}") };
+    assert_eq!(table, expected_table);
+    (only_live, only_rebuilt)
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn deterministic_projection_passes_and_continues_at_the_same_time(kind: Kind) {
+    let db = database(kind).await;
+    let app = prepare(&db, report(&db).on(note_id::<Opened>)).await;
+    let start = now();
+    app.check_rebuilds(&[]).await.unwrap();
+    assert_eq!(now(), start);
+    open(&db, 3).await;
+    app.settle().await.unwrap();
+    assert_eq!(notes(&db).await, ["2", "1", "3"]);
+
+    db.run("UPDATE notes SET note = 'edited' WHERE place = 0").await;
+    let (live, rebuilt) = mismatch(app.check_rebuilds(&["notes.place"]).await, "notes");
+    assert_eq!([live, rebuilt], [["note = 'edited'"], ["note = '2'"]]);
+    db.run("DROP TABLE notes").await;
+    assert!(matches!(app.check_rebuilds(&[]).await, Err(TestError::Store(_))));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn random_column_is_detected_unless_it_is_excluded(kind: Kind) {
+    async fn note_random(_: Opened, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+        write_note(tx, rand::random::<u64>().to_string()).await
+    }
+    let db = database(kind).await;
+    let app = prepare(&db, report(&db).on(note_random)).await;
+    let (live, rebuilt) = mismatch(app.check_rebuilds(&[]).await, "notes");
+    assert_eq!((live.len(), rebuilt.len()), (2, 2));
+    app.check_rebuilds(&["notes.note"]).await.unwrap();
+    assert!(matches!(app.check_rebuilds(&["notes"]).await, Err(TestError::Invalid(_))));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn only_the_additional_copy_of_a_row_is_reported(kind: Kind) {
+    let db = database(kind).await;
+    let app = prepare(&db, report(&db).on(note_id::<Opened>)).await;
+    app.settle().await.unwrap();
+    db.run("INSERT INTO notes VALUES (0, '2')").await;
+    let (live, rebuilt) = mismatch(app.check_rebuilds(&[]).await, "notes");
+    assert!(rebuilt.is_empty() && live.len() == 1 && live[0].contains("'2'"), "{live:?} {rebuilt:?}");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn stopped_rebuild_fails_the_check_although_the_rows_are_equal(kind: Kind) {
+    let db = database(kind).await;
+    let projection = report(&db).on(async |_: Opened, delivery: Delivery, _: &Tx| {
+        anyhow::ensure!(now() < delivery.occurred_at() + 365 * DAY, "the event is too old");
+        Ok(())
+    });
+    let app = prepare(&db, projection).await;
+    let start = now();
+    let error = app.check_rebuilds(&[]).await.unwrap_err();
+    assert!(matches!(error, TestError::Rebuild { .. }) && format!("{error:?}").contains("too old"), "{error:?}");
+    assert_eq!((db.rows("consumer_parked").await, now()), (1, start));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn change_is_detected_in_each_column_type(kind: Kind) {
+    let binary = if kind == Kind::Postgres { ("bytea", r"'\xfe'", r"'\xff'") } else { ("blob", "x'fe'", "x'ff'") };
+    let cases = [
+        binary,
+        ("text", "NULL", "'NULL'"),
+        ("boolean", "true", "false"),
+        ("decimal(10, 2)", "1.25", "1.26"),
+        ("double precision", "0.123456789", "0.123456788"),
+        ("timestamp(6)", "'2026-01-31 12:00:00.000001'", "'2026-01-31 12:00:00.000002'"),
+        ("json", "'[1]'", "'[2]'"),
+    ];
+    let db = database(kind).await;
+    open(&db, 1).await;
+    for (index, (column_type, before, after)) in cases.into_iter().enumerate() {
+        let table = format!("sample_{index}");
+        db.run(&format!("CREATE TABLE {table} (id integer, content {column_type})")).await;
+        let insert = format!("INSERT INTO {table} VALUES (1, {before}), (2, {before})");
+        let projection = Projection::builder(db.conn.clone(), table.as_str()).table(&table);
+        let projection = projection.on(async move |_: Opened, _: Delivery, tx: &Tx| {
+            tx.execute_unprepared(&insert).await?;
+            Ok(())
+        });
+        let app = deploy(&db, [projection]).await.unwrap();
+        app.settle().await.unwrap();
+        db.run(&format!("UPDATE {table} SET content = {after} WHERE id = 1")).await;
+        let (live, rebuilt) = mismatch(app.check_rebuilds(&[]).await, &table);
+        assert_eq!((live.len(), rebuilt.len()), (1, 1), "{column_type}");
+    }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn log_of_another_producer_is_needed_only_for_a_handled_type(kind: Kind) {
+    let db = database(kind).await;
+    let release = |configure: fn(ProjectionBuilder) -> ProjectionBuilder| {
+        on_broker(&db, "report").projection("report", |report| {
+            configure(report.table("notes").order_by_aggregate().log(db.conn.clone()).on(note_id::<Opened>))
+        })
+    };
+    let bank = database(kind).await;
+    let audit = on_broker(&bank, "audit").consumer("audit", |audit| audit.on(note_id::<Credited>));
+    let app = TestService::builder().service(release(|report| report)).service(audit).start().await.unwrap();
+    open(&db, 1).await;
+    // The second event arrives after a rebuild has deleted its position.
+    for cents in [1, 2] {
+        app.receive("account", 7, Credited { cents }).await.unwrap();
+        app.settle().await.unwrap();
+        assert_eq!((db.rows("consumer_positions").await, db.rows("consumer_parked").await), (2, 0));
+        app.check_rebuilds(&[]).await.unwrap();
+    }
+    drop(app);
+
+    let app = TestService::new(release(|report| report.on(note_id::<Credited>))).await.unwrap();
+    let error = app.check_rebuilds(&[]).await.unwrap_err();
+    assert!(format!("{error:?}").contains("none of its logs"), "{error:?}");
+    assert_eq!(notes(&db).await, ["1"]);
+}
+
+async fn note_email(event: Enrolled, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    write_note(tx, event.email).await
+}
+
+async fn enrol_and_erase(db: &TestDb, app: &TestService) {
+    let enrol = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        Patron::append(tx, 1, Enrolled { email: "ana@example.com".into() }).await?;
+        Ok::<_, DbErr>(())
+    });
+    Box::pin(enrol).await.unwrap();
+    app.settle().await.unwrap();
+    assert_eq!(notes(db).await, ["ana@example.com"]);
+    let erase = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+        Patron::erase(tx, 1).await?;
+        Ok::<_, DbErr>(())
+    });
+    Box::pin(erase).await.unwrap();
+    assert_eq!(app.advance(DAY).await.unwrap().events::<Erased>().len(), 1);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn projection_that_handles_an_erasure_equals_its_rebuild(kind: Kind) {
+    async fn forget(_: Erased, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+        tx.execute_unprepared("UPDATE notes SET note = 'erased'").await?;
+        Ok(())
+    }
+    let db = database(kind).await;
+    let app = deploy(&db, [report(&db).on(note_email).on(forget)]).await.unwrap();
+    Box::pin(enrol_and_erase(&db, &app)).await;
+    assert_eq!(notes(&db).await, ["erased"]);
+    app.check_rebuilds(&[]).await.unwrap();
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn projection_that_keeps_erased_data_is_detected(kind: Kind) {
+    let db = database(kind).await;
+    let app = deploy(&db, [report(&db).on(note_email)]).await.unwrap();
+    Box::pin(enrol_and_erase(&db, &app)).await;
+    let (live, rebuilt) = mismatch(app.check_rebuilds(&["notes.place"]).await, "notes");
+    assert_eq!([live, rebuilt], [["note = 'ana@example.com'"], ["note = ''"]]);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn writing_an_undeclared_table_fails_unless_it_is_excluded(kind: Kind) {
+    async fn count(_: Opened, _: Delivery, tx: &Tx) -> anyhow::Result<()> {
+        tx.execute_unprepared("INSERT INTO consumer_counts VALUES (1)").await?;
+        Ok(())
+    }
+    let db = database(kind).await;
+    db.run("CREATE TABLE consumer_counts (n integer)").await;
+    let app = prepare(&db, report(&db).on(count)).await;
+    let error = app.check_rebuilds(&[]).await.unwrap_err();
+    assert!(matches!(&error, TestError::UndeclaredWrite { table, .. } if table == "consumer_counts"), "{error:?}");
+    app.check_rebuilds(&["consumer_counts"]).await.unwrap();
+}
+
+#[databases(sqlite)]
+async fn exchanged_values_are_reported_with_their_columns(kind: Kind) {
+    let db = database(kind).await;
+    let app = prepare(&db, report(&db).on(note_id::<Opened>)).await;
+    app.settle().await.unwrap();
+    db.run("UPDATE notes SET place = 1 - place").await;
+    let error = app.check_rebuilds(&[]).await.unwrap_err();
+    let TestError::Mismatch { columns, .. } = error else { panic!("{error:?}") };
+    assert_eq!(columns, ["place", "note"]);
+}

@@ -1,6 +1,0 @@
-use outbox_runtime::aggregate;
-
-#[aggregate(name = "account")]
-pub struct Account;
-
-fn main() {}

@@ -1,0 +1,13 @@
+use outbox_runtime::aggregate;
+use outbox_ui_tests::nested_children::{card, list};
+
+#[aggregate(name = "list")]
+pub struct List {
+    cards: Vec<card::Model>,
+    row: list::Model,
+}
+
+fn main() {
+    // Must not cause another error: the methods are still generated.
+    List::new(list::Model::default()).discard();
+}

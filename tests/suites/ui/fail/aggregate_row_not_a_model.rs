@@ -1,0 +1,10 @@
+use outbox_runtime::aggregate;
+
+pub struct Details;
+
+#[aggregate(name = "list")]
+pub struct List {
+    row: Details,
+}
+
+fn main() {}

@@ -1,0 +1,14 @@
+use outbox_runtime::aggregate;
+use outbox_ui_tests::nested_children::list;
+
+#[aggregate(name = "list")]
+pub struct List {
+    row: list::Model,
+    #[transient(default)]
+    visits: u32,
+}
+
+fn main() {
+    // Must not cause another error: the methods are still generated.
+    List::new(list::Model::default()).discard();
+}

@@ -1,0 +1,6 @@
+use outbox_runtime::aggregate;
+
+#[aggregate(name = "list")]
+pub struct List;
+
+fn main() {}

@@ -1,0 +1,10 @@
+use outbox_runtime::aggregate::Child;
+use outbox_ui_tests::nested_children::list;
+
+#[derive(Child)]
+#[children(position = rank)]
+pub struct List {
+    row: list::Model,
+}
+
+fn main() {}
